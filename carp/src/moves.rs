@@ -123,8 +123,8 @@ pub enum CancelReason {
     FrozenTooLong,
     /// More keys changed during the copy than the source can track.
     TooManyChanges,
-    /// The lease with this id belongs to one slot, but also has keys in other slots. A lease cannot
-    /// span two clusters, so none of these slots can move.
+    /// The lease with this id ties these slots to others that do not move with them, and a lease cannot
+    /// span two clusters.
     Lease(u64),
 }
 
@@ -144,8 +144,8 @@ impl fmt::Display for CancelReason {
             }
             CancelReason::Lease(id) => write!(
                 f,
-                "lease {id} has keys outside the slot of the key that it was granted for; these \
-                 slots stay until the lease ends or is revoked"
+                "lease {id} has keys that cannot move together; their slots stay until the lease \
+                 ends or is revoked"
             ),
         }
     }

@@ -43,8 +43,9 @@ use crate::store::files::Layout;
 use crate::store::level::LEVEL_MAX;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
+use crate::text::foreign;
 
-const MAGIC: &[u8; 8] = b"KVBACKUP";
+pub(crate) const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
 
 /// The version of the backup format at level 0. Each level adds 1, so that no program verifies a
@@ -317,14 +318,19 @@ impl<R: Read> BlockReader<R> {
     fn read_info(&mut self) -> Result<FirstBlock, BackupError> {
         let magic = self.read_bytes(MAGIC.len())?;
         if magic != MAGIC[..] {
-            let reason = match set::MANIFEST_START.as_bytes().starts_with(&magic) {
-                true => "this is the manifest of a set: give each cluster the file that it names",
-                false if magic == [0; 8] => {
-                    "this is not a kv backup; kv-daemon --check --restore FILE checks a snapshot of etcd"
-                }
-                false => "this is not a kv backup",
+            let mut head = magic.to_vec();
+            let _ = self.file.by_ref().take(foreign::HEAD_BYTES as u64).read_to_end(&mut head);
+            let reason = if set::MANIFEST_START.as_bytes().starts_with(&magic) {
+                "this is the manifest of a set: give each cluster the file that it names"
+            } else if magic == [0; 8] {
+                "this is not a kv backup; kv-daemon --check --restore FILE checks a snapshot of etcd"
+            } else if magic.starts_with(b"{\"") {
+                "this is not a kv backup; kv import reads the output of kv export, and other JSON"
+            } else {
+                "this is not a kv backup"
             };
-            return Err(BackupError { offset: 0, reason: reason.to_owned() });
+            let reason = foreign::describe_packed(&head).unwrap_or_else(|| reason.to_owned());
+            return Err(BackupError { offset: 0, reason });
         }
         let (offset, json) = self.read_block()?;
         let info_error = |reason| BackupError { offset, reason };

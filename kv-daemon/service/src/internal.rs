@@ -9,7 +9,8 @@ pub use crate::admin::map_attempts::{
 };
 pub use crate::admin::roster::Roster;
 pub use crate::admin::token_gate::TokenGate;
-use crate::backup::BackupEncoder;
+use crate::backup::set::MANIFEST_START;
+use crate::backup::{BackupEncoder, MAGIC};
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
 pub use crate::fault::{Fault, ResultOf};
 pub use crate::sharding::scatter::{
@@ -21,7 +22,9 @@ pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
+pub use crate::store::moves::leases::leases_blocking;
 use crate::store::shared::SharedStore;
+pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
@@ -32,9 +35,26 @@ pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, F
     crate::backup::next_piece_or_fault(encoder)
 }
 
+/// Whether a file begins like a backup, or like the manifest of a set.
+pub fn is_backup(head: &[u8]) -> bool {
+    head.starts_with(MAGIC) || head.starts_with(MANIFEST_START.as_bytes())
+}
+
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
 pub fn first_damaged_key(store: &Store) -> Option<Bytes> {
     store.first_damaged_key()
+}
+
+/// Parses the id of a lease: decimal, or hexadecimal as etcdctl prints it, with 16 digits. Sixteen
+/// decimal digits are hexadecimal only if the first one is 0.
+pub fn parse_lease_id(text: &str) -> Result<u64, String> {
+    let is_hex = text.contains(|it: char| it.is_ascii_alphabetic())
+        || (text.len() == 16 && text.starts_with('0'));
+    let digits = text.strip_prefix("0x").unwrap_or(text);
+    let id = u64::from_str_radix(digits, if is_hex { 16 } else { 10 }).ok();
+    // A short word such as `add` is more likely a mistake than an id.
+    id.filter(|_| !text.starts_with('+') && (!is_hex || 12 <= text.len() || digits != text))
+        .ok_or_else(|| format!("`{text}` is not a lease id, such as 7 or 694d5765fc71500b"))
 }
 
 /// For a simulation whose cluster has, or will have, another layout than the standard one.

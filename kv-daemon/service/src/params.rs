@@ -7,6 +7,10 @@ use bytes::Bytes;
 
 use crate::request::KEY_BYTES_MAX;
 
+const ROUNDED_NUMBER_ADVICE: &str = "which may be rounded: send all digits. If the client cannot, \
+    restore the cluster with --restore-revision-bump, which keeps revisions short but can make \
+    fencing numbers go back";
+
 /// A request has at most this many parameters. The limit is needed because the check for
 /// duplicates takes quadratic time.
 const PARAMS_MAX: usize = 64;
@@ -125,6 +129,9 @@ impl<'a> Params<'a> {
         let Some(text) = self.take_text(name)? else { return Ok(None) };
         match text.parse::<u64>() {
             Ok(number) if !text.starts_with('+') => Ok(Some(number)),
+            _ if text.contains('.') && text.parse().is_ok_and(|it: f64| 1e14 <= it) => {
+                Err(BadParam(format!("`{name}` is `{text}`, {ROUNDED_NUMBER_ADVICE}")))
+            }
             _ => Err(BadParam(format!("`{name}` must be a whole number, not `{text}`"))),
         }
     }

@@ -46,7 +46,7 @@ pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {
             ranges.iter().map(|range| routing_key(range).map(Bytes::copy_from_slice)).collect()
         }
         LogCommand::Lease(LeaseCommand::Grant { key, .. } | LeaseCommand::Revoke { key, .. }) => {
-            vec![Some(key.clone())]
+            Vec::from_iter((!key.is_empty()).then(|| Some(key.clone())))
         }
         _ => Vec::new(),
     }

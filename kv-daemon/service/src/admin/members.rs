@@ -1,6 +1,6 @@
 //! Finds the member that an operator means, and explains why the members cannot be changed.
 
-use raft_core::bootstrap::{PeerSpec, hex_id};
+use raft_core::bootstrap::PeerSpec;
 use raft_core::cluster::ChangeError;
 use raft_core::consensus::event::MembershipRefusal;
 use raft_core::membership::{LearnerGoal, Membership};
@@ -36,7 +36,7 @@ pub fn explain_error(membership: &Membership, error: ChangeError) -> AdminError 
 /// The member with this name or node id. Refuses an ambiguous name: a member that lost its disk can
 /// have the same name as the node that replaces it.
 pub fn find(membership: &Membership, name_or_id: &str) -> Result<Option<NodeId>, AdminError> {
-    let parsed_id = hex_id::parse(name_or_id).map(NodeId);
+    let parsed_id = u64::from_str_radix(name_or_id, 16).ok().map(NodeId);
     let matching =
         membership.members().filter(|(id, it)| it.name == name_or_id || Some(*id) == parsed_id);
     let ids = Vec::from_iter(matching.map(|(id, _)| id));

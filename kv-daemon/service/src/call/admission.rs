@@ -5,18 +5,20 @@ use std::mem;
 use std::time::Duration;
 
 use carp::ShardMap;
+use raft_core::proposals::Outcome::Applied;
 use raft_core::types::Time;
 
-use super::{Call, Input, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step};
+use super::{Call, Input, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step, key_of_departed_lease};
 use crate::fault::Fault;
 use crate::quota::{Meter, Shortage, needs_more_memory};
 use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
+use crate::store::command::Reply;
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::upload::Proposal;
 
 /// How often a call looks at a state that lasts for a few commits.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How often a write looks for room that other writes have taken. Each look encodes its command.
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -55,9 +57,24 @@ impl Admission<'_> {
                 return call.poll(now + POLL_INTERVAL);
             }
         }
+        self.follow_lease(call, &input);
+        let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
         let step = call.step(now, view, input);
-        if !matches!(step, Step::Propose(_)) {
-            return step;
+        let own_writes = self.store.own_writes();
+        match &step {
+            Step::Propose(_) => {}
+            Step::Answer(Ok(answer)) if is_from_this_cluster => {
+                own_writes.note(&call.request, answer);
+                return step;
+            }
+            Step::Read
+                if view.leader.is_some()
+                    && own_writes.delay(call, now, || self.store.revision()) =>
+            {
+                call.wait_reason = Reason::Deadline;
+                return call.poll(now + POLL_INTERVAL);
+            }
+            _ => return step,
         }
         // A new cluster moves its lease ids when it rises.
         if self.is_raising_level
@@ -83,6 +100,19 @@ impl Admission<'_> {
                 call.wait_reason = Reason::Busy;
                 call.poll(call.deadline.min(now + ROOM_POLL_INTERVAL))
             }
+        }
+    }
+
+    /// Gives a request for a lease that has left this cluster the key that leads to it.
+    fn follow_lease(&self, call: &mut Call, input: &Input) {
+        if let Request::Lease { action, key, .. } = &mut call.request
+            && key.is_none()
+            && let Input::WrongCluster
+            | Input::Proposed(Applied { reply: Reply::WrongCluster(_), .. }) = input
+        {
+            *key = key_of_departed_lease(action, self.store);
+            // The client could not make sense of a redirect for a key that it has not named.
+            call.client_epoch = None;
         }
     }
 

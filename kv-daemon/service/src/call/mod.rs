@@ -23,6 +23,7 @@
 //! - A write waits for the end of a backup's pause, and is refused if its node has no room for it
 //!   (`admission`).
 //! - A write whose entries have no effect is proposed only a few times (`contention`).
+//! - A stale read waits a moment for the writes that its node has acknowledged (`own_writes`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
 //!
 //! ```text
@@ -42,6 +43,7 @@
 pub(crate) mod admission;
 pub(crate) mod contention;
 mod interface;
+pub(crate) mod own_writes;
 mod relay;
 
 use std::num::NonZeroU64;
@@ -126,6 +128,8 @@ pub struct Call {
     relay: NodeId,
     /// The room in the quota for the proposal that is under way.
     reservation: Option<Arc<Reservation>>,
+    /// The revision that a stale read waits for, and until when. Boxed like `target_cluster`.
+    awaited_write: Option<Box<(u64, Time)>>,
 }
 
 /// The step whose result is expected next.
@@ -165,6 +169,7 @@ impl Call {
             claim: None,
             relay: NodeId(0),
             reservation: None,
+            awaited_write: None,
         }
     }
 
@@ -247,7 +252,10 @@ impl Call {
     fn read_store(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
         match &self.request {
             Request::Lease { action, key, .. } => {
-                let owns_key = || key.as_ref().is_none_or(|key| store.get(key).is_ok());
+                let owns_key = || match key {
+                    Some(key) => store.get(key).is_ok(),
+                    None => key_of_departed_lease(action, store).is_none(),
+                };
                 // The lease might move to another cluster while it is read, so ownership is checked
                 // afterwards too.
                 let answer = owns_key().then(|| self.read_lease(action, now, store))?;
@@ -701,6 +709,16 @@ impl Call {
         (self.stage, self.claim) = (Stage::Finished, None);
         Step::Answer(result)
     }
+}
+
+/// The key by which a request without one finds its lease in another cluster.
+fn key_of_departed_lease(action: &LeaseAction, store: &SharedStore) -> Option<Bytes> {
+    let (LeaseAction::Renew { id } | LeaseAction::Show { id } | LeaseAction::Revoke { id }) =
+        action
+    else {
+        return None;
+    };
+    store.with_store(|store| store.key_of_departed_lease(*id))
 }
 
 /// Whether the refusal is due to the state of the refusing node, so that another node may accept

@@ -30,7 +30,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::moves::{ExportState, Import, MoveId};
+use carp::moves::{CancelReason, ExportState, Import, MoveId};
 use carp::{Member, Ownership, ShardMap};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::types::Time;
@@ -247,7 +247,16 @@ impl Importer {
             return Step::Wait(FAILURE_PAUSE);
         }
         let may_begin = input == Input::Done && !ownership.shard_map().pace().paused;
-        match may_begin.then(|| ownership.next_import(self.sizes.slots_per_move)).flatten() {
+        // The slots of a lease may be in different batches, so half of the attempts ask for all. They
+        // follow no period, because the sources take turns too.
+        let is_held_back = matches!(
+            totals.last_failure,
+            Some((_, ImportError::Cancelled(CancelReason::Lease(_))))
+        );
+        let asks_for_all = is_held_back && totals.failed.count_ones() % 2 == 1;
+        let slots_max = if asks_for_all { usize::MAX } else { self.sizes.slots_per_move };
+        let may_begin = may_begin && !(asks_for_all && store.has_keys_to_drop());
+        match may_begin.then(|| ownership.next_import(slots_max)).flatten() {
             Some((id, slots)) => propose(MoveCommand::BeginImport(id, slots)),
             None => Step::Wait(IDLE_PAUSE),
         }

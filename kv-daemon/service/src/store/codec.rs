@@ -22,12 +22,20 @@ pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
 }
 
 /// Decodes a value, which must use up all of `bytes`. The error says why they are invalid.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    match decode_start(bytes)? {
+        (value, []) => Ok(value),
+        (_, rest) => Err(format!("{} bytes after the end", rest.len())),
+    }
+}
+
+/// Decodes a value, and returns it with the bytes that follow.
 ///
 /// bincode allocates as much memory as a length prefix announces, before it checks that the bytes
 /// exist. Its only safeguard is a size limit, which must be a compile-time constant. So this
 /// function picks the lowest of four fixed limits that fits the input, to keep a corrupt length
 /// from exhausting the memory.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub(crate) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     /// bincode charges 8 bytes against the limit for each number, even one encoded in a single
     /// byte.
     const fn bincode_limit(encoded_bytes: usize) -> usize {
@@ -45,8 +53,6 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     } else {
         decode_from_slice(bytes, FORMAT.with_limit::<{ bincode_limit(BYTES_MAX) }>())
     };
-    match decoded.map_err(|why| why.to_string())? {
-        (value, length) if length == bytes.len() => Ok(value),
-        (_, length) => Err(format!("{} bytes after the end", bytes.len() - length)),
-    }
+    let (value, length) = decoded.map_err(|why| why.to_string())?;
+    Ok((value, &bytes[length..]))
 }

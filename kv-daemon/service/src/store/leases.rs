@@ -10,9 +10,8 @@
 //!
 //! A key with its own time to live gets a *private lease*, which has id 0 and no other keys.
 //!
-//! If several clusters share the keys, the client supplies a key when it requests a lease. That key
-//! is the lease's routing key. The lease belongs to the slot (group of keys) of its routing key,
-//! and moves with that slot ([`super::moves`]).
+//! If several clusters share the keys, the client may supply a key when it requests a lease. That key
+//! is the lease's routing key, and selects its cluster. The lease moves with its keys ([`super::moves`]).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -447,11 +446,14 @@ impl Store {
                 self.leases.grant(Lease { id, ttl_ms, routing_key, key_count: 0 });
                 Reply::Granted { id, ttl_ms }
             }
-            LeaseCommand::Revoke { id, .. } => match self.leases.number_of(id) {
+            LeaseCommand::Revoke { id, key } => match self.leases.number_of(id) {
                 Some(number) if self.is_lease_moving(number) => {
                     Reply::WrongCluster(WrongCluster::Frozen)
                 }
                 Some(number) => self.end_leases(&[number]),
+                None if key.is_empty() && self.key_of_departed_lease(id).is_some() => {
+                    Reply::WrongCluster(WrongCluster::Elsewhere)
+                }
                 None => Reply::NoLease { id },
             },
             LeaseCommand::End { term, mut lease_numbers } => {
@@ -466,7 +468,7 @@ impl Store {
 
     /// Whether a lease must not be changed now, because it is moving between clusters.
     ///
-    /// - A client's lease is moving while the slot of its routing key is frozen. A slot is frozen
+    /// - A client's lease is moving while the slot that it moves with is frozen. A slot is frozen
     ///   (closed to writes) during the last steps of a move.
     /// - A private lease is moving while the slot of its only key is frozen, or is not served by
     ///   this cluster. For example, the key may have arrived in a move that is not finished yet.
@@ -481,7 +483,7 @@ impl Store {
                 .keys(number)
                 .map(state_of_key)
                 .any(|state| state == SlotState::Frozen || !state.serves_reads()),
-            _ => lease.routing_key.as_ref().map(state_of_key) == Some(SlotState::Frozen),
+            _ => self.anchor_of(number, lease).map(state_of_key) == Some(SlotState::Frozen),
         }
     }
 

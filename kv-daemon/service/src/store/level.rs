@@ -10,7 +10,7 @@
 //! | 3 | the commands of [`super::files`]; snapshots hold references |
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
-//! | 6 | segments of the log become packs of values |
+//! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -27,6 +27,9 @@ pub const LEVEL_MAX: u32 = 6;
 
 /// From this level on, segments of the log can become packs.
 pub(super) const LINK_LEVEL: u32 = 6;
+
+/// From this level on, a lease moves with keys in any slots, and without a routing key.
+pub(crate) const LEASE_MOVES_LEVEL: u32 = 6;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -19,6 +19,7 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 use raft_core::values::ValueStore;
 
 use crate::call::contention::Claims;
+use crate::call::own_writes::OwnWrites;
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
@@ -62,6 +63,7 @@ pub struct SharedStore {
     comparison: Arc<Mutex<Option<Pinned<Fingerprinter>>>>,
     pins: Arc<Pins>,
     claims: Arc<Claims>,
+    own_writes: Arc<OwnWrites>,
     values: ValueStore,
     /// How many revisions uploads have made since the start of the process.
     upload_revisions: Arc<AtomicU64>,
@@ -101,6 +103,7 @@ impl SharedStore {
             comparison: Arc::default(),
             pins: Arc::default(),
             claims: Arc::default(),
+            own_writes: Arc::default(),
             values,
             upload_revisions: Arc::default(),
             vacancy_changes: Arc::default(),
@@ -214,6 +217,10 @@ impl SharedStore {
 
     pub(crate) fn claims(&self) -> &Claims {
         &self.claims
+    }
+
+    pub(crate) fn own_writes(&self) -> &OwnWrites {
+        &self.own_writes
     }
 
     /// Where references are [loaded](crate::reference::Records) from.
@@ -491,6 +498,7 @@ impl Clone for SharedStore {
             comparison: Arc::clone(&self.comparison),
             pins: Arc::clone(&self.pins),
             claims: Arc::clone(&self.claims),
+            own_writes: Arc::clone(&self.own_writes),
             values: self.values.clone(),
             upload_revisions: Arc::clone(&self.upload_revisions),
             vacancy_changes: Arc::clone(&self.vacancy_changes),

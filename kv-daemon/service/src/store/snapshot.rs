@@ -26,7 +26,7 @@
 //! | 4 | length of the ownership, which says which keys this cluster owns (0 without a shard map) |
 //! | 4 | length of the leases, answers and moves (0 if there are none) |
 //! | n | the `carp::Ownership` as JSON |
-//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode |
+//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode; from level 6 on, followed by the ids and keys of departed leases, if there are any |
 //! | | the records, in strictly ascending order of their keys |
 //! | | the changes, the newest first |
 //!
@@ -366,7 +366,8 @@ fn put_header(out: &mut impl BufMut, store: &Store, ownership_length: usize, ext
 }
 
 /// Appends the leases, answers and moves; nothing if there are none.
-fn put_extras(out: &mut Vec<u8>, Store { leases, saved_answers, moves, .. }: &Store) {
+fn put_extras(out: &mut Vec<u8>, store: &Store) {
+    let Store { leases, saved_answers, moves, .. } = store;
     if saved_answers.oldest_index().is_some()
         || leases.were_ever_granted()
         || *moves != Moves::default()
@@ -375,6 +376,7 @@ fn put_extras(out: &mut Vec<u8>, Store { leases, saved_answers, moves, .. }: &St
         codec::encode(&leases.to_stored(), out);
         saved_answers.encode(out);
         codec::encode(moves, out);
+        store.put_departed_leases(out);
     }
 }
 
@@ -443,6 +445,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
         &mut out,
     );
+    store.put_departed_leases(&mut out);
     put_version(&mut out, store);
     put_ownership(&mut out, store);
     for (key, stored) in map {

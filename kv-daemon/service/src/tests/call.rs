@@ -789,3 +789,41 @@ fn a_write_waits_out_a_pause_in_its_own_time_unless_the_node_stops() {
         write_failed(Reason::ShuttingDown, Outcome::NotApplied)
     );
 }
+
+#[test]
+fn a_stale_read_waits_a_moment_for_a_write_that_its_node_has_acknowledged() {
+    let (store, mut applier) = (SharedStore::new(), SharedStore::new());
+    applier.apply(LogPosition::new(Index(1), Term(1)), &encode_as_command(&put("k", "v")));
+    let quota = &Meter::new(u64::MAX);
+    let admission = |store| Admission {
+        store,
+        quota,
+        answer_bytes_max: u64::MAX,
+        is_out_of_memory: false,
+        is_raising_level: false,
+        comes_from_ac9c422: false,
+    };
+    let following = &view_with_leader(Some(OTHER));
+    for store in [&store, &applier] {
+        let mut write = new_call(put("k", "v"));
+        admission(store).step(&mut write, ms(0), following, Input::Begin);
+        let answer = Answer::Put { revision: applier.revision(), created: true, version: 1 };
+        let input = Input::Forwarded(ForwardResult::Answered(Ok(answer.clone())));
+        let step = admission(store).step(&mut write, ms(1), following, input);
+        assert_eq!(step, Step::Answer(Ok(answer)));
+    }
+    let begin = |store, request, view| {
+        admission(store).step(&mut new_call(request), ms(1), view, Input::Begin)
+    };
+    let (level, cut_off) = (ReadLevel::Stale { max_stale: None }, &view_with_leader(None));
+    let other_key = Request::Get { key: bytes("other"), revision: None, level };
+    assert_eq!(begin(&store, other_key, following), Step::Read);
+    assert_eq!(begin(&store, stale_get(None), cut_off), Step::Read);
+    assert_eq!(begin(&applier, stale_get(None), following), Step::Read);
+
+    let mut read = new_call(stale_get(None));
+    let mut step = |millis, input| admission(&store).step(&mut read, ms(millis), following, input);
+    assert_eq!(step(1, Input::Begin), wait_until_ms(2));
+    assert_eq!(step(500, Input::Waited), wait_until_ms(501));
+    assert_eq!(step(501, Input::Waited), Step::Read);
+}

@@ -4,6 +4,7 @@
 
 mod encoding;
 pub mod env;
+pub(crate) mod foreign;
 pub mod json;
 
 use std::fmt::Display;

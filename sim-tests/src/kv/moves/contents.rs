@@ -19,7 +19,7 @@ use crate::rules::{CheckResult, Rule, ensure};
 /// The contents of some slots in one store.
 pub(super) struct Contents {
     /// Each key with its record, and with the id and the time to live of its lease.
-    keys: BTreeMap<Bytes, (Record, Option<(u64, u64)>)>,
+    pub keys: BTreeMap<Bytes, (Record, Option<(u64, u64)>)>,
     /// The leases that were granted for keys of the slots, by lease id.
     pub leases: BTreeMap<u64, LeaseInfo>,
 }

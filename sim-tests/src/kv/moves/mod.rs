@@ -170,7 +170,12 @@ impl MoveChecker {
             let reply = store.apply(position, logged);
             let has_added_lease = lease_count_before < store.view().lease_count();
             let keys = routing_keys(&command);
-            let Some(first_key) = keys.iter().flatten().next() else { return Ok(()) };
+            let Some(first_key) = keys.iter().flatten().next() else {
+                if let (Reply::Granted { id, .. }, true) = (&reply, has_added_lease) {
+                    self.clusters[usize::from(cluster.0)].lease_slots.remove(id);
+                }
+                return Ok(());
+            };
             let slot = self.initial_map.slot(first_key);
             if let (Reply::Granted { id, .. }, true) = (&reply, has_added_lease) {
                 self.clusters[usize::from(cluster.0)].lease_slots.insert(*id, slot);
@@ -372,9 +377,15 @@ impl MoveChecker {
             MoveEvent::Frozen(id) => {
                 let slots = self.tracker.slots_of(id);
                 state.blocking_periods.push(new_period(id, slots));
+                // A lease without a routing key takes its first key as one.
+                let (map, mut lease_slots) = (&self.initial_map, state.lease_slots.clone());
+                for (key, (record, _)) in state.contents(map, slots, &lease_slots).keys {
+                    if record.lease != 0 {
+                        lease_slots.entry(record.lease).or_insert(map.slot(&key));
+                    }
+                }
                 let (store, contents) =
-                    (state.store.view(), state.contents(&self.initial_map, slots));
-                let lease_slots = state.lease_slots.clone();
+                    (state.store.view(), state.contents(map, slots, &lease_slots));
                 let frozen = FrozenSlots { store, contents, lease_slots, is_released: false };
                 self.frozen_moves.insert(id.clone(), frozen);
             }
@@ -403,9 +414,11 @@ impl MoveChecker {
             self.marks.hit(CoverageMark::LeaseMoved);
         }
         let destination = &self.clusters[usize::from(destination_cluster.0)];
-        source
-            .contents
-            .check_same_at_destination(&destination.contents(&self.initial_map, slots))?;
+        source.contents.check_same_at_destination(&destination.contents(
+            &self.initial_map,
+            slots,
+            &destination.lease_slots,
+        ))?;
 
         let mut destination_store = destination.store.view();
         let must_have_kept_answer = |it: &&RetryableWrite| {
@@ -507,8 +520,13 @@ impl MoveChecker {
 }
 
 impl ClusterState {
-    fn contents(&self, map: &ShardMap, slots: &[Slot]) -> Contents {
-        let leases = self.lease_slots.iter().filter(|(_, slot)| slots.contains(slot));
+    fn contents(
+        &self,
+        map: &ShardMap,
+        slots: &[Slot],
+        lease_slots: &BTreeMap<u64, Slot>,
+    ) -> Contents {
+        let leases = lease_slots.iter().filter(|(_, slot)| slots.contains(slot));
         Contents::of(&self.store, |key| slots.contains(&map.slot(key)), leases.map(|(id, _)| *id))
     }
 }

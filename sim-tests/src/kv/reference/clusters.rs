@@ -176,7 +176,10 @@ impl ReferenceStore {
 
     /// Whether the lease with this internal number must not change, because its slot is frozen.
     pub(super) fn is_lease_frozen(&self, lease_number: u64) -> bool {
-        self.leases.get(&lease_number).is_some_and(|lease| self.is_frozen(&lease.routing_key))
+        self.leases
+            .get(&lease_number)
+            .and_then(Lease::anchor)
+            .is_some_and(|key| self.is_frozen(key))
     }
 
     /// The sum of the hashes of the served slots. The answer to a list request contains this sum.
@@ -229,15 +232,18 @@ impl ReferenceStore {
         let map = Arc::clone(&self.slots_mut().map);
         let is_moving = |key: &Bytes| moved.slots.contains(&map.slot(key));
         let is_partly_moving = |lease: &&Lease| {
-            lease.keys.iter().any(|key| is_moving(key) != is_moving(&lease.routing_key))
+            lease.keys.iter().any(|key| is_moving(key) != lease.anchor().is_some_and(is_moving))
         };
         if let Some(Lease { id, keys, .. }) = self.leases.values().find(is_partly_moving) {
             return Err(lease_error(format!("only a part of lease {id} with {keys:?} is frozen")));
         }
         moved.records = self.records.clone();
         moved.records.retain(|key, _| is_moving(key));
-        moved.leases =
-            self.leases.values().filter(|lease| is_moving(&lease.routing_key)).cloned().collect();
+        let with_routing_key = |lease: &Lease| {
+            let routing_key = lease.anchor().filter(|key| is_moving(key))?.clone();
+            Some(Lease { routing_key, ..lease.clone() })
+        };
+        moved.leases = self.leases.values().filter_map(with_routing_key).collect();
         moved.leases.sort_by_key(|lease| lease.id);
         Ok(())
     }
@@ -249,7 +255,9 @@ impl ReferenceStore {
         frozen.retain(|slot| !moved.slots.contains(slot));
         let map = Arc::clone(map);
         self.records.retain(|key, _| !moved.slots.contains(&map.slot(key)));
-        self.leases.retain(|_, lease| !moved.slots.contains(&map.slot(&lease.routing_key)));
+        self.leases.retain(|_, lease| {
+            lease.anchor().is_none_or(|key| !moved.slots.contains(&map.slot(key)))
+        });
         self.revision += 1;
         self.record_move(&moved.slots);
         moved.source_revision = self.revision;

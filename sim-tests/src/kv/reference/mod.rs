@@ -59,12 +59,19 @@ struct Lease {
     /// The id that clients use. A key that is written with a TTL gets a lease of its own, which
     /// clients do not see. Such a lease has the id 0.
     id: u64,
-    /// The key that determines the lease's slot. The lease moves with that slot.
+    /// The key that the lease was granted for; empty if there is none.
     routing_key: Bytes,
     ttl: Duration,
     keys: BTreeSet<Bytes>,
     /// The earliest time at which the real store can have granted or last renewed the lease.
     renewed_at: Time,
+}
+
+impl Lease {
+    /// The key whose slot the lease moves with.
+    fn anchor(&self) -> Option<&Bytes> {
+        Some(&self.routing_key).filter(|key| !key.is_empty()).or(self.keys.first())
+    }
 }
 
 /// A part of a transaction that has one result.

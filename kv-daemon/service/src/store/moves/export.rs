@@ -4,7 +4,7 @@
 //! end the source either releases the slots (gives up their ownership), or cancels the move and
 //! keeps the slots.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -16,7 +16,6 @@ use super::ExportStep;
 use super::piece::{MovedRecord, Piece, Trailer};
 use crate::request::Reason;
 use crate::shard_messages::{Cursor, Position};
-use crate::store::leases::Lease;
 use crate::store::ordered_map::OrderedMap;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 use crate::store::{Store, codec};
@@ -96,7 +95,11 @@ impl Store {
     pub(super) fn apply_export(&mut self, id: &MoveId, step: ExportStep) {
         match step {
             ExportStep::Begin { slots, epoch } => {
-                let pinned_slots = self.slots_pinned_by_leases();
+                // Only the slots that the move would have without leases count as moving.
+                let mut trial = self.ownership.as_deref().cloned();
+                trial.iter_mut().for_each(|it| it.begin_export(id, &slots, epoch, |_| None));
+                let moving = trial.iter().flat_map(|it| it.exported_slots(id)).map(|it| it.0);
+                let pinned_slots = self.slots_pinned_by_leases(&moving.collect());
                 let pinning_lease_of = |slot| pinned_slots.get(&slot).copied();
                 self.change_ownership(None, |it| {
                     it.begin_export(id, &slots, epoch, pinning_lease_of)
@@ -110,8 +113,8 @@ impl Store {
             ExportStep::Freeze => {
                 // Check the leases again: since the export began, a lease might have gained a key
                 // that keeps one of the slots from moving.
-                let (pinned_slots, slots) =
-                    (self.slots_pinned_by_leases(), self.exported_slots(id));
+                let slots = self.exported_slots(id);
+                let pinned_slots = self.slots_pinned_by_leases(&slots);
                 self.change_ownership(None, |it| {
                     match slots.iter().find_map(|slot| pinned_slots.get(slot)) {
                         Some(lease_id) => it.cancel(id, CancelReason::Lease(*lease_id)),
@@ -121,9 +124,7 @@ impl Store {
             }
             ExportStep::Release => {
                 if self.export_state(id) == Some(ExportState::Frozen) {
-                    let slots = self.exported_slots(id);
-                    let lease_numbers = self.leases_in(&slots).map(|(number, _)| number);
-                    Vec::from_iter(lease_numbers).into_iter().for_each(|it| self.leases.remove(it));
+                    self.release_leases(&self.exported_slots(id));
                 }
                 // The release records the revision that the store will have afterwards:
                 // `set_ownership` raises the revision by one when the cluster gives up slots.
@@ -205,12 +206,9 @@ impl Store {
             && piece.is_up_to_date
             && state == ExportState::Frozen
         {
-            let with_keys = |(number, lease): (u64, &Lease)| {
-                (lease.clone(), self.leases.keys(number).cloned().collect())
-            };
             piece.trailer = Some(Trailer {
                 slots: ownership.exported_slots(id),
-                leases: self.leases_in(&slots).map(with_keys).collect(),
+                leases: self.leases_to_send(&slots),
                 digest: initial_digest ^ changed_keys.digest_change,
             });
         }
@@ -231,39 +229,6 @@ impl Store {
     fn exported_slots(&self, id: &MoveId) -> BTreeSet<Slot> {
         let exported = self.ownership.iter().flat_map(|ownership| ownership.exported_slots(id));
         exported.map(|(slot, _)| slot).collect()
-    }
-
-    fn slot_of_lease(&self, lease: &Lease) -> Option<Slot> {
-        Some(self.ownership.as_ref()?.shard_map().slot(lease.routing_key.as_ref()?.as_bytes()))
-    }
-
-    /// The leases that belong to these slots, each with its internal number (not its id). A lease
-    /// belongs to the slot of its routing key, which is the key that the client named when it
-    /// requested the lease.
-    fn leases_in(&self, slots: &BTreeSet<Slot>) -> impl Iterator<Item = (u64, &Lease)> {
-        let is_in_slots =
-            |lease| self.slot_of_lease(lease).is_some_and(|slot| slots.contains(&slot));
-        self.leases.client_leases().filter(move |(_, lease)| is_in_slots(lease))
-    }
-
-    /// The slots that cannot move, each with the id of a lease that prevents the move.
-    ///
-    /// A client renews a lease in only one cluster, so the lease and all its keys must stay
-    /// together. For example, if a lease belongs to slot 1 and has a key in slot 2, then moving
-    /// either slot would separate the key from the lease. Both slots are therefore pinned.
-    fn slots_pinned_by_leases(&self) -> BTreeMap<Slot, u64> {
-        let mut pinned_slots = BTreeMap::new();
-        let Some(ownership) = &self.ownership else { return pinned_slots };
-        for (number, lease) in self.leases.client_leases() {
-            let lease_slot = self.slot_of_lease(lease);
-            let key_slots =
-                self.leases.keys(number).map(|it| ownership.shard_map().slot(it.as_bytes()));
-            for slot in key_slots.filter(|slot| Some(*slot) != lease_slot) {
-                pinned_slots
-                    .extend(lease_slot.into_iter().chain([slot]).map(|slot| (slot, lease.id)));
-            }
-        }
-        pinned_slots
     }
 }
 

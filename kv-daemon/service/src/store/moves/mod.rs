@@ -7,6 +7,7 @@
 //!   (see the module `piece`).
 //! - `import`: the destination adds the pieces to its store, where the keys stay hidden until the
 //!   destination serves their slots.
+//! - `leases`: which slots can only move together.
 //! - `boundaries`: both clusters remember at which revision a slot arrived or left, because the
 //!   slot's history stays with the source.
 //!
@@ -16,6 +17,7 @@
 pub(crate) mod boundaries;
 mod export;
 mod import;
+pub(crate) mod leases;
 mod piece;
 
 use std::collections::BTreeMap;
@@ -36,6 +38,7 @@ use self::import::OpenImport;
 pub(crate) use self::piece::with_values_taken;
 use super::command::Reply;
 use super::files::Prepared;
+use super::ordered_map::OrderedMap;
 use super::record::{COUNTER_MAX, Key};
 use super::{Store, codec};
 pub use crate::shard_messages::{Cursor, ExportStep, ImportError, ImportTotals};
@@ -88,6 +91,9 @@ pub(crate) struct Moves {
     /// revision.
     pub source_revision_max: u64,
     import_totals: Arc<ImportTotals>,
+    /// The routing keys that leases got when they left, by id. A snapshot has them after this struct.
+    #[serde(skip)]
+    departed_leases: OrderedMap<u64, Key>,
 }
 
 impl MoveCommand {

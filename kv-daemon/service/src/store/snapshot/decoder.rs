@@ -340,10 +340,11 @@ impl SnapshotDecoder {
                 let invalid_extras = |why: &dyn Display| {
                     malformed(format_args!("invalid leases, answers or moves: {why}"))
                 };
-                let mut extras: Extras =
-                    codec::decode(&field).map_err(|why| invalid_extras(&why))?;
+                let (mut extras, rest): (Extras, _) =
+                    codec::decode_start(&field).map_err(|why| invalid_extras(&why))?;
                 extras.moves.validate().map_err(|why| invalid_extras(&why))?;
                 self.store.moves = extras.moves;
+                self.store.read_departed_leases(rest).map_err(|why| invalid_extras(&why))?;
                 self.hold_references(&mut extras.answers)?;
                 self.store.leases =
                     Leases::restore(extras.leases).map_err(|why| invalid_extras(&why))?;

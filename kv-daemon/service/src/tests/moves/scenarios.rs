@@ -4,6 +4,8 @@
 //! slots (it refuses writes to them). Once the destination is *ready* (it has all data), the source
 //! *releases* the slots (it gives them away), and later *drops* (deletes) their keys.
 
+use std::collections::BTreeMap;
+
 use carp::Pace;
 use carp::moves::CancelReason;
 
@@ -13,7 +15,9 @@ use crate::request::{Outcome, Reason};
 use crate::store::Compacted;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::KeyOrRange;
+use crate::store::level::encode_raise;
 use crate::store::moves::ImportError;
+use crate::store::moves::leases::slots_held_back;
 use crate::store::ownership::WrongCluster;
 use crate::store::record::COUNTER_MAX;
 use crate::store::snapshot::SnapshotEncoder;
@@ -302,6 +306,49 @@ fn a_lease_that_spans_slots_blocks_their_move_until_it_ends() {
         clusters.apply(A, &LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode());
         clusters.finish_moves();
     }
+}
+
+/// Leases without a routing key: one with a key in each of the four slots, which move two at a time.
+#[test]
+fn from_level_6_a_lease_goes_with_its_keys_and_is_found_there() {
+    for key_count in [1, 4] {
+        let mut clusters = Clusters::new();
+        clusters.apply(A, &encode_raise(6));
+        let (map, tags) = (clusters.map(A), (0..100).map(|n| format!("{{{n}}}")));
+        let keys = BTreeMap::from_iter(tags.map(|tag| (map.slot(tag.as_bytes()), tag)));
+        let keys = Vec::from_iter(keys.into_values().take(key_count));
+        clusters.apply(A, &grant_command(7, ""));
+        for key in &keys {
+            clusters.apply(A, &put_with_expiry(key, "1", Expiry::WithLease { id: 7 }));
+        }
+        clusters.plan_move_from_a_to_b();
+        clusters.run_importer_step(B);
+        if 2 < key_count {
+            assert_eq!(
+                clusters.import_until_failure(),
+                ImportError::Cancelled(CancelReason::Lease(7))
+            );
+            clusters.apply(B, &MoveCommand::DropKeys.encode());
+        }
+        clusters.import_until(B, &keys[0], SlotState::Ready);
+        let revoke = LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode();
+        assert_eq!(clusters.apply(A, &revoke), FROZEN_REPLY);
+        clusters.finish_moves();
+        assert_eq!(clusters.store_view(B).lease_info(7).unwrap().key_count, key_count as u64);
+        assert_eq!(clusters.apply(A, &revoke), Reply::WrongCluster(WrongCluster::Elsewhere));
+        let key = clusters.store_view(A).key_of_departed_lease(7).unwrap();
+        assert_eq!(map.slot(&key), map.slot(keys.iter().min().unwrap().as_bytes()));
+        clusters.apply(A, &grant_command(7, ""));
+        assert_eq!(clusters.store_view(A).key_of_departed_lease(7), None, "the id is used again");
+    }
+}
+
+#[test]
+fn a_slot_that_stays_holds_back_a_chain_of_leases() {
+    let slots = Vec::from_iter(SlotBits::new(3).unwrap().all_slots());
+    let ties = [(1, [0, 1]), (2, [1, 2]), (3, [3, 4])];
+    let ties = ties.map(|(id, tied)| (id, tied.map(|it| slots[it]).into()));
+    assert_eq!(slots_held_back(&ties, |it| it != slots[0]), [(slots[1], 1), (slots[2], 2)].into());
 }
 
 #[test]
