@@ -157,6 +157,12 @@ fn foreign_problem(response: &HttpResponse) -> Problem {
     let title = match (status, response.header(&LOCATION)) {
         _ if asks_for_tls(response) => NEEDS_TLS.to_owned(),
         (413, _) => "too large for a proxy: raise its limit (client_max_body_size in nginx)".into(),
+        // The words of Go's HTTP server.
+        (404, _) if response.body.starts_with(b"404 page not found") => {
+            "status 404: this is not raft-kv. If it is etcd, use etcdctl; `etcdctl make-mirror` \
+             copies its keys and changes to raft-kv (docs/move-from-etcd.md)"
+                .into()
+        }
         (300..=399, Some(url)) => format!("status {status}, a redirect to {url}"),
         _ => String::new(),
     };

@@ -1,11 +1,13 @@
 //! Reads a value a chunk at a time, and resumes after a broken connection. It never joins the bytes
 //! of two revisions, and never ends early without an error.
 
+use std::time::Duration;
+
 use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONTENT_RANGE, HeaderValue, IF_RANGE, RANGE};
+use hyper::header::{CONTENT_RANGE, HeaderName, HeaderValue, IF_RANGE, RANGE};
 use tokio::time::timeout;
 
 use crate::classify::RequestKind;
@@ -13,6 +15,8 @@ use crate::keys::{etag, get_request, parse_record};
 use crate::pool::HttpRequest;
 use crate::retry::{Target, Transfer};
 use crate::{Client, Error, ReadLevel, Record, ServerUrl};
+
+static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 
 /// How often in a row a download is resumed without getting a new byte.
 const RESUMPTIONS_MAX: u32 = 3;
@@ -32,6 +36,7 @@ pub struct ValueStream {
 #[derive(Debug)]
 struct Answer {
     record: Record,
+    time_to_live: Option<Duration>,
     position: u64,
     size: u64,
     /// A short body has arrived whole.
@@ -76,7 +81,9 @@ impl Client {
                 .ok_or_else(wrong_range)?,
             _ => 0,
         };
-        Ok(parse_record(response)?.map(|record| Answer::new(record, position, unread)))
+        let time_to_live = response.numeric_header(&TTL).map(Duration::from_millis);
+        let answer = |record| Answer { time_to_live, ..Answer::new(record, position, unread) };
+        Ok(parse_record(response)?.map(answer))
     }
 }
 
@@ -84,6 +91,12 @@ impl ValueStream {
     /// The key's revisions and lease. The field `value` is empty.
     pub fn record(&self) -> &Record {
         &self.answer.record
+    }
+
+    /// The whole time to live of the key or its lease. `None` if the key is permanent, and with
+    /// [`Protocol::Grpc`](crate::Protocol::Grpc).
+    pub fn time_to_live(&self) -> Option<Duration> {
+        self.answer.time_to_live
     }
 
     /// The length of the whole value, in bytes.
@@ -142,7 +155,8 @@ impl Answer {
     fn new(mut record: Record, position: u64, unread: Option<(ServerUrl, Incoming)>) -> Answer {
         let buffered = std::mem::take(&mut record.value);
         let length = unread.as_ref().map_or(buffered.len() as u64, |it| it.1.size_hint().lower());
-        Answer { record, position, size: position.saturating_add(length), buffered, unread }
+        let size = position.saturating_add(length);
+        Answer { record, time_to_live: None, position, size, buffered, unread }
     }
 
     /// Must not be called at the end of the value.

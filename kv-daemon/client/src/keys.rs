@@ -324,6 +324,28 @@ pub(super) fn push_read_level(path_and_query: &mut String, level: ReadLevel) {
     }
 }
 
+/// The revision at which the history of a cluster begins; 0 if it lacks nothing. `key` is any key that
+/// the client may read.
+pub async fn oldest_revision(client: &Client, key: &[u8]) -> Result<u64, Error> {
+    let mut request = get_request(key, ReadLevel::Linearizable);
+    push_param(&mut request.path_and_query, "rev", b"1");
+    let mut failure = String::from("no server is known");
+    for server in client.known_servers() {
+        match client.request_to_server(&server, request.clone()).await {
+            Ok(response) if matches!(response.status.as_u16(), 200 | 404) => return Ok(0),
+            Ok(response) => match parse_json::<serde_json::Value>(&response)
+                .ok()
+                .and_then(|it| it["oldest_revision"].as_u64())
+            {
+                Some(revision) => return Ok(revision),
+                None => failure = crate::classify::problem_from_response(&response).to_string(),
+            },
+            Err(error) => failure = error.to_string(),
+        }
+    }
+    Err(Error::Unavailable(failure))
+}
+
 /// Reads the JSON of an answer.
 pub(super) fn parse_json<T: DeserializeOwned>(response: &HttpResponse) -> Result<T, Error> {
     serde_json::from_slice(&response.body).map_err(|error| Error::InvalidAnswer(error.to_string()))

@@ -99,6 +99,7 @@ pub mod tls_errors;
 #[doc(hidden)]
 pub mod token;
 pub mod transaction;
+mod trust;
 mod upload;
 #[doc(hidden)]
 pub mod url;
@@ -333,4 +334,8 @@ impl Client {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::grpc::coalesced::Coalesced;
+    pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases};
+    pub use crate::keys::oldest_revision;
+    pub use crate::shard_map::{blocking_leases, plan_with_map};
+    pub use crate::trust::Trust;
 }

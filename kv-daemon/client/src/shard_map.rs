@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
+use crate::json::blocking_leases::BlockingLeases;
 use crate::json::map_changes::{
     AddClusterRequest, ClusterWeight, LimitRequest, PlanRequest, UpdateClusterRequest,
 };
@@ -54,14 +55,7 @@ impl Client {
     /// # Errors
     /// [`Error::InvalidRequest`] if the change is not possible.
     pub async fn plan_change(&self, change: &Change) -> Result<PlannedChange, Error> {
-        let body = match change.clone() {
-            Change::Add(member) => PlanRequest::Add(member_json(&member)),
-            Change::Drain(id) => PlanRequest::Drain(id),
-            Change::Remove(id) => PlanRequest::Remove(id),
-            Change::Weight(id, weight) => PlanRequest::Weight(ClusterWeight { id, weight }),
-        };
-        let request = json_request(Method::POST, "/carp/plan", &body);
-        parse_json(&self.request(None, RequestKind::Read, request).await?)
+        Ok(plan_with_map(self, change).await?.0)
     }
 
     /// Changes the shard map. Returns once the new map is committed; the slots move afterwards (see
@@ -147,6 +141,30 @@ impl Client {
 
 fn member_json(member: &Member) -> AddClusterRequest {
     AddClusterRequest { id: member.id.clone(), urls: member.urls.clone(), weight: member.weight }
+}
+
+/// Like [`Client::plan_change`], with the changed map if this client can read it.
+pub async fn plan_with_map(
+    client: &Client,
+    change: &Change,
+) -> Result<(PlannedChange, Option<ShardMap>), Error> {
+    let body = match change.clone() {
+        Change::Add(member) => PlanRequest::Add(member_json(&member)),
+        Change::Drain(id) => PlanRequest::Drain(id),
+        Change::Remove(id) => PlanRequest::Remove(id),
+        Change::Weight(id, weight) => PlanRequest::Weight(ClusterWeight { id, weight }),
+    };
+    let request = json_request(Method::POST, "/carp/plan", &body);
+    let response = client.request(None, RequestKind::Read, request).await?;
+    let map = parse_json::<serde_json::Value>(&response)?["map"].to_string();
+    Ok((parse_json(&response)?, ShardMap::from_json(map.as_bytes()).ok()))
+}
+
+/// The leases of all clusters that would keep slots from moving as `map` plans it.
+pub async fn blocking_leases(client: &Client, map: &ShardMap) -> Result<BlockingLeases, Error> {
+    let mut request = HttpRequest::new(Method::POST, "/carp/leases");
+    request.body = Bytes::from(map.to_json());
+    parse_json(&client.request(None, RequestKind::Read, request).await?)
 }
 
 fn json_request(method: Method, path: &str, body: &impl Serialize) -> HttpRequest {

@@ -14,6 +14,7 @@ use crate::pem::{read_certificates, read_key};
 use crate::reloadable::Reloadable;
 use crate::stream::Stream;
 use crate::tls_errors::{PREFIX, Side};
+use crate::trust::Trust;
 
 /// The name of HTTP in the TLS handshake (ALPN).
 #[doc(hidden)]
@@ -121,18 +122,15 @@ impl ClientTls {
 }
 
 fn client_config(files: &TlsFiles, protocol: &[u8]) -> Result<ClientConfig, String> {
-    let authorities = match &files.authorities {
-        Some(path) => read_authorities(path)?,
-        None => {
-            let mut store = RootCertStore::empty();
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            store
-        }
+    let trust = match &files.authorities {
+        Some(path) => Trust::read(path)?,
+        None => Trust::new(rustls_native_certs::load_native_certs().certs),
     };
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
-        .with_root_certificates(authorities);
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(trust));
     let mut config = match &files.client_certificate {
         None => builder.with_no_client_auth(),
         Some(client_files) => {
@@ -160,11 +158,7 @@ pub fn crypto_provider() -> Arc<CryptoProvider> {
 #[doc(hidden)]
 #[allow(clippy::ptr_arg, reason = "the signature of a release")]
 pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
-    let mut store = RootCertStore::empty();
-    for certificate in read_certificates(path)? {
-        store.add(certificate).map_err(|error| format!("{}: {error}", path.display()))?;
-    }
-    Ok(store)
+    Ok(Trust::read(path)?.roots().clone())
 }
 
 /// Reads a certificate and its key.

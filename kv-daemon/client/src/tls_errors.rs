@@ -92,8 +92,8 @@ pub fn certificate_problem(error: &CertificateError, ca: &str) -> String {
             format!("needs this host as a subjectAltName, as from `kv dev certs DIR HOST`: {error}")
         }
         _ if is("CaUsedAsEndEntity") => format!(
-            "is self-signed as a CA (CA:TRUE): use one that a CA in {ca} has signed, as from \
-             `kv dev certs`"
+            "is a CA (CA:TRUE): give exactly this certificate with {ca}, or use one that a CA has \
+             signed, as from `kv dev certs`"
         ),
         _ if is("UnsupportedCertVersion") => {
             "is of X.509 version 1: issue it again, with a subjectAltName".to_owned()

@@ -2,6 +2,7 @@
 //! role, and translates the arguments and the result. `kv_service::admin` has the errors.
 
 pub mod backup;
+pub mod blocking_leases;
 pub mod digest;
 mod forward;
 pub mod join;

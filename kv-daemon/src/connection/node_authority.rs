@@ -3,25 +3,25 @@
 //! The CA of the clients may be signed by `--peer-ca`, or the other way round. So a certificate is a
 //! node's only if it leads to `--peer-ca` without passing through `--tls-client-ca`.
 
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use std::path::PathBuf;
+
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error, RootCertStore};
 
 use super::validity::Validity;
 use crate::config::security::SecurityConfig;
+use kv_client::internal::Trust;
 use kv_client::reloadable::Reloadable;
-use kv_client::tls::{
-    CertificateFiles, ChainCheck, crypto_provider, read_authorities, read_certificate_and_key,
-};
+use kv_client::tls::{CertificateFiles, ChainCheck, read_certificate_and_key};
 use kv_client::tls_errors::certificate_problem;
 
 #[derive(Debug)]
 pub struct NodeAuthority(pub Reloadable<Authorities>);
 
 pub struct Authorities {
-    of_nodes: RootCertStore,
-    of_clients: RootCertStore,
+    of_nodes: Trust,
+    of_clients: Trust,
     pub validities: Vec<Validity>,
     /// Why others would refuse the certificates of this node, apart from their times.
     pub flaws: Vec<String>,
@@ -53,14 +53,15 @@ impl ChainCheck for NodeAuthority {
 impl Authorities {
     /// Fails if clients and nodes have a CA in common, and so cannot be told apart.
     pub fn read(config: &SecurityConfig) -> Result<Authorities, String> {
-        let read = |path: Option<_>| path.map_or(Ok(RootCertStore::empty()), read_authorities);
+        let read =
+            |path: Option<&PathBuf>| path.map_or(Ok(Trust::new(Vec::new())), |it| Trust::read(it));
         let authorities = Authorities {
             of_nodes: read(config.node_tls.as_ref().map(|it| &it.ca_file))?,
             of_clients: read(config.client_tls.as_ref().and_then(|(_, ca)| ca.as_ref()))?,
             validities: Vec::new(),
             flaws: Vec::new(),
         };
-        if authorities.has_client_key(&authorities.of_nodes) {
+        if authorities.has_client_key(authorities.of_nodes.roots()) {
             let why = "--tls-client-ca and --peer-ca have the same authority, so every client could \
                 act as a node: sign client certificates with a different authority";
             return Err(why.to_owned());
@@ -70,7 +71,9 @@ impl Authorities {
 
     fn has_client_key(&self, store: &RootCertStore) -> bool {
         let mut keys = store.roots.iter().map(|it| &it.subject_public_key_info);
-        keys.any(|key| self.of_clients.roots.iter().any(|it| it.subject_public_key_info == *key))
+        keys.any(|key| {
+            self.of_clients.roots().roots.iter().any(|it| it.subject_public_key_info == *key)
+        })
     }
 
     /// For a chain that leads to `--peer-ca`.
@@ -87,12 +90,7 @@ impl Authorities {
     /// A node is both a server and a client of the other nodes.
     fn verify_node(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
         verify_server(chain, &self.of_nodes)?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(
-            self.of_nodes.clone().into(),
-            crypto_provider(),
-        );
-        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map(drop)
+        self.of_nodes.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map(drop)
     }
 
     /// Examines the certificates of this node. Only warns, because the other side decides: it may have
@@ -100,8 +98,15 @@ impl Authorities {
     fn with_own(self, config: &SecurityConfig) -> Authorities {
         let chain_of = |own: &CertificateFiles| read_certificate_and_key(own).ok().map(|it| it.0);
         let of_clients = config.client_tls.as_ref().and_then(|(own, _)| {
-            match verify_server(&chain_of(own)?, &RootCertStore::empty()) {
-                Err(Error::InvalidCertificate(why)) if why != CertificateError::UnknownIssuer => {
+            // Clients may trust exactly this certificate.
+            let chain = chain_of(own)?;
+            match verify_server(&chain, &Trust::new(chain[..1].to_vec())) {
+                Err(Error::InvalidCertificate(why))
+                    if !matches!(
+                        why,
+                        CertificateError::UnknownIssuer | CertificateError::BadSignature
+                    ) =>
+                {
                     Some((
                         "--tls-cert",
                         own,
@@ -143,9 +148,7 @@ fn is_timing(error: &CertificateError) -> bool {
     )
 }
 
-fn verify_server(chain: &[CertificateDer<'_>], roots: &RootCertStore) -> Result<(), Error> {
+fn verify_server(chain: &[CertificateDer<'_>], trust: &Trust) -> Result<(), Error> {
     let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-    let (own, now) = (ParsedCertificate::try_from(own)?, UnixTime::now());
-    let algorithms = crypto_provider().signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&own, roots, intermediates, now, algorithms)
+    trust.verify_server_chain(own, intermediates, UnixTime::now())
 }

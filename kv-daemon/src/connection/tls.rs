@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustls::ServerConfig;
 use rustls::pki_types::UnixTime;
-use rustls::server::{Acceptor, WebPkiClientVerifier};
+use rustls::server::Acceptor;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -22,11 +22,12 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use super::node_authority::{Authorities, NodeAuthority};
 use crate::config::security::{PeerCertificates, SecurityConfig};
+use kv_client::internal::Trust;
 use kv_client::reloadable::Reloadable;
 use kv_client::stream::Stream;
 use kv_client::tls::{
     ALPN_HTTP, CertificateFiles, ChainCheck, ClientTls, TlsFiles, crypto_provider,
-    read_authorities, read_certificate_and_key,
+    read_certificate_and_key,
 };
 use kv_client::tls_errors::{NEEDS_TLS, Side};
 
@@ -263,15 +264,7 @@ fn server_config(
         .map_err(|error| error.to_string())?;
     let builder = match authorities {
         None => builder.with_no_client_auth(),
-        Some(path) => {
-            let authorities = Arc::new(read_authorities(path)?);
-            let verifier =
-                WebPkiClientVerifier::builder_with_provider(authorities, crypto_provider());
-            let verifier = verifier.build();
-            builder.with_client_cert_verifier(
-                verifier.map_err(|error| format!("{}: {error}", path.display()))?,
-            )
-        }
+        Some(path) => builder.with_client_cert_verifier(Arc::new(Trust::read(path)?)),
     };
     let config = builder.with_single_cert(certificates, key);
     let mut config =

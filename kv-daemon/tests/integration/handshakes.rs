@@ -28,10 +28,11 @@ impl Certificates {
             let host = if name == "elsewhere" { "other.test" } else { "127.0.0.1" };
             let mut params = CertificateParams::new([host.to_owned()]).unwrap();
             params.distinguished_name.push(DnType::CommonName, name);
-            match name {
-                "root" | "middle" => params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained),
-                "expired" => params.not_after = rcgen::date_time_ymd(2001, 1, 1),
-                _ => {}
+            if matches!(name, "root" | "middle") || name.ends_with("-ca") {
+                params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            }
+            if name.starts_with("expired") {
+                params.not_after = rcgen::date_time_ymd(2001, 1, 1);
             }
             let key = KeyPair::generate().unwrap();
             let own =
@@ -48,7 +49,9 @@ impl Certificates {
         for name in ["of-root", "expired", "elsewhere"] {
             issue(name, Some(&root));
         }
-        issue("stranger", None);
+        for name in ["stranger", "own-ca", "other-ca", "expired-ca"] {
+            issue(name, None);
+        }
         Certificates(sandbox)
     }
 
@@ -122,6 +125,31 @@ fn a_client_is_never_a_node_whichever_ca_has_signed_the_other() {
     }
 }
 
+/// `openssl req -x509` makes such certificates.
+#[test]
+fn a_ca_serves_as_a_certificate_where_exactly_it_is_trusted() {
+    let files = Certificates::new();
+    let flags = format!("{} {} --tls-client-ca other-ca", tls("own-ca"), peer("own-ca", "own-ca"));
+    let first = files.start(&flags);
+    let second = files.start(&format!("{flags} --join {}", first.setup().address()));
+    let line = |node: &Daemon, ca: &str, own: &str| {
+        format!(
+            "-s https://{} --ca {ca} --cert {own} --cert-key {own}.key put k v",
+            node.setup().address()
+        )
+    };
+    wait_until("the write passes", || {
+        files.kv(&line(&second, "own-ca", "other-ca")).code == Some(0)
+    });
+    assert!(!first.stderr().contains("CA:TRUE"), "{}", first.stderr());
+    files.wait_for_refusal(&line(&first, "other-ca", "other-ca"), ["CA:TRUE", "--ca"]);
+    files
+        .wait_for_refusal(&line(&first, "own-ca", "own-ca"), ["refuses our certificate", "--cert"]);
+    let expired = files.start(&tls("expired-ca"));
+    files
+        .wait_for_refusal(&line(&expired, "expired-ca", "other-ca"), ["has expired", "--tls-cert"]);
+}
+
 #[test]
 fn a_refused_client_learns_why_and_that_nothing_was_written() {
     let files = Certificates::new();
@@ -151,7 +179,7 @@ fn a_client_says_what_is_wrong_with_the_server() {
     let files = Certificates::new();
     for (flags, texts, warning) in [
         (tls("stranger"), ["unknown issuer", "--ca"], ""),
-        (tls("root"), ["self-signed", "--tls-cert"], "--tls-cert root is self-signed"),
+        (tls("own-ca"), ["exactly this certificate", "--tls-cert"], ""),
         (tls("expired"), ["has expired", "--tls-cert"], "--tls-cert expired has expired"),
         (tls("elsewhere"), ["other.test", "subjectAltName"], ""),
         (String::new(), ["does not speak TLS", "http://"], ""),

@@ -79,6 +79,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("GET", "/carp/slots/1", "r"),
     ("GET", "/carp/stats", "r"),
     ("POST", "/carp/plan", "a"),
+    ("POST", "/carp/leases", "a"),
     ("POST", "/carp/check", "a"),
     ("POST", "/carp/members", "a"),
     ("PATCH", "/carp/members/x", "a"),

@@ -8,6 +8,7 @@ use super::params::*;
 use super::transaction::{Transaction, TransactionResult};
 use super::{Body, Operation, SchemaFn, body, json, optional};
 use crate::json::ReceivedPage;
+use crate::json::blocking_leases::BlockingLeases;
 use crate::json::keys::{DeletedKeys, WrittenKey};
 use crate::json::lease::*;
 use crate::json::map_changes::*;
@@ -43,7 +44,7 @@ enum MapView {
 pub const GET_KEY: Operation =
     Operation::new("GET", "get_key", "Read a value; with `Accept: application/json`, its Record")
         .with(&[ONE_KEY, CONSISTENCY, KEY_READ, ROUTING])
-        .returns(&[(200, BYTES), (206, BYTES), (304, None)]);
+        .returns(&[(200, BYTES), (206, BYTES), (304, None), (307, None)]);
 
 pub const PUT_KEY: Operation = Operation::new("PUT", "put_key", "Write a value")
     .with(&[ONE_KEY, KEY_WRITE, EXPIRY, IDEMPOTENCY, ROUTING])
@@ -238,6 +239,11 @@ pub const PLAN_CHANGE: Operation =
     Operation::new("POST", "plan_change", "Show what a change would move")
         .takes(json::<PlanRequest>())
         .returns(&[(200, json::<Plan>())]);
+
+pub const CHECK_LEASES: Operation =
+    Operation::new("POST", "check_leases", "List the leases that would block the moves of a map")
+        .takes(json::<ShardMap>())
+        .returns(&[(200, json::<BlockingLeases>())]);
 
 pub const ADD_CLUSTER: Operation = Operation::new("POST", "add_cluster", "Add an empty cluster")
     .takes(json::<AddClusterRequest>())

@@ -58,6 +58,8 @@ pub const CONSISTENCY: &[Param] = &[
 pub const KEY_READ: &[Param] = &[
     query("wait", DURATION, "how long to wait for a change; requires `index`"),
     query("index", NUMBER, "wait for a change newer than this revision; requires `wait`"),
+    query("redirect", FLAG, "redirect to the cluster that owns the key, if that is another one"),
+    response_header("Location", TEXT, "with 307: the same request at that cluster"),
     header("Range", TEXT, "only these bytes of the raw value, such as `bytes=0-99`"),
     header("If-Range", TEXT, "the whole value instead, unless it has this revision, in quotes"),
     response_header("KV-Create-Revision", NUMBER, "the revision at which the key was created"),

@@ -4,6 +4,7 @@
 //! Bytes that are not UTF-8 are encoded as base64, in a field with the suffix `_b64`.
 //! Alternatively, all values can be base64: see [`ValueEncoding`].
 
+pub(crate) mod blocking_leases;
 #[doc(hidden)]
 pub mod keys;
 pub mod lease;

@@ -197,6 +197,7 @@ fn dispatch<'a>(
         headers,
         can_skip_header_lookups,
         is_read,
+        is_head: *method == Method::HEAD,
         path_param,
         params,
         deadline,
@@ -209,6 +210,12 @@ fn dispatch<'a>(
     if writes_key
         && redirect::is_requested(&mut context)?
         && let Some(response) = redirect::to_leader(&context, path, query)
+    {
+        return Ok(Box::pin(std::future::ready(Ok(response))));
+    }
+    if is_read
+        && context.params.take_flag("redirect")?
+        && let Some(response) = redirect::to_owner(&context, path, query)?
     {
         return Ok(Box::pin(std::future::ready(Ok(response))));
     }

@@ -29,7 +29,8 @@ pub async fn respond(
     is_remote: bool,
 ) -> Result<Response, HttpError> {
     let length = record.value_length();
-    let range = requested_range(context.headers, &record);
+    // Ranges are defined only for GET (RFC 9110, 14.2).
+    let range = requested_range(context.headers, &record).filter(|_| !context.is_head);
     let mut response = match range.clone().unwrap_or(0..length) {
         part if part.is_empty() && range.is_some() => {
             let (status, title) =

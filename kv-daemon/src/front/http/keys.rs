@@ -28,7 +28,7 @@ use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
 use kv_client::json::{ItemJson, ValueEncoding};
-use kv_service::internal::Fault;
+use kv_service::internal::{Fault, parse_lease_id};
 use kv_service::params::BadParam;
 use kv_service::request::{
     Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
@@ -261,7 +261,8 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 /// Parses `?ttl=` or `?lease=`, which say how long a written key lives.
 fn take_expiry(context: &mut RequestContext<'_>) -> Result<Expiry, HttpError> {
     let ttl = context.params.take_text("ttl")?;
-    let lease = context.params.take_number("lease")?;
+    let lease = context.params.take_text("lease")?;
+    let lease = lease.map(|it| parse_lease_id(&it)).transpose().map_err(BadParam)?;
     match (ttl, lease) {
         (None, None) => Ok(Expiry::Never),
         (Some(ttl), None) => Ok(Expiry::After { ttl_ms: parse_ttl(&ttl)? }),

@@ -10,6 +10,7 @@ use super::request::{HttpError, RequestContext, bad_param, internal_error, parse
 use kv_client::headers::REVISION;
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
+use kv_service::internal::parse_lease_id;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 
@@ -96,6 +97,6 @@ async fn run_action(
 }
 
 fn parse_id(text: &str) -> Result<u64, HttpError> {
-    let id = text.parse().ok().filter(|id| *id != 0);
+    let id = parse_lease_id(text).ok().filter(|id| *id != 0);
     id.ok_or_else(|| bad_param(format!("`{text}` is not a lease id; give a positive number")))
 }

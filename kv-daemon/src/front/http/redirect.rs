@@ -1,12 +1,15 @@
 //! Answers a write request with an HTTP redirect to the leader, if the client asks for that with
-//! `?redirect` or `Prefer: redirect`. By default, a follower forwards the write itself.
+//! `?redirect` or `Prefer: redirect`. By default, a follower forwards the write itself. A read with
+//! `?redirect` is sent to the cluster of its key, since a long poll is not forwarded.
 
+use raft_core::node::random_bits;
 use warp::http::header::LOCATION;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::negotiation::prefers;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
+use crate::front::access::Role;
 
 /// Whether the client asks for a redirect. Consumes the query parameter `redirect`.
 pub fn is_requested(context: &mut RequestContext<'_>) -> Result<bool, HttpError> {
@@ -21,9 +24,27 @@ pub fn to_leader(context: &RequestContext<'_>, path: &str, query: &str) -> Optio
     if status.leader()? == context.node.me.node_id {
         return None;
     }
-    let leader_url = context.node.tls.leader_url(&status)?;
+    to_node(&context.node.tls.leader_url(&status)?, path, query)
+}
+
+/// The redirect to any node of the cluster that owns the key; `None` if that is this cluster.
+pub fn to_owner(
+    context: &RequestContext<'_>,
+    path: &str,
+    query: &str,
+) -> Result<Option<Response>, HttpError> {
+    let key = context.key()?;
+    context.check_key_access(&key, Role::Read)?;
+    let raft = context.node.raft().filter(|_| context.node.require_original().is_ok());
+    let moved = raft.and_then(|it| it.store.ownership()?.redirect(&key));
+    let urls = moved.map(|it| it.urls).unwrap_or_default();
+    let url = urls.get(random_bits() as usize % urls.len().max(1));
+    Ok(url.and_then(|url| to_node(url.trim_end_matches('/'), path, query)))
+}
+
+fn to_node(url: &str, path: &str, query: &str) -> Option<Response> {
     let separator = if query.is_empty() { "" } else { "?" };
-    let location = HeaderValue::try_from(format!("{leader_url}{path}{separator}{query}")).ok()?;
+    let location = HeaderValue::try_from(format!("{url}{path}{separator}{query}")).ok()?;
     // Unlike 301 and 302, the status 307 makes the client repeat the same method and body.
     let mut response = reply::empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, location);

@@ -318,7 +318,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             "there is no such lease",
             format!(
                 "Lease {id} has ended or was never granted. If several clusters share the shard \
-                 map, a lease belongs to one of them: set `key` to any key owned by that cluster."
+                 map, a lease belongs to one of them: give its keys the same {{tag}}, and name one \
+                 of them in each request about it (`?key=`, or `--key` in kv)."
             ),
         ),
         Reason::LeaseExists { id } => Problem::new(

@@ -66,6 +66,7 @@ pub struct RequestContext<'a> {
     pub can_skip_header_lookups: bool,
     /// Whether the method is GET or HEAD.
     pub is_read: bool,
+    pub is_head: bool,
     /// The part of the path that matches `{...}` of the route, still percent-encoded.
     pub path_param: &'a str,
     /// The query parameters that have not been read yet. The handler removes those that it knows,

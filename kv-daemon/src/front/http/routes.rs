@@ -279,6 +279,11 @@ pub static ROUTES: &[Route] = &[
         &[(api::PLAN_CHANGE, |it| Box::pin(change::plan(it)))],
     ),
     Route::new(
+        "/carp/leases",
+        "the leases that would block the moves of a map",
+        &[(api::CHECK_LEASES, |it| Box::pin(change::check_leases(it)))],
+    ),
+    Route::new(
         "/carp/members",
         "adds a cluster",
         &[(api::ADD_CLUSTER, |it| Box::pin(moves::add_cluster(it)))],

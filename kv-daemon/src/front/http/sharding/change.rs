@@ -2,12 +2,12 @@
 //! The shard map assigns each slot (group of keys) to a cluster.
 
 use carp::json::JSON_BYTES_MAX;
-use kv_client::headers::CLUSTER;
+use kv_client::headers::{CLUSTER, FORWARDED};
 use kv_client::json::map_changes::PlanRequest;
 use warp::http::HeaderValue;
 
 use super::require_shard_map;
-use crate::admin::shard_map;
+use crate::admin::{Admin, blocking_leases, shard_map};
 use crate::front::http::reply::Response;
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
 
@@ -45,6 +45,16 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let change: PlanRequest = parse_json(&text, example)?;
     let plan = shard_map::plan(context.local_admin()?, change.into()).await?;
     Ok(context.json(&plan.to_json_for_all_releases()))
+}
+
+/// `POST /carp/leases`: the request body is a shard map, such as that of a plan.
+pub async fn check_leases(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let text = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
+    let is_forwarded = context.headers.contains_key(&FORWARDED);
+    let admin = Admin { is_forwarded, ..context.local_admin()? };
+    let found = blocking_leases::find(admin, text).await?;
+    Ok(context.json(&found))
 }
 
 /// `POST /carp/check`: asks a node of every cluster for its map and compares it with ours. The

@@ -1,0 +1,60 @@
+//! Finds the leases, in all clusters, that would keep slots from moving as a shard map plans it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::ShardMap;
+use futures_util::future::join_all;
+use hyper::Method;
+use kv_client::headers::FORWARDED;
+use kv_client::internal::{BlockingLease, BlockingLeases};
+use kv_client::pool::HttpRequest;
+use kv_service::admin::AdminError;
+use kv_service::admin::map_change::explain_map_error;
+use kv_service::internal::leases_blocking;
+
+use super::map_change::first_map;
+use super::{Admin, compute};
+
+const LISTED_LEASES_MAX: usize = 100;
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A forwarded call covers only this cluster.
+pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, AdminError> {
+    let (ownership, store) = (admin.raft.store.ownership(), admin.raft.whole_view()?);
+    let cluster = match &ownership {
+        Some(ownership) => ownership.cluster().clone(),
+        None => first_map(admin.node, admin.raft)?.coordinator().id.clone(),
+    };
+    let mut call = HttpRequest::new(Method::POST, "/carp/leases");
+    call.body = map_json.clone();
+    call.headers.insert(&FORWARDED, 1.into());
+    let search = move || ShardMap::from_json(&map_json).map(|map| leases_blocking(&store, &map));
+    let own = compute(search).await?.map_err(explain_map_error)?;
+    let describe = |(id, key): &(u64, Bytes)| BlockingLease {
+        cluster: cluster.clone(),
+        id: *id,
+        key: key.escape_ascii().to_string(),
+    };
+    let leases = Vec::from_iter(own.iter().take(LISTED_LEASES_MAX).map(describe));
+    let mut found =
+        BlockingLeases { more: own.len() - leases.len(), leases, unchecked: Vec::new() };
+
+    // The URLs come from the map in force, never from the request.
+    let others =
+        ownership.iter().filter(|_| !admin.is_forwarded).flat_map(|it| it.other_clusters());
+    let (others, remote) = (Vec::from_iter(others), &admin.node.sharding.remote_clusters);
+    let asks =
+        others.iter().map(|it| remote.send_to_any_node(&it.id, &it.urls, &call, ANSWER_TIMEOUT));
+    let replies = join_all(Vec::from_iter(asks)).await;
+    for (other, reply) in others.into_iter().zip(replies) {
+        match reply.and_then(|it| serde_json::from_slice::<BlockingLeases>(&it.body).ok()) {
+            Some(BlockingLeases { leases, more, .. }) => {
+                found.leases.extend(leases);
+                found.more = found.more.saturating_add(more);
+            }
+            None => found.unchecked.push(other.id.clone()),
+        }
+    }
+    Ok(found)
+}
