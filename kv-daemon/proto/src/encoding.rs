@@ -73,7 +73,9 @@ impl Encoding {
     /// The bytes are not a valid `T`, or contain too many operations.
     pub fn decode<T: Message>(self, bytes: Bytes) -> Result<T, Status> {
         if self != Encoding::Grpc {
-            return serde_json::from_value(parse_json(&bytes)?).map_err(Status::invalid);
+            let (json, refusal) = parse_json(&bytes)?;
+            return serde_json::from_value(json)
+                .map_err(|error| refusal.unwrap_or(Status::invalid(error)));
         }
         if TypeId::of::<T>() == TypeId::of::<TxnRequest>() {
             check_operation_count(&bytes)?;
@@ -113,8 +115,9 @@ pub fn take_json_message(body: &mut Bytes) -> Result<Option<Bytes>, Status> {
     Ok(first.map(|_| body.split_to(length)))
 }
 
-/// Parses JSON as etcd does: empty input is an empty message, and `null` fields are ignored.
-fn parse_json(text: &[u8]) -> Result<Value, Status> {
+/// Parses JSON as etcd does: empty input is an empty message, and `null` fields are ignored. Also
+/// returns why a number is refused, which counts only if its field is known.
+fn parse_json(text: &[u8]) -> Result<(Value, Option<Status>), Status> {
     // Keys and values do not inflate the count: they are base64, which has no `{`, `[` or `,`.
     if JSON_DELIMITERS_MAX < text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() {
         return Err(Status::TOO_MANY_OPERATIONS);
@@ -122,19 +125,44 @@ fn parse_json(text: &[u8]) -> Result<Value, Status> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let text = if text.trim_ascii().is_empty() { b"{}" } else { text };
     let mut json = serde_json::from_slice(text).map_err(Status::invalid)?;
-    remove_nulls(&mut json);
-    Ok(json)
+    let mut refusal = None;
+    normalize("", &mut json, &mut refusal);
+    Ok((json, refusal))
 }
 
-fn remove_nulls(json: &mut Value) {
-    match json {
+/// Removes nulls, and makes integers of numbers such as `30.0`. The API has no fractions.
+fn normalize(field: &str, json: &mut Value, refusal: &mut Option<Status>) {
+    /// Lua writes 14 digits.
+    const EXACT_MAX: f64 = 1e14;
+    let number = match json {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
+            return fields.iter_mut().for_each(|(name, value)| normalize(name, value, refusal));
         }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
+        Value::Array(items) => {
+            return items.iter_mut().for_each(|it| normalize(field, it, refusal));
+        }
+        Value::Number(number) if number.is_f64() => number.as_f64(),
+        // Base64 has no point.
+        Value::String(text) if text.contains('.') && !matches!(field, "name" | "password") => {
+            text.parse().ok()
+        }
+        _ => None,
+    };
+    let why = match number {
+        None => return,
+        Some(number) if number.fract() != 0.0 => format!("{field:.40} must be a whole number"),
+        Some(number) if number.abs() < EXACT_MAX => return *json = Value::from(number as i64),
+        Some(number) => {
+            let advice = ". If the client cannot, restore the cluster with --restore-revision-bump, \
+                which keeps revisions short but can make fencing numbers go back";
+            let advice = if field.ends_with("evision") { advice } else { "" };
+            format!(
+                "{field:.40} {number:e} may be rounded: write it without a point or an exponent{advice}"
+            )
+        }
+    };
+    *refusal = Some(Status::new(Code::InvalidArgument, why));
 }
 
 /// Refuses an encoded transaction with more than [`OPERATIONS_MAX`] compares and operations.

@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -16,7 +16,7 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
-use hyper::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, DATE, EXPECT, HeaderValue, TRANSFER_ENCODING};
 use hyper::service::Service;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::service::TowerToHyperService;
@@ -146,6 +146,8 @@ impl<F: ResponseFilter> Connection<F> {
         let (mut head, mut body) = response.into_parts();
         let memory = head.extensions.remove::<ReservedMemory>();
         head.headers.remove(CONNECTION);
+        let date = httpdate::fmt_http_date(SystemTime::now());
+        head.headers.extend(HeaderValue::try_from(date).map(|it| (DATE, it)));
         if let Some(length) = body.size_hint().exact()
             && !matches!(head.status.as_u16(), 204 | 304)
         {

@@ -47,7 +47,7 @@ fn every_method_checks_the_token() {
         ("kv/lease/revoke", &lease_body, "wa"),
         ("lease/leases", &lease_body, "rwa"),
         (
-            "lease/timetolive cluster/member/list maintenance/status maintenance/alarm",
+            "lease/timetolive cluster/member/list maintenance/status maintenance/alarm auth/status",
             &lease_body,
             "rwao",
         ),

@@ -69,7 +69,8 @@ fn call_json(connection: &mut Connection, path: &str, request: &Value) -> Value 
     let (target, body) = (format!("/v3/{path}"), request.to_string());
     let response = connection.call(&Request::post(&target, body.as_bytes())).unwrap();
     let mut json = response.json();
-    json["http"] = response.status.into();
+    // For the code 9, Debian's etcd has an old gateway that says 412. Later ones say 400.
+    json["http"] = if response.status == 412 { 400 } else { response.status }.into();
     json
 }
 

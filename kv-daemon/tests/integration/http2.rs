@@ -48,7 +48,9 @@ fn curl_speaks_grpc_and_http_over_the_same_handshake() {
         assert_eq!(curl(&format!("{} -o out", &upload[..5])), " 2 200");
         assert!(fs::read(path("out")).unwrap() == value);
     }
-    assert!(curl("/kv/a --head").contains("content-length: 5000000\r\n"));
+    let head = curl("/kv/a --head -r 0-9");
+    assert!(head.contains("content-length: 5000000\r\n") && head.ends_with(" 2 200"), "{head}");
+    assert!(head.contains("\ndate: ") && head.contains(" GMT\r\n"), "{head}");
     assert!(curl("/v3/kv/range -d '{\"key\":\"eA==\"}'").contains(r#""revision":"3""#));
     assert!(curl(&format!("/kv/{}", "%00".repeat(4096))).ends_with(" 2 404"));
     for request in ["/kv/a", "/kv/a -T empty", "/kv/a -T in"] {

@@ -39,6 +39,8 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 static TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
 static HAS_LEADER_HEADER: HeaderName = HeaderName::from_static("hasleader");
 static HAS_LEADER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
+static SCATTER_HEADER: HeaderName = HeaderName::from_static("scatter");
+static SCATTER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-scatter");
 
 /// What all calls of one connection share.
 pub struct Connection {
@@ -88,6 +90,8 @@ pub struct Context {
     needs_leader: bool,
     /// Whether a follower has passed the call on.
     is_forwarded: bool,
+    /// Whether a range may read from all clusters.
+    pub may_scatter: bool,
 }
 
 impl Context {
@@ -104,9 +108,10 @@ impl Context {
             None => &connection.login_allowance,
         });
         let authorization = headers.get(&TOKEN_HEADER).or(headers.get(AUTHORIZATION)).cloned();
-        let leader_header_name =
-            if encoding == Encoding::Grpc { &HAS_LEADER_HEADER } else { &HAS_LEADER_JSON_HEADER };
-        let needs_leader = headers.get(leader_header_name).is_some_and(|it| it == "true");
+        let has_metadata = |grpc_name, json_name| {
+            let name: &HeaderName = if encoding == Encoding::Grpc { grpc_name } else { json_name };
+            headers.get(name).is_some_and(|it| it == "true")
+        };
         let mut context = Context {
             shared,
             method,
@@ -115,7 +120,8 @@ impl Context {
             authorization,
             access: None,
             caller,
-            needs_leader,
+            needs_leader: has_metadata(&HAS_LEADER_HEADER, &HAS_LEADER_JSON_HEADER),
+            may_scatter: has_metadata(&SCATTER_HEADER, &SCATTER_JSON_HEADER),
             is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
         context.authorize().inspect_err(|status| context.record_end(status.code))?;
@@ -223,14 +229,17 @@ impl Context {
         if let Some(access) = &self.access {
             access.check_range(range)?;
         }
-        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
-        let clusters = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
-        if ownership.as_ref().is_some_and(|it| it.has_other_clusters())
-            && routing_key(range).is_none()
-        {
-            return Err(several_clusters_error(clusters.iter().map(|it| &it.id)));
+        if !self.spans_clusters(range) {
+            return Ok(());
         }
-        Ok(())
+        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
+        let clusters = ownership.iter().flat_map(|it| it.shard_map().members());
+        Err(several_clusters_error(clusters.map(|it| &it.id)))
+    }
+
+    pub fn spans_clusters(&self, range: &KeyRange) -> bool {
+        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
+        ownership.is_some_and(|it| it.has_other_clusters()) && routing_key(range).is_none()
     }
 
     /// A read-only copy of this node's store, however stale.

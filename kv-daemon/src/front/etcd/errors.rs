@@ -106,7 +106,10 @@ pub fn status_from_admin(error: AdminError) -> Status {
 /// The error for a request whose keys are spread over these clusters.
 pub fn several_clusters_error<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> Status {
     let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
-    let why = format!("the keys span the clusters {names}; give them a prefix with a {{tag}}");
+    let why = format!(
+        "the keys span the clusters {names}; give them a prefix with a {{tag}}. A range outside of a \
+         transaction can also read them with the metadata `scatter: true`"
+    );
     Status::new(Code::FailedPrecondition, why)
 }
 

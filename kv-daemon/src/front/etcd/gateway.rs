@@ -2,15 +2,17 @@
 //! gRPC call, and its body contains all request messages of that call. A streaming method sends
 //! each response message as one HTTP chunk.
 
-use std::convert::Infallible;
+use std::future::ready;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use warp::filters::BoxedFilter;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{self, HeaderMap, HeaderValue, StatusCode};
@@ -19,7 +21,7 @@ use warp::reply::Response;
 use warp::{Filter, Reply};
 
 use super::call::{Call, Transport};
-use super::context::{Connection, Context};
+use super::context::{Connection, Context, REQUEST_TIMEOUT};
 use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::accept::EndlessResponse;
@@ -31,6 +33,8 @@ use crate::front::shared::Shared;
 use crate::spawn;
 use kv_proto::encoding::{Encoding, take_json_message};
 use kv_proto::status::{Code, Status};
+
+const QUIET_STREAM_DELAY: Duration = Duration::from_millis(250);
 
 pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
     warp::any()
@@ -74,7 +78,7 @@ async fn serve_call(
     let body =
         body::read(body, headers, bytes_max, shared.limits.body_timeout, &shared.body_budget)
             .await?;
-    let (response_sender, mut responses) = mpsc::channel(1);
+    let (response_sender, responses) = mpsc::channel(1);
     let mut transport =
         JsonTransport { body, is_stream: method.is_stream, responses: response_sender };
     if !method.is_stream {
@@ -86,17 +90,38 @@ async fn serve_call(
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
         return Err(Status::invalid("the body contains no request"));
     }
-    spawn::task(async move {
-        if let Err(status) = (Call { context, transport: &mut transport }).serve().await {
-            let _ = transport.send(error_chunk(&status)).await;
-        }
+    let call = async move { Call { context, transport: &mut transport }.serve().await };
+    Ok(stream_response(method, call.boxed(), responses).await)
+}
+
+/// An error before the first message is the status of the response. A later one is its last chunk.
+async fn stream_response(
+    method: &'static Method,
+    call: BoxFuture<'static, Result<(), Status>>,
+    mut messages: mpsc::Receiver<Bytes>,
+) -> Response {
+    let messages = stream::poll_fn(move |cx| messages.poll_recv(cx)).map(Ok);
+    let failure = spawn::task(call).map(|it| it.unwrap_or(Err(canceled())).err().map(Err));
+    let mut items = Box::pin(messages.chain(stream::once(failure).filter_map(ready)).peekable());
+    // An election may have nothing to tell for a long time, and its client may wait for the headers.
+    let is_election = method.json_path == "election/observe";
+    let time_limit =
+        if is_election { QUIET_STREAM_DELAY } else { REQUEST_TIMEOUT + QUIET_STREAM_DELAY };
+    if let Ok(Some(Err(status))) = timeout(time_limit, items.as_mut().peek()).await {
+        let mut response = Response::new(error_chunk(status).into());
+        *response.status_mut() = http_status(status.code);
+        return response;
+    }
+    let chunks = items.map(move |item| match item {
+        // With a regular end, a client would keep the file.
+        Err(status) if method.json_path == "maintenance/snapshot" => Err(status),
+        item => Ok(item.unwrap_or_else(|status| error_chunk(&status))),
     });
-    let chunks = stream::poll_fn(move |cx| responses.poll_recv(cx));
-    let mut response = warp::reply::stream(chunks.map(Ok::<_, Infallible>)).into_response();
+    let mut response = warp::reply::stream(chunks).into_response();
     if method.is_endless() {
         response.extensions_mut().insert(EndlessResponse);
     }
-    Ok(unbuffered(response))
+    unbuffered(response)
 }
 
 /// A response in several parts is streamed. If its call fails after the first, the body breaks off.
@@ -168,12 +193,13 @@ fn error_chunk(Status { code, message }: &Status) -> Bytes {
 fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
-        Code::InvalidArgument | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
+            StatusCode::BAD_REQUEST
+        }
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::Canceled | Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
-        Code::FailedPrecondition => StatusCode::PRECONDITION_FAILED,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,

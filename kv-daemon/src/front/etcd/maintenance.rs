@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
@@ -19,7 +20,7 @@ use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    ETCD_VERSION, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotResponse,
+    ETCD_VERSION, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
     StatusRequest, StatusResponse,
 };
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
@@ -147,13 +148,23 @@ pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let backup = call.context.shared.backup(None, Instant::now() + REQUEST_TIMEOUT).await;
     let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|why| Status::new(Code::ResourceExhausted, why.to_string()))?;
-        for blob in piece.chunks(BLOB_BYTES_MAX) {
-            call.send(SnapshotResponse { header, blob: piece.slice_ref(blob) }).await?;
+    // The size of the file is unknown, so `remaining_bytes` counts what is encoded already. One piece is
+    // encoded ahead, and so it is 0 only at the end.
+    let mut current = Bytes::new();
+    loop {
+        let next = pieces.next().await.transpose();
+        let next = next.map_err(|why| Status::new(Code::ResourceExhausted, why.to_string()))?;
+        if next.as_ref().is_some_and(Bytes::is_empty) {
+            continue;
         }
+        while !current.is_empty() {
+            let blob = current.split_to(current.len().min(BLOB_BYTES_MAX));
+            let remaining_bytes = (current.len() + next.as_ref().map_or(0, Bytes::len)) as u64;
+            call.send(SnapshotPart { header, remaining_bytes, blob }).await?;
+        }
+        let Some(next) = next else { return Ok(()) };
+        current = next;
     }
-    Ok(())
 }
 
 /// Takes a Raft snapshot, after which old log files are deleted.

@@ -128,10 +128,10 @@ pub async fn move_leader(
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
     let id = started_member(&context, request.target_id).await?;
-    let id =
-        id.ok_or(Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee"))?;
-    let body = TransferLeaderRequest { id: Some(id) };
-    change(&context, |admin| members::transfer_leadership(admin, body)).await?;
+    let bad_target = || Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee");
+    let body = TransferLeaderRequest { id: Some(id.ok_or_else(bad_target)?) };
+    let moved = change(&context, |admin| members::transfer_leadership(admin, body)).await;
+    moved.map_err(|it| if it == Status::MEMBER_NOT_FOUND { bad_target() } else { it })?;
     Ok(MoveLeaderResponse { header: context.response_header() })
 }
 

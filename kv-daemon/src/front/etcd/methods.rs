@@ -12,7 +12,7 @@ use super::{health, keys, leases, locks, maintenance, members, range, transactio
 use crate::front::access::Role::{self, Admin, Read, Write};
 use kv_client::token::Credentials;
 use kv_proto::status::{Code, Status};
-use kv_proto::{AuthenticateRequest, AuthenticateResponse};
+use kv_proto::{AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
 
 /// The maximum size of a request that may carry values. It is the highest limit that etcd
 /// recommends; etcd's default is 1.5 MiB.
@@ -91,6 +91,7 @@ static METHODS: &[Method] = &[
         it.serve_unary(maintenance::defragment)
     }),
     unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(authenticate)),
+    unary("Auth/AuthStatus", "auth/status", Some(Read), |it| it.serve_unary(auth_status)),
     unary("v3lockpb.Lock/Lock", "lock/lock", Some(Write), |it| locks::lock(it).boxed()),
     unary("v3lockpb.Lock/Unlock", "lock/unlock", Some(Write), |it| it.serve_unary(locks::unlock)),
     unary("v3electionpb.Election/Campaign", "election/campaign", Some(Write), |it| {
@@ -191,6 +192,14 @@ async fn authenticate(
     let credentials = Credentials { name: Some(request.name), token: request.password };
     tokens.get().find(&credentials).ok_or(Status::AUTH_FAILED)?;
     Ok(AuthenticateResponse { header: context.response_header(), token: credentials.token })
+}
+
+async fn auth_status(
+    context: Arc<Context>,
+    _: AuthStatusRequest,
+) -> Result<AuthStatusResponse, Status> {
+    let enabled = context.shared.tokens.is_some();
+    Ok(AuthStatusResponse { header: context.response_header(), enabled })
 }
 
 #[cfg(test)]

@@ -27,5 +27,6 @@ mod members;
 mod methods;
 mod range;
 mod relay;
+mod scatter;
 mod transaction;
 mod watch;

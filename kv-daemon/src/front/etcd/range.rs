@@ -9,9 +9,9 @@ use futures_util::future::try_join;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
 use super::context::Context;
-use super::convert;
 use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
+use super::{convert, scatter};
 use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
@@ -95,6 +95,9 @@ fn level_of(request: &RangeRequest) -> ReadLevel {
 async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), Status> {
     let context = Arc::clone(&call.context);
     let (query, level) = (convert::query(&request)?, level_of(&request));
+    if context.may_scatter && context.spans_clusters(&query.range) {
+        return call.respond_with_values(scatter::range(&context, query, level).await?).await;
+    }
     let found = if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
         Found::Elsewhere
     } else {

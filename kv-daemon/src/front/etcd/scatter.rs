@@ -1,0 +1,56 @@
+//! Reads a range from all clusters, for a call with the metadata `scatter: true`. Like the pages of
+//! `GET /kv?scatter`, the result shows no single moment.
+
+use std::time::Instant;
+
+use kv_proto::RangeResponse;
+use kv_proto::status::Status;
+use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Request};
+use kv_service::store::query::{Query, SortBy};
+
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::convert;
+use super::errors::status_from_failure;
+use crate::front::large_values::LargeValues;
+use crate::node::RequestOrigin;
+use crate::node::scatter::Scatter;
+
+pub async fn range(
+    context: &Context,
+    query: Query,
+    level: ReadLevel,
+) -> Result<(RangeResponse, LargeValues), Status> {
+    let Query { range, revision, create_revisions, mod_revisions, sort_by, reverse, limit, shape } =
+        query;
+    let has_filter = [create_revisions, mod_revisions].iter().any(|it| *it != (0..=u64::MAX));
+    if revision.is_some() || has_filter || sort_by != SortBy::Key {
+        return Err(Status::invalid(
+            "each cluster has its own revisions: with `scatter`, a range names none, and is sorted by key",
+        ));
+    }
+    let all = ListQuery { range, shape, reverse, limit: 1, after: None };
+    context.check_request_access(&Request::List { query: all.clone(), revision: None, level })?;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let scatter = Scatter::new(&context.shared.node, deadline, RequestOrigin::default());
+    let scatter = scatter.await.map_err(status_from_failure)?;
+    let (mut listed, mut reservations) = (ListResult::default(), Vec::new());
+    let mut is_complete = shape == ListShape::Count;
+    while !is_complete {
+        let left = limit - listed.items.len() as u64;
+        let (after, limit) = (listed.next.take(), left.min(LIST_ITEMS_MAX.into()) as u32);
+        let page = scatter.list(ListQuery { after, limit, ..all.clone() }, level).await;
+        let page = page.map_err(status_from_failure)?;
+        let bytes = page.items.iter().map(|it| size_of_val(it) + it.0.len() + it.1.value.len());
+        reservations.push(context.reserve(bytes.sum())?);
+        is_complete = page.next.is_none() || page.items.len() as u64 == left;
+        listed.items.extend(page.items);
+        listed.next = page.next;
+    }
+    // etcd also counts the keys beyond the limit.
+    listed.count = listed.items.len() as u64;
+    if shape == ListShape::Count || listed.next.is_some() {
+        let counted = scatter.list(ListQuery { shape: ListShape::Count, ..all }, level).await;
+        listed.count = counted.map_err(status_from_failure)?.count;
+    }
+    Ok((convert::range_response(context.response_header(), listed), LargeValues::default()))
+}
