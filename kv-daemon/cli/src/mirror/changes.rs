@@ -82,9 +82,10 @@ impl SourceChanges {
     }
 
     /// Whether there is something to write. A mark alone is answered only if it shows that the last
-    /// revision or the merge is complete; otherwise the mirrors would answer each other for ever.
+    /// revision, the merge or the round is complete; otherwise the mirrors would answer each other for ever.
     pub fn is_due(&self, own: &Mark) -> bool {
         !self.batch.changes.is_empty()
+            || self.has_round_ended
             || (own.next.number != 0 && own.next < self.next)
             || (own.seen.number != 0 && own.seen < self.seen)
             || (own.seen.revision..self.seen.revision).contains(&own.cut)
@@ -96,7 +97,7 @@ impl SourceChanges {
 pub struct TargetChanges {
     /// The revision of the last mark. All earlier revisions have been pushed.
     pub marked_revision: u64,
-    /// The last revision at which a client, not this mirror, changed a key.
+    /// The last revision at which a client, not this mirror, may have changed a key.
     pub changed_revision: u64,
     mark_key: Bytes,
     /// Whether the source is the primary cluster.
@@ -108,8 +109,10 @@ pub struct TargetChanges {
 }
 
 impl TargetChanges {
-    pub fn new(mark_key: Bytes, is_primary: bool) -> TargetChanges {
-        TargetChanges { mark_key, is_primary, ..TargetChanges::default() }
+    /// Expects the events from the beginning of the revision of `from`.
+    pub fn new(mark_key: Bytes, is_primary: bool, from: EventId) -> TargetChanges {
+        let changed_revision = from.revision - 1;
+        TargetChanges { mark_key, is_primary, changed_revision, ..TargetChanges::default() }
     }
 
     pub fn push(&mut self, Event { id, key, record, .. }: Event) -> Result<(), Stop> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_client::internal::oldest_revision;
 use kv_client::json::status::ClusterStatus;
 use kv_client::transaction::{Command, Operation, OperationResult, TransactionResult};
 use kv_client::{
@@ -23,6 +24,8 @@ pub(super) trait Cluster {
     /// Fails if another cluster answers now.
     async fn check_id(&self) -> Result<(), Stop>;
     async fn execute(&self, command: Command) -> Result<TransactionResult, Stop>;
+    /// Where the history begins. `key` is any key that the token may read.
+    async fn oldest_revision(&self, key: &[u8]) -> Result<u64, Stop>;
     async fn watch(&self, prefix: &[u8], from: EventId) -> Self::Watch;
     /// Loses no event if it is cancelled.
     async fn next_event(&self, watch: &mut Self::Watch) -> Result<Event, Stop>;
@@ -152,6 +155,10 @@ impl Cluster for Remote {
 
     async fn execute(&self, command: Command) -> Result<TransactionResult, Stop> {
         self.client.transaction(&command).await.map_err(|error| self.stop(error))
+    }
+
+    async fn oldest_revision(&self, key: &[u8]) -> Result<u64, Stop> {
+        oldest_revision(&self.client, key).await.map_err(|error| self.stop(error))
     }
 
     async fn watch(&self, prefix: &[u8], from: EventId) -> Watcher {

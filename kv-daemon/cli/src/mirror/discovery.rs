@@ -90,6 +90,10 @@ pub async fn refuse_ring(ends: &Pair<'_, Remote>, revision: u64) -> Result<Infal
         let Some(mut path) = record.and_then(|it| mark::decode::<Vec<String>>(&it.value)) else {
             continue;
         };
+        // The sender took this cluster for the one that it has replaced.
+        if path.last() != Some(&own_path[0]) {
+            continue;
+        }
         if path.starts_with(&own_path) {
             let why = "this mirror closes a ring, in which old changes would come back: let \
                 neighbors mirror each other instead, in a line or a star";

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 const NAME_INFIX: &[u8] = b".kv-mirror/";
 const VALUE_PREFIX: &str = "kv mirror: ";
-const COPY_RANGES_MAX: usize = 16;
+const COPY_RANGES_MAX: usize = if cfg!(test) { 2 } else { 256 };
 
 /// The key of a mark. It has the mirrored prefix, because a token may allow nothing else.
 pub fn mark_key(prefix: &[u8], name: &str) -> Bytes {
@@ -58,6 +58,41 @@ pub struct Mark {
     pub copies: Vec<(u64, u64)>,
     /// Up to this revision, a key can be a copy although `copies` does not say so.
     pub unsure_until: u64,
+    /// Whether the target was restored since this mirror's last merge.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_restored: bool,
+    /// Whether the mark's transaction has nothing else.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_alone: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub undecided: Undecided,
+}
+
+/// Spans the revisions of the values that the last merge has left undecided. They lie before `next`,
+/// but the other cluster may never have had them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Undecided {
+    pub source: Span,
+    pub target: Span,
+}
+
+/// The first and the last revision.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Span(Option<(u64, u64)>);
+
+impl Span {
+    pub fn add(&mut self, revision: u64) {
+        let (first, last) = self.0.unwrap_or((revision, revision));
+        self.0 = Some((first.min(revision), last.max(revision)));
+    }
+
+    pub fn contains(self, revision: u64) -> bool {
+        self.0.is_some_and(|(first, last)| first <= revision && revision <= last)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Mark {
@@ -65,7 +100,8 @@ impl Mark {
         let mut mark: Mark = decode(&record.value)?;
         if mark.created != 0 {
             let raised_by = record.create_revision.checked_sub(mark.created)?;
-            let ranges = mark.copies.iter_mut().flat_map(|(first, last)| [first, last]);
+            let ranges = mark.copies.iter_mut().chain(&mut mark.undecided.target.0);
+            let ranges = ranges.flat_map(|(first, last)| [first, last]);
             for revision in ranges.chain([&mut mark.seen.revision]) {
                 *revision = revision.checked_add(raised_by)?;
             }
@@ -74,14 +110,15 @@ impl Mark {
         // A write cannot know its own revision, so the first mark of a round has 0 for it.
         mark.cut = if mark.cut == 0 { record.mod_revision } else { mark.cut };
         mark.unsure_until = mark.unsure_until.min(record.mod_revision);
-        mark.add_copies(record.mod_revision, false);
+        mark.add_copies(record.mod_revision, u64::MAX);
         (mark.cut <= record.mod_revision).then_some(mark)
     }
 
-    /// Notes a write of this mirror. `continues`: nobody has changed a key since its last one.
-    pub fn add_copies(&mut self, revision: u64, continues: bool) {
+    /// Notes the write of this mark. Nobody else has changed a key after `changed_revision`.
+    pub fn add_copies(&mut self, revision: u64, changed_revision: u64) {
         match self.copies.last_mut() {
-            Some((_, last)) if continues => *last = revision,
+            _ if self.is_alone => {}
+            Some((_, last)) if changed_revision <= *last => *last = revision,
             _ => self.copies.push((revision, revision)),
         }
         self.copies.retain(|(_, last)| self.seen.revision <= *last);

@@ -3,7 +3,8 @@
 //! Both mirrors stop following changes, and begin a new round. The one from the secondary cluster
 //! then compares all keys, and copies those to which its source has the better claim. After that,
 //! the one from the primary cluster copies all that still differ. Both skip the keys that have
-//! changed since the round began: those changes are in the histories.
+//! changed since the round began: those changes are in the histories. Both also skip the keys for
+//! which the marks do not show the better claim. The user decides those.
 
 use kv_client::{EventId, Record};
 
@@ -16,11 +17,14 @@ pub struct Hints {
     pub has_gap: bool,
     /// The target has copies that no mark describes.
     pub has_unmarked_copies: bool,
+    /// The target is another cluster now, which may come from a backup without marks.
+    pub is_target_replaced: bool,
     /// How far the mirror has got while it ran alone.
     pub next: Option<EventId>,
 }
 
-/// The mark with which the mirror has to begin a round, or `None` if the current one goes on.
+/// The mark with which the mirror has to begin a round, or `None` if the current one goes on. If the
+/// mark `is_restored`, the caller adds the revisions that may come from the backup to `unsure_until`.
 pub fn new_round(
     own: Option<&Mark>,
     other: Option<&Mark>,
@@ -41,7 +45,8 @@ pub fn new_round(
     if is_restored {
         mark.former_target = Some(mark.target.clone());
     }
-    if is_restored || hints.has_unmarked_copies {
+    mark.is_restored |= is_restored || hints.is_target_replaced;
+    if hints.has_unmarked_copies {
         mark.unsure_until = u64::MAX;
     }
     Some(Mark { target: target.to_owned(), round, cut: 0, is_merged: false, ..mark })
@@ -52,30 +57,55 @@ pub fn must_wait(own: &Mark, other: &Mark, is_primary: bool) -> bool {
     own.round != other.round || (is_primary && !other.is_merged)
 }
 
-/// Whether the state of a key in the source is to replace that in the target.
-pub fn source_wins(
+#[derive(PartialEq, Eq)]
+pub enum Decision {
+    /// The state of the key in the source replaces that in the target.
+    Copy,
+    /// There is nothing to do, or the other mirror does it.
+    Skip,
+    Undecided,
+}
+
+pub fn decide(
     own: &Mark,
     other: &Mark,
     is_primary: bool,
     source: Option<&Record>,
     target: Option<&Record>,
-) -> bool {
-    source.map(|it| &it.value) != target.map(|it| &it.value)
-        && source.is_none_or(|it| it.mod_revision <= other.cut)
-        && target.is_none_or(|it| it.mod_revision <= own.cut)
-        && (is_primary || claim(target, other, own) < claim(source, own, other))
+) -> Decision {
+    if source.map(|it| &it.value) == target.map(|it| &it.value)
+        || source.is_some_and(|it| other.cut < it.mod_revision)
+        || target.is_some_and(|it| own.cut < it.mod_revision)
+    {
+        return Decision::Skip;
+    }
+    if is_primary {
+        let is_undecided = source.is_none_or(|it| other.undecided.target.contains(it.mod_revision))
+            && target.is_none_or(|it| other.undecided.source.contains(it.mod_revision));
+        return if is_undecided { Decision::Undecided } else { Decision::Copy };
+    }
+    use Claim::*;
+    match (claim(source, own, other), claim(target, other, own)) {
+        (Unsure, Unsure | Absent) | (Absent, Unsure) => Decision::Undecided,
+        // One of the two may be from before the restore, and the other one newer.
+        (Unsure | Changed, Unsure | Changed) if own.is_restored || other.is_restored => {
+            Decision::Undecided
+        }
+        (source, target) if target < source => Decision::Copy,
+        _ => Decision::Skip,
+    }
 }
 
-/// How likely the state of a key is news to the other cluster.
+/// Whether the state of a key is news to the other cluster.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
     /// The other cluster has had this value. If it has another one now, or none, that is newer.
     Shared,
-    /// The other cluster has had the key. If it lacks the key now, it has certainly deleted it.
-    MaybeChanged,
     /// The key was deleted, or it never got here.
     Absent,
-    MaybeCreated,
+    /// One of `Shared` and `Changed`.
+    Unsure,
+    /// The other cluster has not had this value, so its own is not newer.
     Changed,
 }
 
@@ -83,19 +113,26 @@ enum Claim {
 fn claim(record: Option<&Record>, outgoing: &Mark, incoming: &Mark) -> Claim {
     let Some(record) = record else { return Claim::Absent };
     let (revision, next) = (record.mod_revision, outgoing.next.max(incoming.seen));
+    if outgoing.undecided.source.contains(revision) || incoming.undecided.target.contains(revision)
+    {
+        return Claim::Unsure;
+    }
     let is_shared = |revision: u64| {
         revision < next.revision
             || incoming.copies.iter().any(|(first, last)| (*first..=*last).contains(&revision))
     };
     // A watch does not say whether it has delivered the last change of a revision.
     let may_be_sent = revision == next.revision && next.number != 0;
+    // The key may be in the backup, so the restored cluster may have deleted it.
+    let may_be_deleted = outgoing.is_restored && record.create_revision <= next.revision;
+    let has_all_changes_of_other = outgoing.cut <= incoming.next.revision;
     if is_shared(revision) {
         Claim::Shared
-    } else if !may_be_sent && incoming.unsure_until < revision {
+    } else if has_all_changes_of_other
+        || !(may_be_sent || may_be_deleted || revision <= incoming.unsure_until)
+    {
         Claim::Changed
-    } else if is_shared(record.create_revision) {
-        Claim::MaybeChanged
     } else {
-        Claim::MaybeCreated
+        Claim::Unsure
     }
 }

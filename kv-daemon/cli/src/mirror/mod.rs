@@ -33,6 +33,7 @@ use crate::args::MirrorArgs;
 use crate::batch::write_if;
 use crate::exit::CliError;
 use crate::session::{Session, read_tls};
+use crate::terminal::print_message;
 
 /// The pause before a failed request is repeated, and between two checks of the clusters.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -128,7 +129,8 @@ impl Mirror<'_> {
     async fn run(&mut self) -> Result<Infallible, Stop> {
         let Mirror { session, source, target, prefix, one_way, hints, is_paired, .. } = self;
         let note = &|text| session.print_note(text);
-        let ends = &Pair { source, target, prefix, is_paired, note };
+        let warn = &|text: String| print_message(&text);
+        let ends = &Pair { source, target, prefix, is_paired, note, warn };
         let can_pair = !target.is_sharded && ends.own_key().len() <= KEY_BYTES_MAX;
         let revision = source.execute(Command::default()).await?.revision;
         if can_pair {
@@ -175,7 +177,7 @@ impl Mirror<'_> {
         }
         if self.target.reconnect().await? {
             self.session.print_note("the destination is another cluster now");
-            self.hints = Hints { has_unmarked_copies: true, ..Hints::default() };
+            self.hints = Hints { is_target_replaced: true, ..Hints::default() };
             (self.one_way.adopts_keys, self.one_way.target_map) = (self.deletes, None);
         }
         Ok(())

@@ -17,8 +17,8 @@ use kv_client::{EventId, KeyRange, Record};
 
 use super::changes::{SourceChanges, TargetChanges, Verdict};
 use super::cluster::{Cluster, read};
-use super::mark::{self, Mark, after, mark_key};
-use super::merge::{self, Hints};
+use super::mark::{self, Mark, Undecided, after, mark_key};
+use super::merge::{self, Decision, Hints};
 use super::{BATCH_PAUSE, Stop};
 use crate::batch::{BATCH_KEYS_MAX, Batch, compare, write_if};
 use crate::lock_key::lease_in_name;
@@ -39,6 +39,8 @@ pub struct Pair<'a, C> {
     pub is_paired: &'a Cell<bool>,
     /// Tells the user something.
     pub note: &'a dyn Fn(String),
+    /// The same, even with `--quiet`.
+    pub warn: &'a dyn Fn(String),
 }
 
 impl<C: Cluster> Pair<'_, C> {
@@ -60,10 +62,11 @@ impl<C: Cluster> Pair<'_, C> {
     pub async fn run(&self, hints: &mut Hints) -> Result<Infallible, Stop> {
         let (own, revision, other) = self.agree_on_round(hints).await?;
         self.is_paired.set(true);
+        let from = own.seen.max(after(own.cut));
         let mut writer = Writer {
             cluster: self.target,
-            watch: self.watch(self.target, own.seen.max(after(own.cut))).await,
-            changes: TargetChanges::new(self.own_key(), self.is_primary()),
+            watch: self.watch(self.target, from).await,
+            changes: TargetChanges::new(self.own_key(), self.is_primary(), from),
             key: self.own_key(),
             mark: own,
             revision,
@@ -91,8 +94,13 @@ impl<C: Cluster> Pair<'_, C> {
             self.source.check_id().await?;
             self.target.check_id().await?;
             let id = self.target.id();
-            if let Some(mark) = merge::new_round(own.as_ref(), other.as_ref(), id, hints) {
-                write_marked(self.target, &self.own_key(), &mark, revision, Vec::new()).await?;
+            if let Some(mut mark) = merge::new_round(own.as_ref(), other.as_ref(), id, hints) {
+                // A restored cluster has no history from before the restore.
+                if mark.is_restored && own.is_none_or(|own| own.target != id) {
+                    let oldest = self.target.oldest_revision(&self.own_key()).await?;
+                    mark.unsure_until = mark.unsure_until.max(oldest);
+                }
+                write_marked(self.target, &self.own_key(), &mut mark, revision, Vec::new()).await?;
                 *hints = Hints::default();
                 continue;
             }
@@ -118,15 +126,20 @@ impl<C: Cluster> Pair<'_, C> {
         let mut sources = Records::new(self.source, self.prefix, &self.other_key(), other);
         let mut targets = Records::new(self.target, self.prefix, &self.own_key(), &own);
         let (mut batch, mut count) = (Batch::default(), 0);
+        let (mut undecided, mut undecided_count) = (Undecided::default(), 0);
         while !writer.mark.is_merged {
             let next_key = sources.peek().await?.into_iter().chain(targets.peek().await?).min();
             if let Some(key) = &next_key {
                 let (source, target) = (sources.take(key), targets.take(key));
-                let is_primary = self.is_primary();
-                if merge::source_wins(&own, other, is_primary, source.as_ref(), target.as_ref()) {
-                    let value = source.map(|it| it.value);
-                    let revision = target.map_or(0, |it| it.mod_revision);
-                    batch.add(key.clone(), value.as_ref().map_or(0, Bytes::len), (value, revision));
+                let decision =
+                    merge::decide(&own, other, self.is_primary(), source.as_ref(), target.as_ref());
+                if decision != Decision::Skip {
+                    let bytes = source.as_ref().map_or(0, |it| it.value.len());
+                    batch.add(
+                        key.clone(),
+                        bytes,
+                        (decision, source, target.map(|it| it.mod_revision)),
+                    );
                 }
                 if !batch.is_full() {
                     continue;
@@ -134,22 +147,36 @@ impl<C: Cluster> Pair<'_, C> {
             }
             writer.catch_up().await?;
             let mut writes = Vec::new();
-            for (key, (value, revision)) in batch.take() {
-                if !writer.changes.contains(&key) {
-                    let is_unchanged = compare(&key, ModRevision, Equal, revision);
-                    writes.push(write_if(vec![is_unchanged], key, value));
+            for (key, (decision, source, revision)) in batch.take() {
+                if writer.changes.contains(&key) {
+                    continue;
                 }
+                if decision == Decision::Copy {
+                    let is_unchanged = compare(&key, ModRevision, Equal, revision.unwrap_or(0));
+                    writes.push(write_if(vec![is_unchanged], key, source.map(|it| it.value)));
+                    continue;
+                }
+                (self.warn)(describe_undecided(&key, source.is_some(), revision.is_some()));
+                source.inspect(|it| undecided.source.add(it.mod_revision));
+                revision.inspect(|it| undecided.target.add(*it));
+                undecided_count += 1;
             }
             count += writes.len();
             if next_key.is_none() {
                 let old_mark = other.former_target.as_ref().map(|id| mark_key(self.prefix, id));
                 writes.extend(old_mark.map(|key| write_if(Vec::new(), key, None)));
-                (writer.mark.is_merged, writer.mark.next) = (true, after(other.cut));
+                let mark = &mut writer.mark;
+                (mark.is_merged, mark.is_restored) = (true, false);
+                (mark.next, mark.undecided) = (after(other.cut), undecided);
             }
             writer.write(writes).await?;
         }
         let (changes, remarks) = (count_with_noun(count, "change"), sources.counts.remarks());
-        (self.note)(format!("compared all keys, and copied {changes}{remarks}"));
+        let left = match undecided_count {
+            0 => String::new(),
+            count => format!(", and left {} undecided", count_with_noun(count, "key")),
+        };
+        (self.note)(format!("compared all keys, and copied {changes}{left}{remarks}"));
         Ok(())
     }
 
@@ -218,6 +245,19 @@ impl<C: Cluster> Pair<'_, C> {
     }
 }
 
+fn describe_undecided(key: &[u8], is_in_source: bool, is_in_target: bool) -> String {
+    let key = escaped(key);
+    let (state, advice) = match (is_in_source, is_in_target) {
+        (true, true) => ("has different values", "put the right one in either cluster"),
+        (true, false) => ("is only in the source", "put it again or delete it there"),
+        (false, _) => ("is only in the destination", "put it again or delete it there"),
+    };
+    format!(
+        "undecided: `{key}` {state}, and the histories no longer show which side is newer. Both \
+         stay as they are; to decide, {advice}"
+    )
+}
+
 /// Writes to the target, and follows its changes.
 struct Writer<'a, C: Cluster> {
     cluster: &'a C,
@@ -238,11 +278,12 @@ impl<C: Cluster> Writer<'_, C> {
 
     async fn write(&mut self, writes: Vec<Operation>) -> Result<(), Stop> {
         let previous = self.revision;
-        self.revision = write_marked(self.cluster, &self.key, &self.mark, previous, writes).await?;
+        self.revision =
+            write_marked(self.cluster, &self.key, &mut self.mark, previous, writes).await?;
         while self.changes.marked_revision < self.revision {
             self.changes.push(self.cluster.next_event(&mut self.watch).await?)?;
         }
-        self.mark.add_copies(self.revision, self.changes.changed_revision < previous);
+        self.mark.add_copies(self.revision, self.changes.changed_revision);
         Ok(())
     }
 }
@@ -251,10 +292,11 @@ impl<C: Cluster> Writer<'_, C> {
 async fn write_marked(
     cluster: &impl Cluster,
     key: &Bytes,
-    mark: &Mark,
+    mark: &mut Mark,
     revision: u64,
     mut writes: Vec<Operation>,
 ) -> Result<u64, Stop> {
+    mark.is_alone = writes.is_empty();
     writes.insert(0, Operation::Put { key: key.clone(), value: mark::encode(mark) });
     let compares = vec![compare(key, ModRevision, Equal, revision)];
     let result = cluster.execute(Command { compares, then: writes, otherwise: Vec::new() }).await?;

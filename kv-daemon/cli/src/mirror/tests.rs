@@ -33,6 +33,8 @@ struct FakeCluster {
     late_writes: RefCell<Vec<Command>>,
     /// Whether watches deliver nothing for now.
     is_lagging: Cell<bool>,
+    /// What the mirror from this cluster has warned of.
+    warnings: RefCell<String>,
 }
 
 impl FakeCluster {
@@ -80,6 +82,10 @@ impl Cluster for FakeCluster {
         Ok(self.apply(&command))
     }
 
+    async fn oldest_revision(&self, _: &[u8]) -> Result<u64, Stop> {
+        Ok(self.store.borrow().oldest_revision())
+    }
+
     async fn watch(&self, _: &[u8], from: EventId) -> EventId {
         from
     }
@@ -122,7 +128,7 @@ enum Action {
 }
 
 const RESTARTS: &[Action] = &[Action::Restart];
-const GAPS: &[Action] = &[Action::Restart, Action::Compact];
+const GAPS: &[Action] = &[Action::Restart, Action::Compact, Action::Compact];
 const DISASTERS: &[Action] =
     &[Action::Compact, Action::Backup, Action::Restore, Action::DeleteMark];
 
@@ -135,7 +141,7 @@ fn actions(faults: &'static [Action]) -> impl Strategy<Value = Vec<(usize, Actio
         3 => Just(Action::DelayWrite),
         3 => Just(Action::DeliverLateWrite),
         12 => prop::bool::weighted(0.2).prop_map(Action::Lag),
-        5 => prop::sample::select(faults),
+        10 => prop::sample::select(faults),
     ];
     vec((0..2usize, action), 0..150)
 }
@@ -148,6 +154,7 @@ struct World {
     /// The last write of each key, on either side.
     expected: Contents,
     counter: u64,
+    undecided_count: usize,
 }
 
 fn key_name(key: usize) -> Bytes {
@@ -156,7 +163,8 @@ fn key_name(key: usize) -> Bytes {
 
 async fn run_mirror(source: Rc<FakeCluster>, target: Rc<FakeCluster>) {
     let (prefix, is_paired, mut hints) = (&Bytes::new(), &Cell::new(true), Hints::default());
-    let pair = Pair { source: &*source, target: &*target, prefix, is_paired, note: &drop };
+    let warn = &|text: String| source.warnings.borrow_mut().push_str(&text);
+    let pair = Pair { source: &*source, target: &*target, prefix, is_paired, note: &drop, warn };
     loop {
         let Err(stop) = pair.run(&mut hints).await;
         assert!(!matches!(stop, Stop::Fatal(_)), "{stop:?}");
@@ -173,6 +181,7 @@ impl World {
             backups: Default::default(),
             expected: Contents::new(),
             counter: 0,
+            undecided_count: 0,
         };
         world.settle();
         world
@@ -214,7 +223,9 @@ impl World {
             Action::Restore => {
                 let store = self.backups[side].with_revisions_raised(self.counter << 32).into();
                 let id = format!("{}{}", ["0", "z"][self.counter as usize % 2], self.counter);
-                self.clusters[side] = Rc::new(FakeCluster { id, store, ..Default::default() });
+                let warnings = cluster.warnings.clone();
+                let restored = FakeCluster { id, store, warnings, ..Default::default() };
+                self.clusters[side] = Rc::new(restored);
                 self.mirrors = [None, None];
             }
             Action::DeleteMark => {
@@ -224,8 +235,8 @@ impl World {
         }
     }
 
-    /// Runs the mirrors until they write no more, and returns what both clusters have then.
-    fn settle(&mut self) -> Contents {
+    /// Runs the mirrors until they write no more.
+    fn rest(&mut self) {
         let revisions = |it: &World| it.clusters.each_ref().map(|it| it.store.borrow().revision());
         let is_quiet = (0..30).any(|_| {
             let before = revisions(self);
@@ -235,6 +246,29 @@ impl World {
             revisions(self) == before
         });
         assert!(is_quiet, "the mirrors keep writing");
+    }
+
+    /// Lets the mirrors rest, and returns what both clusters have then. Each key that differs must be
+    /// named. It is decided as the warning says, for the side that owns it in `act_on_own_keys`.
+    fn settle(&mut self) -> Contents {
+        self.rest();
+        let contents = self.clusters.each_ref().map(|it| it.contents());
+        for key in 0..=KEY_COUNT {
+            let (name, owner) = (key_name(key), key % 2);
+            let values = contents.each_ref().map(|it| it.get(&name).cloned());
+            if values[0] != values[1] {
+                let is_named = self
+                    .clusters
+                    .iter()
+                    .any(|it| it.warnings.borrow().contains(&format!("`k{key}`")));
+                assert!(is_named, "k{key} differs: {values:?}");
+                self.undecided_count += 1;
+                let side = if values[owner].is_some() { owner } else { 1 - owner };
+                let then = vec![write_if(Vec::new(), name, values[owner].clone())];
+                self.clusters[side].apply(&Command { then, ..Command::default() });
+            }
+        }
+        self.rest();
         assert_eq!(self.clusters[0].contents(), self.clusters[1].contents());
         self.clusters[0].contents()
     }
@@ -247,6 +281,43 @@ impl World {
             }
             self.act(side, action);
         }
+    }
+}
+
+/// Regression: a copy that the mark no longer listed was taken for a new key, and so came back.
+#[test]
+fn a_key_stays_undecided_through_further_merges_until_the_user_decides() {
+    let mut world = World::paired();
+    for key in [0, 2, 2, 2, 2] {
+        world.act(0, Action::Write([(key, true)].into()));
+        world.act(1, Action::Write([(1, true)].into()));
+        world.act(0, Action::Run { steps: 400 });
+    }
+    world.act(0, Action::Write([(0, false)].into()));
+    for _ in 0..3 {
+        world.act(0, Action::Write([(2, true)].into()));
+        world.act(1, Action::Write([(3, true)].into()));
+        (0..2).for_each(|side| world.act(side, Action::Compact));
+        world.rest();
+        let has_key = world.clusters.each_ref().map(|it| it.contents().contains_key(&key_name(0)));
+        assert_eq!(has_key, [false, true]);
+    }
+    assert_eq!(world.settle(), world.expected);
+    assert_eq!(world.undecided_count, 1);
+}
+
+/// Regression: the key was the last one to be copied before the backup, and so counted as newer.
+#[test]
+fn a_delete_right_after_a_restore_is_not_undone() {
+    for side in 0..2 {
+        let mut world = World::paired();
+        for action in [Action::Backup, Action::Restore] {
+            world.act(side, Action::Write([(side, true)].into()));
+            world.settle();
+            world.act(side, action);
+        }
+        world.act(side, Action::Write([(side, false)].into()));
+        assert_eq!(world.settle(), world.expected);
     }
 }
 
@@ -280,6 +351,7 @@ proptest! {
             world.act(side, action);
         }
         prop_assert_eq!(world.settle(), world.expected);
+        prop_assert_eq!(world.undecided_count, 0);
     }
 
     #[test]
