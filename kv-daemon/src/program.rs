@@ -63,6 +63,11 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
                 let _ = writeln!(std::io::stderr(), "{flag} is a flag of etcd: {}", etcd::ADVICE);
             }
             let origins = expanded.origins_in(cause);
+            if error.kind() == ErrorKind::ArgumentConflict && cause.contains("'--restore <") {
+                let steps = kv_cli::internal::RESTORE_STEPS;
+                let _ = writeln!(std::io::stderr(), "{cause}{origins}\n\nUse {steps}");
+                return 2;
+            }
             if origins.is_empty() || !error.use_stderr() {
                 kv_cli::hints::report_and_exit(&error);
             }

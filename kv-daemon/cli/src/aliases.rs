@@ -6,13 +6,15 @@ use std::ffi::OsString;
 ///
 /// - `put -k K -v V` becomes `put K V`, and likewise for `get` and `delete`;
 /// - `join-cluster` becomes `serve`;
+/// - `backup restore FILE` and `snapshot restore FILE` become `restore FILE`, and `snapshot save`
+///   becomes `save`, which `hints` explains;
 /// - `--timeout 10` becomes `--timeout 10s`.
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
     let mut is_key_command = false;
     // Where the argument of `-v` is in `translated`. The key has to come before it.
     let mut value_index = None;
-    let mut arguments = arguments.into_iter();
+    let mut arguments = arguments.into_iter().peekable();
     while let Some(argument) = arguments.next() {
         match argument.to_str() {
             // The arguments after `--` belong to another program: pass them on unchanged.
@@ -22,6 +24,22 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
                 return translated;
             }
             Some("join-cluster") if translated.is_empty() => translated.push("serve".into()),
+            Some("restore")
+                if !is_key_command
+                    && translated.last().is_some_and(|it| it == "backup" || it == "snapshot")
+                    && arguments
+                        .peek()
+                        .is_some_and(|it| !it.as_encoded_bytes().starts_with(b"-")) =>
+            {
+                translated.pop();
+                translated.push(argument);
+            }
+            Some("save")
+                if !is_key_command && translated.last().is_some_and(|it| it == "snapshot") =>
+            {
+                translated.pop();
+                translated.push(argument);
+            }
             Some("put" | "get" | "delete") => {
                 is_key_command = true;
                 translated.push(argument);

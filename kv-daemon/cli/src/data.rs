@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use kv_client::json::insert_bytes;
 use kv_client::{Item, ListOptions, Precondition, PutOptions};
@@ -72,12 +73,15 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
     if args.rev {
         writeln!(out, "{}", record.mod_revision)?;
     } else if args.meta || (session.format == Format::Json && !args.raw) {
-        let size = value.size();
+        let (size, ttl) = (value.size(), value.time_to_live());
         if !args.meta {
             record.value = transfer::collect(session, value).await?;
         }
         let mut json_fields = record_fields(key, &record, !args.meta);
         json_fields.entry("bytes").and_modify(|bytes| *bytes = size.into());
+        if args.meta {
+            json_fields.extend(expiry_fields(session, key, record.lease, ttl).await);
+        }
         match session.format {
             Format::Json => writeln!(out, "{}", Value::Object(json_fields))?,
             Format::Plain | Format::Table => {
@@ -92,6 +96,24 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
     }
     out.flush()?;
     Ok(())
+}
+
+/// None for a permanent key. Only the leader knows the time that a lease has left.
+async fn expiry_fields(
+    session: &Session,
+    key: &[u8],
+    lease: u64,
+    ttl: Option<Duration>,
+) -> impl Iterator<Item = (String, Value)> + use<> {
+    let lease = Some(lease).filter(|id| *id != 0);
+    let info = match lease {
+        Some(id) => session.client.lease(key, id).await.ok(),
+        None => None,
+    };
+    let ttl_ms = info.as_ref().map(|it| it.ttl_ms).or(ttl.map(|it| it.as_millis() as u64));
+    let fields =
+        [("lease", lease), ("ttl_ms", ttl_ms), ("left_ms", info.and_then(|it| it.left_ms))];
+    fields.into_iter().filter_map(|(name, number)| Some((name.to_owned(), number?.into())))
 }
 
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {

@@ -9,8 +9,18 @@ use kv_service::text::without_secrets;
 use crate::exit::USAGE;
 use crate::terminal;
 
+/// Follows the word "use".
+pub(crate) const RESTORE_STEPS: &str = "\
+--restore on one node, which starts a new cluster, and let the others join it:
+  1. Stop all nodes, and move their data directories away.
+  2. Start the first node with its usual flags, but --restore FILE in place of --peers or --join.
+  3. Start each other node with its usual flags, but --join FIRST_HOST:PORT in place of --peers.
+Later starts can use the usual commands again. See docs/backups.md.";
+
 /// Commands and flags of other tools, each with its `kv` equivalent.
-const EQUIVALENTS: [(&[&str], &str); 8] = [
+const EQUIVALENTS: [(&[&str], &str); 10] = [
+    (&["save"], "kv backup FILE"),
+    (&["restore"], RESTORE_STEPS),
     (&["set"], "kv put KEY VALUE"),
     (&["del", "rm"], "kv delete KEY"),
     (&["keys", "ls"], "kv list --keys"),

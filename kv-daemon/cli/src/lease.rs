@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::Error;
 use kv_service::request::LeaseInfo;
 use serde_json::json;
@@ -28,21 +29,10 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                 Format::Plain | Format::Table => output::print_json(&id)?,
             }
         }
-        LeaseCommand::Keepalive { id, key, once } => loop {
-            let pause = match client.renew_lease(key.as_bytes(), id).await {
-                Ok(_) if once => return Ok(()),
-                Ok(lease) => Duration::from_millis(lease.ttl_ms / 3),
-                // Keep trying: the lease may still exist when a server becomes available again.
-                Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_)))
-                    if !once =>
-                {
-                    session.print_note(format!("{error}; trying again"));
-                    RETRY_PAUSE
-                }
-                Err(error) => return Err(error.into()),
-            };
-            sleep(pause).await;
-        },
+        LeaseCommand::Keepalive { id, key, once: true } => {
+            client.renew_lease(key.as_bytes(), id).await?;
+        }
+        LeaseCommand::Keepalive { id, key, .. } => keep_alive(session, id, key.as_bytes()).await?,
         LeaseCommand::Show { id, key } => {
             let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } =
                 client.lease(key.as_bytes(), id).await?;
@@ -62,7 +52,40 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
             for id in client.leases(key.as_bytes()).await? {
                 output::print_json(&id)?;
             }
+            if key.is_empty() && matches!(client.shard_map().await, Ok(Some(_))) {
+                session.print_note("these are the leases of one cluster; --key selects another");
+            }
         }
     }
     Ok(())
+}
+
+/// Without a given key, this names a key of the lease. So it follows the lease to another cluster, and
+/// outlives the one that has granted it.
+async fn keep_alive(session: &Session, id: u64, given_key: &[u8]) -> Result<(), CliError> {
+    let mut own_key: Option<Bytes> = None;
+    loop {
+        let key = own_key.as_deref().unwrap_or(given_key);
+        let pause = match session.client.renew_lease(key, id).await {
+            Ok(lease) => {
+                own_key =
+                    lease.keys.into_iter().next().or(own_key).filter(|_| given_key.is_empty());
+                Duration::from_millis(lease.ttl_ms / 3)
+            }
+            // Keep trying: the lease may still exist when a server becomes available again.
+            Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_))) => {
+                session.print_note(format!("{error}; trying again"));
+                RETRY_PAUSE
+            }
+            // The key may have left the lease, and moved without it.
+            Err(Error::InvalidRequest(problem))
+                if problem.kind == "no-lease" && own_key.is_some() =>
+            {
+                own_key = None;
+                Duration::ZERO
+            }
+            Err(error) => return Err(error.into()),
+        };
+        sleep(pause).await;
+    }
 }

@@ -85,6 +85,9 @@ use session::Session;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::interrupt::remove_if_interrupted;
+
+    /// How to restore a cluster of several nodes. Follows the word "use".
+    pub const RESTORE_STEPS: &str = crate::hints::RESTORE_STEPS;
 }
 
 /// A function that runs the server with the given arguments, until the server is asked to stop or

@@ -53,7 +53,9 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     };
     let mut signals = StopSignals::new(interrupt::ALL)?;
     let (lease, entry) = tokio::select! {
-        joined = join_queue(&session.client, &prefix, args.ttl) => joined?,
+        joined = join_queue(&session.client, &prefix, args.ttl) => {
+            joined.map_err(|error| with_needed_prefix(error, &prefix))?
+        }
         _ = signals.next() => return Err(CliError::new(INTERRUPTED, "")),
     };
     let result = async {
@@ -80,6 +82,18 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
         ));
     }
     result
+}
+
+fn with_needed_prefix(error: Error, prefix: &str) -> CliError {
+    let is_forbidden = matches!(&error, Error::Denied(problem) if problem.status == 403);
+    let mut error = CliError::from(error);
+    if is_forbidden {
+        error.message += &format!(
+            " This lock needs a token with the role `write` and the prefix `{prefix}`; `locks/` \
+             allows all locks."
+        );
+    }
+    error
 }
 
 /// Takes a lease, and creates its key.

@@ -39,6 +39,9 @@ pub trait StoppedCluster {
         Ok(())
     }
 
+    /// Says by how much the new cluster's revisions are raised, if that is more than the default.
+    fn set_revision_bump(&mut self, _amount: u64) {}
+
     /// Contacts the address of each member, and fails if any member might still be running. The
     /// addresses in `ignored_addresses` are skipped.
     fn check_all_members_stopped<'a>(
@@ -90,6 +93,7 @@ pub async fn run(
 ) -> Result<(), CliError> {
     let mut cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
     cluster.allow_distrusted(args.use_distrusted).map_err(CliError::other)?;
+    cluster.set_revision_bump(args.restore_revision_bump.unwrap_or(0));
     print_directories(session, &*cluster)?;
     let newest = cluster.newest_directory();
     session.print_note(explain_choice(cluster.directories(), newest));

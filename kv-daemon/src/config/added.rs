@@ -36,6 +36,12 @@ pub(crate) struct AddedFlags {
     /// With --restore and a snapshot of etcd: go on without what cannot come along
     #[arg(long, env = "KV_RESTORE_PARTIAL", requires = "restore")]
     pub restore_partial: bool,
+    /// With --restore: raise all revisions by this much, and at least by 4294967296. This keeps them
+    /// short enough for clients in Lua, but fencing numbers go back if the old cluster, or an earlier
+    /// restore, got further [default: up to a number of 16 digits that follows the clock]
+    #[arg(long, env = "KV_RESTORE_REVISION_BUMP", value_name = "N", requires = "restore")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=1 << 52))]
+    pub restore_revision_bump: Option<u64>,
     /// The most memory for the history, from which watches resume and old revisions are read. The
     /// same on all nodes [default: an eighth of the quota]
     #[arg(long, env = "KV_HISTORY_BYTES", value_parser = parse_size)]
@@ -101,6 +107,7 @@ impl AddedFlags {
         settings["restore_alone"] = json!(self.restore_alone);
         settings["allow_no_tokens"] = json!(self.allow_no_tokens);
         settings["restore_partial"] = json!(self.restore_partial);
+        settings["restore_revision_bump"] = json!(self.restore_revision_bump);
         let quota_bytes = settings["quota"].as_u64();
         settings["history_bytes"] = json!(quota_bytes.map(|it| self.history_bytes_max(it)));
         settings["history_age_ms"] = json!(self.history_age().as_millis() as u64);

@@ -44,6 +44,7 @@ struct StoppedNodes {
     /// What is damaged in each directory.
     damage: Vec<String>,
     merged: Merged,
+    revision_bump: u64,
 }
 
 /// What the directories hold together, and what that lacks.
@@ -104,7 +105,16 @@ pub fn read_stopped_cluster(
     }
     let merged = merge(&nodes, &mut directories, &damage, false)?;
     let key_file = key_file.map(Path::to_owned);
-    Ok(Box::new(StoppedNodes { dir_opener, key_file, cluster, nodes, directories, damage, merged }))
+    Ok(Box::new(StoppedNodes {
+        dir_opener,
+        key_file,
+        cluster,
+        nodes,
+        directories,
+        damage,
+        merged,
+        revision_bump: 0,
+    }))
 }
 
 fn merge(
@@ -169,6 +179,10 @@ impl StoppedCluster for StoppedNodes {
 
     fn findings(&self) -> &[String] {
         &self.merged.findings
+    }
+
+    fn set_revision_bump(&mut self, amount: u64) {
+        self.revision_bump = amount;
     }
 
     fn allow_distrusted(&mut self, is_allowed: bool) -> Result<(), String> {
@@ -244,7 +258,7 @@ impl StoppedCluster for StoppedNodes {
         let (node, log) = (&self.nodes[self.merged.newest_node_index].0, &self.merged.log);
         let mut store = self.merged.store.clone();
         legacy::settle_map(&mut store, log.last_entry)?;
-        store.raise_revisions(REVISION_BUMP);
+        store.raise_revisions(self.revision_bump.max(REVISION_BUMP));
         store.move_lease_ids(random_bits());
         kv_cli::internal::remove_if_interrupted(&temp_dir);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)

@@ -102,6 +102,9 @@ pub fn restore(
                 flags.max_level.unwrap_or(LEVEL_MAX).min(LEVEL_MAX),
                 spill,
             )?;
+            if let Some(bump) = flags.restore_revision_bump {
+                store.raise_revisions(bump.max(REVISION_BUMP));
+            }
             store.move_lease_ids(random_bits());
             return Ok((LAST_ENTRY_OF_ETCD, summary));
         }
@@ -145,7 +148,8 @@ fn adapt(
     // restore gets higher revisions than an earlier one.
     let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let clock_based_offset = (unix_time.as_secs() << 20).saturating_sub(info.revision);
-    store.raise_revisions(clock_based_offset.max(REVISION_BUMP));
+    let bump = flags.restore_revision_bump.unwrap_or(clock_based_offset);
+    store.raise_revisions(bump.max(REVISION_BUMP));
     store.move_lease_ids(random_bits());
     if flags.restore_alone {
         store.drop_shard_map();

@@ -304,6 +304,10 @@ pub struct RecoverArgs {
     /// Also use distrusted directories, for what no other one has. Their data may be wrong
     #[arg(long)]
     pub use_distrusted: bool,
+    /// Raise all revisions by this much [default and minimum: 4294967296]
+    #[arg(long, alias = "revision-bump", value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=1 << 52))]
+    pub restore_revision_bump: Option<u64>,
     /// The encryption key of the old directories, which is also used for the new directory.
     #[command(flatten)]
     pub key: KeyFileArg,

@@ -5,10 +5,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use kv_service::internal::parse_lease_id;
 use kv_service::units::parse_duration;
 
 /// How many keys `kv list` prints by default.
 pub const LIST_LIMIT: u64 = 1000;
+
+/// A duration, or a number of seconds, as other stores take a time to live.
+fn parse_seconds(text: &str) -> Result<Duration, String> {
+    parse_duration(text).or_else(|why| match text.ends_with(|it: char| it.is_ascii_digit()) {
+        true => parse_duration(&format!("{text}s")).map_err(|_| why),
+        false => Err(why),
+    })
+}
 
 /// `kv put`.
 #[derive(Debug, Parser)]
@@ -28,10 +37,10 @@ pub struct PutArgs {
     #[arg(long)]
     pub create: bool,
     /// Delete the key if it is not written again in this time
-    #[arg(long, value_parser = parse_duration, conflicts_with = "lease")]
+    #[arg(long, value_parser = parse_seconds, conflicts_with = "lease")]
     pub ttl: Option<Duration>,
     /// Delete the key when this lease ends (see: kv lease)
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = parse_lease_id)]
     pub lease: Option<u64>,
 }
 
@@ -46,7 +55,7 @@ pub struct GetArgs {
     /// Print only the revision of the key, for use with --if-rev
     #[arg(long, conflicts_with = "raw")]
     pub rev: bool,
-    /// Print revisions and size of the key instead of its value
+    /// Print revisions, size, lease and time to live of the key instead of its value
     #[arg(long, conflicts_with_all = ["raw", "rev"])]
     pub meta: bool,
 }
@@ -106,36 +115,39 @@ pub enum LeaseCommand {
     /// Create a lease and print its id
     Grant {
         /// How long the lease lasts without being renewed
-        #[arg(value_parser = parse_duration)]
+        #[arg(value_parser = parse_seconds)]
         ttl: Duration,
-        /// Selects the cluster of the lease: any key that this cluster owns
+        /// With several clusters: a key with the same {tag} as the keys of the lease
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
     /// Renew a lease until this command is stopped
     Keepalive {
         /// Its id
+        #[arg(value_parser = parse_lease_id)]
         id: u64,
         /// Renew it only once
         #[arg(long)]
         once: bool,
-        /// Selects the cluster of the lease: any key that this cluster owns
+        /// With several clusters: a key with the same {tag} as the keys of the lease
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
     /// Show the remaining time of a lease, and its keys
     Show {
         /// Its id
+        #[arg(value_parser = parse_lease_id)]
         id: u64,
-        /// Selects the cluster of the lease: any key that this cluster owns
+        /// With several clusters: a key with the same {tag} as the keys of the lease
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
     /// End a lease and delete its keys
     Revoke {
         /// Its id
+        #[arg(value_parser = parse_lease_id)]
         id: u64,
-        /// Selects the cluster of the lease: any key that this cluster owns
+        /// With several clusters: a key with the same {tag} as the keys of the lease
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
@@ -156,10 +168,10 @@ pub struct LockArgs {
     /// The name of the lock
     pub name: String,
     /// Wait at most this long for the lock
-    #[arg(long, value_parser = parse_duration)]
+    #[arg(long, value_parser = parse_seconds)]
     pub wait: Option<Duration>,
     /// How long the lock stays taken if this program is killed or cut off
-    #[arg(long, default_value = "15s", value_parser = parse_duration)]
+    #[arg(long, default_value = "15s", value_parser = parse_seconds)]
     pub ttl: Duration,
     /// The command to run. It gets three environment variables. KV_LOCK is the name of the lock.
     /// KV_LOCK_KEY is a key that exists while the lock is held. KV_FENCE is the revision at which

@@ -12,7 +12,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=16384))]
     pub clients: u32,
     /// Size of a value in bytes
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(..=64 << 20))]
+    #[arg(long, default_value_t = 256, value_parser = parse_value_size)]
     pub size: u32,
     /// Number of different keys; the first is bench/0000000000
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..10_000_000_000))]
@@ -116,4 +116,9 @@ fn parse_positive(text: &str) -> Result<f64, String> {
     number
         .filter(|number| 0.0 < *number && *number <= 1e7)
         .ok_or_else(|| "use a number above 0, at most 10000000".to_owned())
+}
+
+fn parse_value_size(text: &str) -> Result<u32, String> {
+    let bytes = Some(kv_service::units::parse_size(text)?).filter(|bytes| *bytes <= 64 << 20);
+    bytes.map(|bytes| bytes as u32).ok_or_else(|| "a value has at most 64MiB".to_owned())
 }

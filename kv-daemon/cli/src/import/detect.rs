@@ -1,10 +1,60 @@
 //! Recognizes the format of a file from its first lines, and from its name where they leave it open.
 
+use kv_proto::snapshot::is_snapshot;
+use kv_service::internal::{describe_packed, is_backup};
 use kv_service::text::{self, Encoding, env};
 
 use super::remarks::Remarks;
 use super::{json, lines, table};
 use crate::args::ImportFormat;
+
+/// Refuses a binary file that has no keys for us, by its first bytes as they are stored.
+pub fn refuse_binary(head: &[u8]) -> Result<(), String> {
+    let restore = "start a new cluster from it with kv-daemon --restore FILE (docs/backups.md), \
+        and use kv export there if you need only some keys";
+    Err(match head {
+        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
+            "this is a workbook or an archive; save the sheet as CSV, or unpack it".to_owned()
+        }
+        _ if is_backup(head) => format!("this is a backup; {restore}"),
+        _ if is_snapshot(head) => format!("this is a snapshot of etcd; {restore}"),
+        _ if head.starts_with(b"SQLite format 3\0") => unread("a database of SQLite"),
+        [b'R', b'E', b'D', b'I', b'S', b'0', b'0', ..] if head.contains(&0xfa) => {
+            unread("a dump of Redis")
+        }
+        _ => return describe_packed(head).map_or(Ok(()), Err),
+    })
+}
+
+fn unread(format: &str) -> String {
+    format!("this looks like {format}, which kv import does not read; convert it to JSON or CSV")
+}
+
+/// The name of a text format that we do not read, if its first line or its extension shows one.
+fn foreign_format(first: &str, extension: &str) -> Option<&'static str> {
+    let is_name = |text: &str| {
+        text.starts_with(char::is_alphabetic)
+            && !text.contains([',', ';', '=', '"', ':'])
+            && !["true", "false", "null"].contains(&text)
+    };
+    let (first, before_colon) = (first.trim(), first.split_once(':'));
+    let section = first.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    Some(match extension {
+        _ if section.is_some_and(|it| is_name(it.trim_matches(['[', ']']))) => "TOML or INI",
+        _ if first.starts_with(['{', '[', '/']) => return None,
+        _ if first.starts_with('<') => "XML or HTML",
+        "yaml" | "yml" => "YAML",
+        "toml" | "ini" => "TOML or INI",
+        _ if first == "---" || first.starts_with("- ") || first.starts_with("%YAML") => "YAML",
+        _ if before_colon.is_some_and(|(name, rest)| {
+            is_name(name) && (rest.is_empty() || rest.starts_with(' '))
+        }) =>
+        {
+            "YAML"
+        }
+        _ => return None,
+    })
+}
 
 pub fn format(
     name: &str,
@@ -12,15 +62,6 @@ pub fn format(
     encoding: Encoding,
     remarks: &Remarks,
 ) -> Result<ImportFormat, String> {
-    match head {
-        [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
-            return Err(
-                "this is a workbook or an archive; save the sheet as CSV, or unpack it".to_owned()
-            );
-        }
-        [0x1f, 0x8b, 8, ..] => return Err("this is compressed; unpack it with gunzip".to_owned()),
-        _ => {}
-    }
     let head = String::from_utf8_lossy(head);
     text::refuse_code_fence(&head)?;
     let mut rows = head.split(['\n', '\r']).filter(|it| !lines::is_comment(it.as_bytes()));
@@ -36,6 +77,12 @@ pub fn format(
         return Ok(ImportFormat::Lines);
     }
     let is_bracketed = first.trim_start().starts_with(['{', '[']) || first.starts_with("/*");
+    let is_table = before_tab.is_some() || extension == "csv";
+    if let Some(format) = foreign_format(first, &extension)
+        && !(is_table || is_assignment || table::separator_of_header(&head).is_some())
+    {
+        return Err(unread(format));
+    }
     if lines::is_json(first.as_bytes())
         || (is_bracketed && before_tab.is_none() && extension != "csv")
     {

@@ -112,6 +112,14 @@ fn read_file<'a>(
         "-" => Box::new(io::stdin().lock()),
         path => Box::new(BufReader::new(File::open(path)?)),
     };
+    if !matches!(args.from, Some(ImportFormat::Lines | ImportFormat::List)) {
+        let mut head = Vec::new();
+        input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        detect::refuse_binary(&head)?;
+        // A terminal reports the end of its input only once.
+        let rest = input.take(if (head.len() as u64) < HEAD_BYTES { 0 } else { u64::MAX });
+        input = Box::new(Cursor::new(head).chain(rest));
+    }
     if let Some(encoding) = args.encoding {
         let bytes = text::read_bytes(input)?;
         let (text, encoding, has_errors) = encoding.decode(&bytes);

@@ -5,6 +5,7 @@
 //! `limit` act at once.
 
 use carp::{Member, ShardMap};
+use kv_client::internal::plan_with_map;
 use kv_client::json::shard_map::PlannedChange;
 use kv_client::{Error, InstalledMap, MapChange};
 use kv_service::units::format_size;
@@ -24,10 +25,11 @@ pub async fn change_members(
     options: &ChangeOptions,
 ) -> Result<(), CliError> {
     let change = super::parse_change(command)?;
-    let plan = session.client.plan_change(&change).await?;
+    let (plan, after) = plan_with_map(&session.client, &change).await?;
+    let warnings = preview::warnings(session, &plan, after.as_ref()).await;
     let make_change =
         async || Ok(session.client.change_shard_map(&MapChange::Members(change)).await?);
-    confirm_and_apply(session, options, &plan, None, make_change).await
+    confirm_and_apply(session, options, &plan, warnings, make_change).await
 }
 
 /// `kv carp forget`: removes a lost cluster from the map without moving its keys.
@@ -46,7 +48,7 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     let warning = format!("the keys in the {lost_slots} of {id} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
-    confirm_and_apply(session, &args.options, &plan, Some(warning), make_change).await
+    confirm_and_apply(session, &args.options, &plan, vec![warning], make_change).await
 }
 
 /// `kv carp cancel`: cancels the planned moves.
@@ -58,7 +60,7 @@ pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), Cl
     let warning = format!("the planned moves of {cancelled_slots} will be cancelled");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Cancel).await?);
-    confirm_and_apply(session, options, &plan, Some(warning), make_change).await
+    confirm_and_apply(session, options, &plan, vec![warning], make_change).await
 }
 
 /// `kv carp apply`: installs a shard map from a file.
@@ -77,7 +79,8 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
         Ok(installed)
     };
     let plan = PlannedChange::between(before.as_ref(), &after);
-    confirm_and_apply(session, &args.options, &plan, None, make_change).await
+    let warnings = preview::warnings(session, &plan, before.as_ref().and(Some(&after))).await;
+    confirm_and_apply(session, &args.options, &plan, warnings, make_change).await
 }
 
 /// `kv carp pause`.
@@ -123,22 +126,20 @@ async fn change_move_pace(
     Ok(())
 }
 
-/// Shows the plan and the warning, asks for confirmation, calls `make_change`,
+/// Shows the plan and the warnings, asks for confirmation, calls `make_change`,
 /// and shows the progress of the moves.
 async fn confirm_and_apply(
     session: &Session,
     options: &ChangeOptions,
     plan: &PlannedChange,
-    warning: Option<String>,
+    warnings: Vec<String>,
     make_change: impl AsyncFnOnce() -> Result<InstalledMap, CliError>,
 ) -> Result<(), CliError> {
     let is_json = options.progress.json || session.format == Format::Json;
     if !is_json {
         preview::show(session, plan)?;
     }
-    if let Some(warning) = warning {
-        session.print_note(warning);
-    }
+    warnings.iter().for_each(|warning| session.print_note(warning));
     if options.dry_run {
         if is_json {
             output::print_json(&json!({ "plan": plan, "changed": false }))?;

@@ -3,12 +3,19 @@
 
 use std::io::{self, IsTerminal, Write as _};
 
+use carp::ShardMap;
+use kv_client::internal::{BlockingLease, blocking_leases};
 use kv_client::json::shard_map::{PlannedChange, PlannedMove};
 
 use crate::args::Format;
 use crate::exit::CliError;
 use crate::output::{self, Table};
 use crate::session::Session;
+
+const SEVERAL_CLUSTERS_WARNING: &str = "warning: with several clusters, the keys of a transaction or \
+    a lease need the same {tag}. Clients of etcd's API can then no longer watch or delete a prefix \
+    without a tag, and read one only with the metadata `scatter: true`. Kubernetes cannot work that \
+    way (docs/etcd.md)";
 
 /// Prints the members before and after a change. The table format also lists the moves.
 pub fn show(session: &Session, plan: &PlannedChange) -> Result<(), CliError> {
@@ -28,6 +35,39 @@ pub fn show(session: &Session, plan: &PlannedChange) -> Result<(), CliError> {
         plan.epoch_after,
     ));
     Ok(())
+}
+
+/// What the change takes from clients, and which leases would hold it up.
+pub async fn warnings(
+    session: &Session,
+    plan: &PlannedChange,
+    map_after: Option<&ShardMap>,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let owner_count = plan.members.iter().filter(|it| it.slots_before != 0).count();
+    if owner_count <= 1 && plan.members.iter().any(|it| it.slots_before == 0 && it.slots_after != 0)
+    {
+        warnings.push(SEVERAL_CLUSTERS_WARNING.to_owned());
+    }
+    let Some(map) = map_after.filter(|_| plan.moved != 0) else { return warnings };
+    let found = match blocking_leases(&session.client, map).await {
+        Ok(found) => found,
+        Err(error) => {
+            return [warnings, vec![format!("the leases were not checked: {error}")]].concat();
+        }
+    };
+    warnings.extend(found.leases.iter().map(|BlockingLease { cluster, id, key }| {
+        format!(
+            "warning: lease {id} in {cluster} has keys that cannot move together, such as `{key}`; \
+             their slots stay until it ends or is revoked"
+        )
+    }));
+    if found.more != 0 {
+        warnings.push(format!("warning: so do the slots of {} more leases", found.more));
+    }
+    warnings
+        .extend(found.unchecked.iter().map(|it| format!("the leases of {it} were not checked")));
+    warnings
 }
 
 /// Asks for confirmation. Without a terminal there is nobody to ask, so this returns `true`, and
