@@ -7,7 +7,9 @@ use serde_json::json;
 
 use crate::support::browser::{Browser, Tab};
 use crate::support::cluster::Cluster;
+use crate::support::dev::DevDir;
 use crate::support::http::Request;
+use crate::support::kv::kv_with_stdin;
 use crate::support::wait_until;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -162,5 +164,64 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     assert_eq!(tab.evaluate("document.querySelector('.tree').scrollHeight"), 10_001 * 28);
     assert_eq!(tab.evaluate("document.querySelectorAll('.row').length < 50"), true);
     write_until_highlighted(&cluster, &tab, "user/09998");
+    browser.assert_clean_console(&[]);
+}
+
+#[test]
+fn folders_keys_and_leases_of_all_clusters_have_addresses() {
+    let Some(browser) = Browser::start() else { return };
+    let dev = DevDir::new();
+    let port = dev.up(2, 1)[0];
+    let run = |line: &str, input: &str| {
+        let line = format!("-p {port} --timeout 60s {line}");
+        let output = kv_with_stdin(&Vec::from_iter(line.split(' ')), input.as_bytes());
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+        output.text().trim().to_owned()
+    };
+    let lines = (0..3000).map(|number| format!("user/{number:04}\t{number}\n"));
+    run("import -", &(String::from_iter(lines) + "user0\tx\nzone/a b/\u{e4}\tfound\n"));
+    for number in 0..6 {
+        let key = format!("services/web/{number}");
+        run(
+            &format!(
+                "put {key} 10.0.0.1 --lease {}",
+                run(&format!("lease grant 1h --key {key}"), "")
+            ),
+            "",
+        );
+    }
+
+    let tab = browser.open_panel(port, "keys?key=user/2999");
+    wait_for_editor_value(&tab, "2999");
+    tab.wait_text(".row[aria-selected=true]", "2999");
+    tab.evaluate("location.hash = '#keys?key=zone/a b/\u{e4}'");
+    wait_for_editor_value(&tab, "found");
+
+    tab.click("summary", "Leases");
+    tab.wait_text(".leases", "6 leases");
+    tab.wait_text(".leases td", "of 1 h");
+    tab.click(".leases a", "services/web/5");
+    tab.wait_text(".editor", "ends with lease");
+    tab.evaluate("history.back()");
+    wait_for_editor_value(&tab, "found");
+
+    tab.evaluate("location.hash = '#keys?folder=services/'");
+    tab.wait_text(".folder", "6 keys");
+    tab.click(".row", "web/");
+    tab.wait_for("location.hash == '#keys?folder=services/web/'");
+    tab.wait_count(".row[aria-level='3']", 6);
+    tab.resize(1280, 800);
+    tab.check_width_and_screenshot("leases");
+    tab.resize(375, 700);
+    tab.check_width_and_screenshot("leases-phone");
+
+    tab.evaluate("location.hash = '#keys?folder=user/'");
+    tab.wait_text(".folder", "3,000 keys");
+    tab.click("button", "Delete folder");
+    tab.wait_text("dialog", "3,000 keys");
+    tab.click("dialog .primary", "Delete");
+    tab.wait_text(".folder", "Deleted 3,000 keys");
+    assert_eq!(run("list user --keys", ""), "user0");
+    tab.wait_for("!document.querySelector('.tree').innerText.includes('user/')");
     browser.assert_clean_console(&[]);
 }

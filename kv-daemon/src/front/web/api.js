@@ -21,7 +21,11 @@ export async function request(method, path, options = {}) {
   throw Object.assign(new Error(message), problem);
 }
 
-export const get = async path => (await request("GET", path)).json();
+/** An integer that JavaScript would round, such as the id of a lease from etcd, becomes a string. */
+const exact = (_, value, parsed) =>
+  (Number.isInteger(value) && !Number.isSafeInteger(value) ? parsed?.source ?? value : value);
+
+export const get = async path => JSON.parse(await (await request("GET", path)).text(), exact);
 export const send = (method, path, body) => request(method, path, { body: JSON.stringify(body) });
 
 /** Yields the name and data of each server-sent event. Unlike `EventSource`, it sends the token. */
@@ -45,6 +49,14 @@ export const hex = byte => byte.toString(16).padStart(2, "0");
 export const keyOfText = text => String.fromCharCode(...new TextEncoder().encode(text));
 export const keyOfItem = item => (item.key_b64 ? atob(item.key_b64) : keyOfText(item.key));
 export const encodeKey = key => key.replace(/[^\w.-]/g, byte => `%${hex(byte.charCodeAt(0))}`);
+
+/** The address of a `key` or a `folder` in this page, and back. */
+export const urlOf = (kind, key) => `#keys?${kind}=${encodeKey(key).replaceAll("%2f", "/")}`;
+export function parseUrl(hash) {
+  const [, kind, text = ""] = /^#keys\?(key|folder)=(.+)/.exec(hash) ?? [];
+  const byteOf = (_, digits) => String.fromCharCode(parseInt(digits, 16));
+  return [kind, keyOfText(text).replace(/%([\da-f]{2})/gi, byteOf)];
+}
 
 /** The bytes as text, or null if they are not UTF-8. */
 export function decode(bytes) {

@@ -3,7 +3,7 @@
 
 import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
 import { button, confirm, duration, el, show, size, table } from "./dom.js";
-import { live } from "./live.js";
+import { isSharded, live, storeVersion } from "./live.js";
 
 const [SHOWN_BYTES_MAX, HISTORY_PAGE] = [256 << 10, 10];
 
@@ -47,10 +47,12 @@ async function read(key, rev) {
 
 const isEdited = () => current?.text != null && text.value !== current.text;
 
-export function open(key) {
-  if (!isEdited()) return void load(key);
-  confirm("Discard changes", `Your changes to ${keyText(current.key)} are not saved.`,
-    () => load(key));
+/** Calls `onOpen`, unless the user chooses to keep the changes to another key. */
+export function open(key, onOpen) {
+  const discard = () => { onOpen(); load(key); };
+  if (!isEdited()) discard();
+  else if (key === current.key) onOpen();
+  else confirm("Discard changes", `Your changes to ${keyText(current.key)} are not saved.`, discard);
 }
 
 async function load(key, message) {
@@ -73,16 +75,17 @@ async function load(key, message) {
 /** Notices a change by somebody else. Unless the user has begun to edit, the new value is shown. */
 export async function update() {
   if (!current) return draw();
-  if (checkedRevision === live.status.revision || current.isBusy) return;
-  checkedRevision = live.status.revision;
+  if (checkedRevision === storeVersion() || current.isBusy) return;
+  checkedRevision = storeVersion();
   const [checked, key] = [current, encodeKey(current.key)];
-  const page = await get(`kv?keys&stale&start=${key}&end=${key}%00`).catch(() => null);
+  const page = await get(`kv?keys&stale&start=${key}&end=${key}%00${isSharded() ? "&scatter" : ""}`)
+    .catch(() => null);
   if (checked !== current || current.isBusy || wantedKey !== current.key) return;
-  // A missing key counts as deleted, unless this node lags behind or another cluster may own the
-  // key.
+  // A missing key counts as deleted, unless this node is known to lag behind.
   const revision = page?.items[0]?.revision ?? 0;
   const isNewer = current.revision < revision
-    || (!revision && !page?.cluster && 0 < current.revision && current.revision <= page?.revision);
+    || (!revision && page && 0 < current.revision
+      && (isSharded() || current.revision <= page.revision));
   if (!isNewer) return;
   if (!isEdited()) return load(current.key, ["warn", "Somebody has just changed this key."]);
   current.newer = revision;

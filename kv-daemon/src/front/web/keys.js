@@ -1,10 +1,12 @@
 // The Keys panel: the keys as a tree. Only the visible rows are drawn, and reloaded when the store
 // changes. So the cost does not grow with the number of keys or writes.
 
-import { encodeKey, get, keyOfItem, keyOfText, keyText } from "./api.js";
+import { keyOfText, keyText, parseUrl, urlOf } from "./api.js";
 import { button, confirm, el, field, show } from "./dom.js";
 import * as editor from "./editor.js";
-import { live } from "./live.js";
+import * as folders from "./folders.js";
+import * as leases from "./leases.js";
+import { isSharded, live, storeVersion } from "./live.js";
 
 const [ROW_HEIGHT, PAGE_ITEMS, REFRESH_MS, HIGHLIGHT_MS] = [28, 2000, 900, 3000];
 
@@ -19,7 +21,7 @@ export const element = el("div.columns",
   el("section.card",
     el("div.bar", prefix, el("label.dim", "split at ", separator), button("New key", create)),
     note, tree),
-  editor.element);
+  el("div.detail", folders.element, editor.element, leases.element));
 
 /** A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. */
 const folderOf = prefix => ({ prefix, items: [], isComplete: false });
@@ -27,16 +29,64 @@ let root = folderOf("");
 /** The lines of the tree. A row without an `item` stands for the items not read yet. */
 let rows = [];
 let [selected, problem, readRevision, readAt] = [null, null, null, 0];
+/** Why the keys of the other clusters are missing, if they are. */
+let scatterProblem = null;
+/** The address whose key or folder is shown, and that item while the tree has not reached it. */
+let [shownHash, sought] = ["#keys", null];
 
 export function update() {
-  const { revision } = live.status;
+  if (location.hash !== shownHash) followUrl();
+  const revision = storeVersion();
   if (readRevision !== revision && readAt + REFRESH_MS < Date.now()) {
     [readRevision, readAt] = [revision, Date.now()];
     refresh();
   }
-  editor.update();
+  for (const part of [editor, folders, leases]) part.update();
   draw();
 }
+
+/** Shows a key or a folder beside the tree, and gives the page its address. */
+function select(kind, key) {
+  const showIt = () => {
+    shownHash = urlOf(kind, key);
+    if (location.hash !== shownHash) history.pushState(null, "", shownHash);
+    folders.open(kind === "folder" && key);
+    editor.element.hidden = kind === "folder";
+  };
+  if (kind === "folder") showIt();
+  else editor.open(key, showIt);
+}
+
+function followUrl() {
+  const [kind, key] = parseUrl(location.hash);
+  if (!kind) return void (shownHash = location.hash);
+  history.replaceState(null, "", shownHash = urlOf(kind, key));
+  sought = { kind, key };
+  select(kind, key);
+  if (!key.startsWith(root.prefix)) {
+    prefix.value = "";
+    search();
+  }
+  layOut();
+}
+
+/** Opens the next folder on the way to the sought item, or selects the item. */
+function reveal(folder) {
+  const { kind, key } = sought;
+  const item = folder.items.find(it =>
+    (it.revision ? kind === "key" && it.key === key : key.startsWith(it.key)));
+  if (!item) {
+    if (folder.isComplete || key < folder.items.at(-1)?.key) sought = null;
+    else if (!folder.isReading && !problem) readMore(folder);
+    return null;
+  }
+  if (!item.revision) item.folder ??= folderOf(item.key);
+  if (!item.revision && (kind === "key" || item.key !== key)) return reveal(item.folder);
+  [selected, sought] = [item, null];
+  return item;
+}
+
+const readMore = folder => read(folder, folder.items.at(-1)?.key ?? "", PAGE_ITEMS);
 
 function search() {
   root = folderOf(keyOfText(prefix.value));
@@ -46,7 +96,7 @@ function search() {
 
 function create() {
   confirm("New key", "The key is created when you save its value.",
-    ({ key }) => editor.open(keyOfText(key)), field("Key", "key", { value: prefix.value }));
+    ({ key }) => select("key", keyOfText(key)), field("Key", "key", { value: prefix.value }));
 }
 
 /** Reads the visible part of each folder again. */
@@ -63,13 +113,12 @@ function refresh() {
 async function read(folder, start, limit, isRefresh) {
   if (folder.isReading) return void (readRevision = null);
   folder.isReading = true;
-  const query = `keys&stale&limit=${limit}&prefix=${encodeKey(folder.prefix)}`
-    + `&start=${encodeKey(start)}`
-    + (separator.value && `&separator=${encodeKey(keyOfText(separator.value))}`);
   const ofRoot = root;
   let failure = null;
   try {
-    merge(folder, start, await get(`kv?${query}`), isRefresh && folder.wasRead);
+    const page = await folders.list(folder.prefix, keyOfText(separator.value), start, limit);
+    merge(folder, start, page, isRefresh && folder.wasRead);
+    scatterProblem = page.problem;
   } catch (refusal) {
     failure = refusal;
   }
@@ -83,15 +132,15 @@ function merge(folder, start, page, highlights) {
   const old = new Map(folder.items.map(item => [item.key, item]));
   const end = folder.isComplete ? null : folder.items.at(-1)?.key;
   const fresh = page.items.map(listed => {
-    const key = keyOfItem(listed);
+    const { key } = listed;
     const item = old.get(key) ?? { key };
     const hasChanged = old.has(key) ? item.revision !== listed.revision : !end || key < end;
     if (highlights && hasChanged) item.changedAt = Date.now();
     return Object.assign(item, { revision: listed.revision });
   });
-  const after = page.next ? folder.items.filter(item => fresh.at(-1).key < item.key) : [];
+  const after = page.hasMore ? folder.items.filter(item => fresh.at(-1).key < item.key) : [];
   folder.items = [...folder.items.filter(item => item.key < start), ...fresh, ...after];
-  if (!after.length) folder.isComplete = !page.next;
+  if (!after.length) folder.isComplete = !page.hasMore;
   folder.wasRead = true;
 }
 
@@ -101,8 +150,10 @@ function layOut() {
       [{ folder, item, depth }, ...(item.folder ? rowsOf(item.folder, depth + 1) : [])]),
     ...(folder.isComplete || problem ? [] : [{ folder, depth }]),
   ];
+  const revealed = sought && reveal(root);
   rows = rowsOf(root, 0);
   content.style.height = `${rows.length * ROW_HEIGHT}px`;
+  if (revealed) tree.scrollTop = (rows.findIndex(row => row.item === revealed) - 3) * ROW_HEIGHT;
   draw();
 }
 
@@ -115,11 +166,13 @@ function draw() {
   const [first, end] = visibleRange();
   const visible = rows.slice(first, end);
   show(content, visible.map((row, position) => drawRow(row, first + position)));
-  const { id, carp_epoch } = live.status;
-  note.textContent = problem?.message ?? (root.isComplete && !rows.length ? "No keys here."
-    : `The keys stored on ${id}${carp_epoch ? ", excluding other clusters" : ""}.`);
+  const where = isSharded() ? "of all clusters" : `stored on ${live.status.id}`;
+  note.className = problem || scatterProblem ? "warn" : "dim";
+  note.textContent = problem?.message
+    ?? (scatterProblem ? `Only the keys of this cluster are shown. ${scatterProblem.message}`
+      : root.isComplete && !rows.length ? "No keys here." : `The keys ${where}.`);
   for (const { folder, item } of visible) {
-    if (!item && !folder.isReading) read(folder, folder.items.at(-1)?.key ?? "", PAGE_ITEMS);
+    if (!item && !folder.isReading) readMore(folder);
   }
 }
 
@@ -138,9 +191,12 @@ function drawRow({ folder, item, depth }, position) {
 
 /** Opens a key in the editor, or opens or closes a folder. */
 function activate(item) {
-  selected = item;
-  if (item.revision) editor.open(item.key);
-  else item.folder = item.folder ? null : folderOf(item.key);
+  // The first click on an open folder only shows it.
+  if (!item.revision && (!item.folder || item === selected)) {
+    item.folder = item.folder ? null : folderOf(item.key);
+  }
+  [selected, sought] = [item, null];
+  select(item.revision ? "key" : "folder", item.key);
   layOut();
 }
 

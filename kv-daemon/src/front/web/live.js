@@ -4,7 +4,7 @@ import { credentials, events } from "./api.js";
 import { sleep } from "./dom.js";
 
 const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
-const HEALTH_INTERVAL_MS = 3000;
+const [HEALTH_INTERVAL_MS, POLL_CLUSTERS_MS] = [3000, 2000];
 
 export const live = {
   status: null,
@@ -88,6 +88,12 @@ export function majority() {
   const down = voters.filter(member => member.reachable === false);
   return { voters, up, down, quorum, spare: failure_tolerance ?? up.length - quorum };
 }
+
+export const isSharded = () => !!live.status.carp_epoch;
+
+/** Changes when keys may have changed. The page gets no news of other clusters, so it polls them. */
+export const storeVersion = () =>
+  `${live.status.revision} ${isSharded() && Math.floor(Date.now() / POLL_CLUSTERS_MS)}`;
 
 /** The commit index of the cluster. The leader may know more than this node. */
 export const committed = () =>

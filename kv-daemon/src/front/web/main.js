@@ -16,7 +16,8 @@ const find = id => document.getElementById(id);
 
 function update() {
   const { status, problem } = live;
-  const chosen = location.hash in panels ? location.hash : "#cluster";
+  const [hash] = location.hash.split("?");
+  const chosen = hash in panels ? hash : "#cluster";
   for (const link of document.querySelectorAll("nav a")) {
     link.ariaCurrent = link.hash === chosen ? "page" : null;
   }

@@ -32,8 +32,10 @@ pub static FILES: &[File] = &[
     embed!("drawing.js"),
     embed!("editor.js"),
     embed!("explain.js"),
+    embed!("folders.js"),
     embed!("icon.svg"),
     embed!("keys.js"),
+    embed!("leases.js"),
     embed!("live.js"),
     embed!("log.js"),
     embed!("main.js"),
@@ -58,9 +60,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_together_have_less_than_80_kb() {
+    fn all_files_together_have_less_than_90_kb() {
         let bytes: usize = FILES.iter().chain([&PAGE]).map(|file| file.text.len()).sum();
-        assert!(bytes < 80_000, "{bytes} bytes");
+        assert!(bytes < 90_000, "{bytes} bytes");
     }
 
     /// Not every browser enforces Trusted Types, so the scripts must avoid these functions anyway.

@@ -126,7 +126,8 @@ async function findOwner(event) {
 
 function add() {
   confirm("Add the cluster", "It must be running, and gets slots in proportion to its weight. "
-    + "Their keys move to it while clients keep working.",
+    + "Their keys move to it while clients keep working. With several clusters, transactions, "
+    + "leases and the prefixes of etcd's clients need keys with the same {tag}.",
   ({ id, urls, weight }) => send("POST", "carp/members",
     { id, urls: urls.trim().split(/[\s,]+/), weight: Number(weight) }),
   field("Name", "id"), field("URLs of its nodes", "urls"),
