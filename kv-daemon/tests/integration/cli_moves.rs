@@ -183,6 +183,16 @@ fn carp_moves_reports_the_lease_that_blocks_a_move() {
     let lease = run_and_expect(&sharded, &["lease", "grant", "1h", "--key", &staying_key], 0, "");
     let lease = lease.text().trim();
     run_and_expect(&sharded, &["put", &key, "v", "--lease", lease], 0, "");
+    for cluster in 0..2 {
+        let (port, urls) = (sharded.port(cluster).to_string(), cluster_urls(&sharded, 2));
+        let dry_run = kv(&["-p", &port, "carp", "add", "c", "--url", &urls, "--dry-run"]);
+        assert_eq!(
+            dry_run.stderr.matches(&format!("lease {lease} in ")).count(),
+            1,
+            "{}",
+            dry_run.stderr
+        );
+    }
     run_and_expect(
         &sharded,
         &["carp", "add", "c", "--url", &cluster_urls(&sharded, 2), "--no-wait"],

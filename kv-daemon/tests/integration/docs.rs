@@ -87,6 +87,23 @@ fn the_docs_are_correct() {
     });
 }
 
+/// With the names swapped, each key belongs once to the cluster that is asked, and once to the other.
+#[test]
+fn the_recipes_work_with_two_clusters() {
+    let page = fs::read_to_string(workspace_root().join("docs/recipes.md")).unwrap();
+    let (_, recipes) = page.split_once("```sh server\ncargo run\n```").unwrap();
+    for (asked, other) in [("a", "b"), ("b", "a")] {
+        let setup = format!(
+            "```sh server\ncargo run -- --cluster-name {asked}\n```\n\
+             ```sh server\ncargo run -- --port 8002\n```\n\
+             ```sh\nkv carp add {other} --url http://127.0.0.1:8002\n```"
+        );
+        let sandbox = Sandbox::new();
+        fs::write(sandbox.path("recipes.md"), setup + recipes).unwrap();
+        run_page(&sandbox.path("recipes.md"));
+    }
+}
+
 #[test]
 fn the_transcripts_are_correct() {
     for page in fs::read_dir(workspace_root().join("kv-daemon/tests/transcripts")).unwrap() {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::etcd::post_json;
-use crate::support::http::{Connection, Request};
+use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::kv;
 use crate::support::small_disk::SmallDisk;
 use crate::support::wait_until;
@@ -82,8 +82,14 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
         add_keys_until_refused(&cluster, 0);
         kv(&["-p", &port.to_string(), "doctor"]).text().contains("of its disk")
             && 1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
+            && send_once(port, &Request::get("/health")).is_ok_and(|health| {
+                let problems = health.json()["problems"].as_array().cloned().unwrap_or_default();
+                problems.iter().any(|it| {
+                    it["code"] == "storage"
+                        && it["message"].to_string().contains("the disk is full")
+                })
+            })
     });
-    cluster.daemon(0).wait_problem("storage", "the disk is full");
     cluster.kill(0);
     disks[0].fill();
     cluster.start_node(0);
