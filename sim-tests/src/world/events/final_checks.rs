@@ -102,9 +102,11 @@ impl<A: App> World<A> {
         for cluster in self.plan.clusters() {
             let memberships = &self.memberships[usize::from(cluster.0)];
             let is_changing = !memberships.is_empty() && memberships.are_changing();
-            if is_changing && self.plan.recoverable {
+            if is_changing {
                 // Skip the first check: the current quorum may not be a quorum after the change.
-                recoveries.push(self.begin_second_check(cluster));
+                if self.plan.recoverable {
+                    recoveries.push(self.begin_second_check(cluster));
+                }
             } else if let Some(quorum) = self.isolate_random_quorum(cluster) {
                 self.emit(TraceEvent::LivenessPhase { quorum });
                 quorums.push((cluster, quorum));
