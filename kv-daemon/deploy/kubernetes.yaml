@@ -4,7 +4,8 @@
 #     kubectl apply -f kv-daemon/deploy/kubernetes.yaml
 #     kubectl exec kv-0 -- kv cluster-status
 #
-# Clients use http://kv:8001.
+# Clients use http://kv:8001. After a change of the image or the settings, apply the file again and run
+# kv-daemon/deploy/kubernetes-update.
 
 apiVersion: v1
 kind: Service
@@ -49,9 +50,11 @@ metadata:
 spec:
   serviceName: kv-nodes
   replicas: 3
-  # At the first start every node waits for the others, so all of them have to start together. Updates still replace
-  # one node at a time, and wait until it is ready.
+  # At the first start every node waits for the others, so all of them have to start together.
   podManagementPolicy: Parallel
+  # A rolling update would stop kv-2 while kv-0 is down, and it ignores the disruption budget. The script
+  # kubernetes-update replaces the pods instead. The null removes what Kubernetes has added to an older manifest.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app: kv}
   template:
@@ -133,7 +136,7 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        # About five times the quota, which is half of the memory limit. The time of a sync decides the latency of
-        # writes, so choose a storageClassName with SSDs.
+        # docs/deploy.md says how much data fits, and how to grow the volumes: `kubectl apply` cannot change this size.
+        # The time of a sync decides the latency of writes, so choose a storageClassName with SSDs.
         resources:
           requests: {storage: 10Gi}
