@@ -138,6 +138,7 @@ def check_examples(document, url, other_url, joining_url):
     call("put_map", query={"dry_run": "true"}, body=first_map)
     call("put_map", body=first_map)
     call("plan_change", body={"add": {"id": "b", "urls": [other_url]}})
+    call("check_leases", body=call("get_map").json())
     call("add_cluster", body={"id": "b", "urls": [other_url]})
     call("get_map", query={"since": 1})
     call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
