@@ -59,12 +59,9 @@ impl<A: App> World<A> {
             self.write(keeper, 8)?;
             self.take_snapshots(&members)?;
         }
-        let is_in_log = |machine: &Machine| {
-            let disk = &self.hosts[*machine].disk;
-            let logs = disk.paths().into_iter().filter(|it| it.ends_with(".log"));
-            logs.filter_map(|it| disk.contents(&it))
-                .any(|it| it.windows(value.len()).any(|it| it == value))
-        };
+        // Zeroes would also be found in the padding of a log that no longer has the value.
+        let is_in_log =
+            |it: &Machine| value.iter().any(|byte| *byte != 0) && self.has_in_log(*it, &value);
         if turn == 2 || turn == 0 && !members.iter().any(is_in_log) {
             let disk = &self.hosts[keeper].disk;
             flipped.retain(|(contents, path, _)| disk.contents(path) == *contents);

@@ -119,7 +119,7 @@ impl<A: App> World<A> {
         store.read_once(id).is_err() && self.value_ids(machine).contains(&id)
     }
 
-    fn has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
+    pub(super) fn has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
         let disk = &self.hosts[machine].disk;
         let logs = disk.paths().into_iter().filter(|it| it.ends_with(".log"));
         logs.filter_map(|it| disk.contents(&it))
