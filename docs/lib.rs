@@ -37,6 +37,10 @@ pub mod kv {}
 pub mod copy {}
 #[doc = include_str!("operations.md")]
 pub mod operations {}
+#[doc = include_str!("sizing.md")]
+pub mod sizing {}
+#[doc = include_str!("recovery.md")]
+pub mod recovery {}
 #[doc = include_str!("backups.md")]
 pub mod backups {}
 #[doc = include_str!("damage.md")]
@@ -45,6 +49,8 @@ pub mod damage {}
 pub mod problems {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
+#[doc = include_str!("upgrade-from-ac9c422.md")]
+pub mod upgrade_from_ac9c422 {}
 #[doc = include_str!("web.md")]
 pub mod web {}
 #[doc = include_str!("deploy.md")]

@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: The cluster {{ $labels.job }} has no leader, so writes and linearizable reads fail.
           action: Start the nodes that are down, until a majority runs. /health of each node says what it waits for.
-          runbook: docs/operations.md#a-majority-is-lost-for-good
+          runbook: docs/recovery.md#a-majority-is-lost-for-good
 
       - alert: KvNodeDown
         expr: up == 0 and on (job, instance) last_over_time(kv_build_info[1d])
@@ -60,7 +60,7 @@ groups:
           action: >-
             Look for a machine or a network that stops for longer than --election-timeout: no processor time, no
             free memory, lost packets.
-          runbook: docs/operations.md#choose-machines-and-disks
+          runbook: docs/sizing.md#choose-machines-and-disks
 
       - alert: KvMemberBehind
         expr: |
@@ -71,7 +71,7 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} is {{ $value | humanize }} log entries behind, and does not catch up."
           action: Compare its disk and its network connection with those of the other members.
-          runbook: docs/operations.md#a-slow-or-failing-disk
+          runbook: docs/recovery.md#a-slow-or-failing-disk
 
       - alert: KvMembershipChangeStuck
         expr: max by (job) (kv_raft_is_joint) == 1
@@ -123,7 +123,7 @@ groups:
           summary: >-
             One percent of the writes in the cluster {{ $labels.job }} take longer than {{ $value | humanizeDuration }}.
           action: Look for slow disks, and for long round trips, at a majority of the nodes.
-          runbook: docs/operations.md#a-slow-or-failing-disk
+          runbook: docs/recovery.md#a-slow-or-failing-disk
 
       - alert: KvDiskSlow
         expr: rate(kv_wal_slow_fsyncs_total[5m]) > 0.1
@@ -132,7 +132,7 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} often needs more than 100 ms for a sync.
           action: Find out what else uses the disk. If that is nothing, replace it before it fails.
-          runbook: docs/operations.md#a-slow-or-failing-disk
+          runbook: docs/recovery.md#a-slow-or-failing-disk
 
       # A node that was repaired or replaced at its start begins with 1.
       - alert: KvDamageFound
@@ -178,7 +178,7 @@ groups:
         annotations:
           summary: The node {{ $labels.instance }} needs {{ $value | humanizePercentage }} of its disk. At 100 %, writes fail.
           action: Delete keys, free some space, or enlarge the disk.
-          runbook: docs/operations.md#a-full-disk
+          runbook: docs/recovery.md#a-full-disk
 
       - alert: KvDiskFull
         expr: kv_wal_has_room == 0
@@ -186,7 +186,7 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is full. It accepts only deletes while it is the leader.
           action: Delete keys, free some space, or transfer leadership to a node that has some with `kv leader transfer`.
-          runbook: docs/operations.md#a-full-disk
+          runbook: docs/recovery.md#a-full-disk
 
       - alert: KvSnapshotsFail
         expr: increase(kv_raft_snapshot_failures_total[1h]) > 0
@@ -194,7 +194,7 @@ groups:
         annotations:
           summary: The node {{ $labels.instance }} cannot write snapshots, so its log grows.
           action: /health says why. Mostly the disk has too little space.
-          runbook: docs/operations.md#a-full-disk
+          runbook: docs/recovery.md#a-full-disk
 
       # The log goes back to the older of two snapshots, and a new one is due when it has grown by the size of one.
       - alert: KvLogGrows
@@ -206,7 +206,7 @@ groups:
           action: >-
             Take a snapshot with `curl -X POST http://NODE/cluster/snapshot`, and look at the log of the node if that
             fails. With a large --snapshot-bytes, raise the limit of this rule.
-          runbook: docs/operations.md#a-full-disk
+          runbook: docs/recovery.md#a-full-disk
 
       - alert: KvQuotaNearlyFull
         expr: kv_store_used_bytes / kv_store_quota_bytes > 0.8 or kv_values_bytes / kv_values_quota_bytes > 0.8
@@ -219,4 +219,4 @@ groups:
           action: >-
             Delete keys, or start all nodes with a larger --quota or --disk-quota, one after the other. /health says
             which. The machines need about twice as much memory or disk.
-          runbook: docs/operations.md#choose-machines-and-disks
+          runbook: docs/sizing.md#choose-machines-and-disks
