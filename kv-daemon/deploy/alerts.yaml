@@ -219,4 +219,4 @@ groups:
           action: >-
             Delete keys, or start all nodes with a larger --quota or --disk-quota, one after the other. /health says
             which. The machines need about twice as much memory or disk.
-          runbook: docs/sizing.md#choose-machines-and-disks
+          runbook: docs/limits.md#quotas-and-memory
