@@ -1,4 +1,5 @@
-//! Runs every `sh` block of the README and of the docs, and checks the documented output.
+//! Runs every `sh` block of the README and of the docs, and checks the documented output. Also
+//! compares the tables of flags, limits and levels with the program.
 //!
 //! The rules:
 //! - Every block names its language. The blocks of a page run in order, in the same empty
@@ -26,6 +27,13 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use kv_daemon::config::HttpLimits;
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::units::parse_duration;
+use kv_service::{call, request, retention, store, upkeep};
+use raft_core::membership::MEMBERS_MAX;
 
 use crate::support::etcd::{has_etcd_and_etcdctl, is_installed};
 use crate::support::log::Log;
@@ -115,6 +123,80 @@ fn the_transcripts_are_correct() {
 }
 
 #[test]
+fn the_table_of_flags_agrees_with_the_program() {
+    let mut documented = BTreeMap::new();
+    for row in table_rows("configuration.md", "Flags") {
+        for flag in row[0].split('`').skip(1).step_by(2) {
+            documented.insert(flag.to_owned(), row[1].trim_matches('`').to_owned());
+        }
+    }
+
+    let settings: serde_json::Value =
+        serde_json::from_str(&daemon_output("--print-config")).unwrap();
+    for flag in ["--history-age", "--scrub-interval", "--compare-interval"] {
+        let milliseconds = settings[format!("{}_ms", flag[2..].replace('-', "_"))].as_u64();
+        let default = Duration::from_millis(milliseconds.unwrap());
+        assert_eq!(parse_duration(&documented[flag]), Ok(default), "{flag}");
+    }
+
+    let help = daemon_output("--help");
+    let (_, options) = help.split_once("\nOptions:\n").unwrap();
+    let (mut flag, mut default) = ("", String::new());
+    for line in options.lines().filter(|line| !line.trim().is_empty()) {
+        // The text about a flag is indented further than the flag.
+        if !line.starts_with("        ") {
+            flag = line.split_whitespace().find(|word| word.starts_with("--")).unwrap();
+            if !["--help", "--version"].contains(&flag) {
+                default = documented.remove(flag).unwrap_or_else(|| panic!("{flag} has no row"));
+            }
+        } else if let Some(variable) = line.trim().strip_prefix("[env: KV_") {
+            assert_eq!(variable, format!("{}=]", flag[2..].replace('-', "_").to_uppercase()));
+        } else if let Some(value) = line.trim().strip_prefix("[default: ") {
+            assert_eq!(value, format!("{default}]"), "{flag}");
+        }
+    }
+    assert!(documented.is_empty(), "these flags do not exist: {documented:?}");
+}
+
+#[test]
+fn the_documented_limits_are_those_of_the_program() {
+    let http = HttpLimits::default();
+    let minutes = |duration: Duration| duration.as_secs() / 60;
+    let page = read_page("limits.md").replace(',', "");
+    for (line_start, text) in [
+        ("| a key |", format!("1 to {} bytes", request::KEY_BYTES_MAX)),
+        ("| a value |", format!("at most {} GiB", request::VALUE_BYTES_MAX >> 30)),
+        ("| an `Idem", format!("1 to {} bytes", request::IDEMPOTENCY_KEY_BYTES_MAX)),
+        ("| the answers", format!("| {} minutes", minutes(upkeep::ANSWERS_KEPT_FOR))),
+        ("- Changes older", format!("({} minutes)", minutes(retention::HISTORY_AGE))),
+        ("- Changes older", format!("both {} MiB", retention::SMALL_HISTORY_BYTES >> 20)),
+        ("| a page of a list |", format!("at most {};", request::LIST_ITEMS_MAX)),
+        ("| a page of a list |", format!("reach {} MiB", store::LIST_BYTES_MAX >> 20)),
+        ("| a transaction |", format!("| {} MiB", TRANSACTION_BYTES_MAX >> 20)),
+        ("| headers |", format!("| {} KiB", http.header_bytes_max >> 10)),
+        ("| headers |", format!("within {} s", http.header_timeout.as_secs())),
+        ("| a body |", format!("longer than {} s", http.body_timeout.as_secs())),
+        ("| forwarding |", format!("| {} hops", call::HOPS_MAX)),
+        ("| connections |", format!("| {} ", http.connections_max)),
+        ("| an idle connection |", format!("after {} s", http.idle_timeout.as_secs())),
+        ("| a response that", format!("after {} s", http.write_timeout.as_secs())),
+        ("| the members", format!("| {MEMBERS_MAX};")),
+    ] {
+        let line = page.lines().find(|line| line.starts_with(line_start));
+        assert!(line.is_some_and(|it| it.contains(&text)), "{line_start} does not say {text}");
+    }
+}
+
+#[test]
+fn the_documented_levels_are_those_of_the_program() {
+    let newest_release = &table_rows("upgrades.md", "Releases")[0];
+    assert_eq!(newest_release[0], env!("CARGO_PKG_VERSION"));
+    assert_eq!(newest_release[3], LEVEL_MAX.to_string());
+    let levels = table_rows("upgrades.md", "Levels").into_iter().map(|row| row[0].clone());
+    assert_eq!(Vec::from_iter(levels), Vec::from_iter((0..=LEVEL_MAX).map(|it| it.to_string())));
+}
+
+#[test]
 fn exported_variables_hold_until_the_end_of_the_page() {
     let sandbox = Sandbox::new();
     let page =
@@ -161,6 +243,26 @@ fn commands_are_separated_from_their_expected_output() {
 
 fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+}
+
+fn read_page(name: &str) -> String {
+    fs::read_to_string(workspace_root().join("docs").join(name)).unwrap()
+}
+
+/// The cells of the first table after a heading, without the header row.
+fn table_rows(page_name: &str, heading: &str) -> Vec<Vec<String>> {
+    let page = read_page(page_name);
+    let (_, section) = page.split_once(&format!("\n## {heading}\n")).unwrap();
+    let table = section.lines().skip_while(|line| !line.starts_with('|'));
+    let rows = table.take_while(|line| line.starts_with('|')).skip(2);
+    rows.map(|row| row.split('|').skip(1).map(|cell| cell.trim().to_owned()).collect()).collect()
+}
+
+fn daemon_output(flag: &str) -> String {
+    let mut daemon = Command::new(env!("CARGO_BIN_EXE_kv-daemon"));
+    let output = daemon.env_clear().arg(flag).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 fn page_paths() -> Vec<PathBuf> {

@@ -99,6 +99,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_docs_have_these_shares() {
+        let sizing = include_str!("../../../../docs/sizing.md");
+        let it = Shares::new(1 << 30, None);
+        for (part, bytes) in [
+            ("log", it.log),
+            ("pinned", it.pinned),
+            ("cache", it.values),
+            ("answers", it.answers),
+            ("requests", it.requests),
+            ("responses", it.responses),
+            ("calls", it.calls),
+        ] {
+            let cells = format!("| `{part}` | 1/{} |", it.limit / bytes);
+            assert!(sizing.contains(&cells), "sizing.md lacks {cells}");
+        }
+        let limits = include_str!("../../../../docs/limits.md");
+        assert!(limits.contains(&format!("in memory, and at least {} MiB", LIMIT_BYTES_MIN >> 20)));
+    }
+
+    #[test]
     fn the_shares_fit_into_the_limit() {
         for usable in [128 << 20, 512 << 20, 2 << 30, 1 << 40] {
             for quota in [None, Some(1 << 20), Some(usable / 2)] {

@@ -501,6 +501,29 @@ mod tests {
         }
     }
 
+    /// A route with a timeout of its own must be named in a paragraph or table row that has it.
+    #[test]
+    fn the_docs_have_the_default_timeout_of_each_route() {
+        let page = include_str!("../../../../docs/http-api.md");
+        let passages = Vec::from_iter(page.split("\n\n").flat_map(|it| it.split("\n|")));
+        let usual_timeout = find("/kv").unwrap().0.default_timeout;
+        for route in ROUTES {
+            let name = match route.default_timeout == usual_timeout {
+                true => "`?timeout".to_owned(),
+                false => format!("{}`", route.path.replace("{id}", "ID")),
+            };
+            let seconds = route.default_timeout.as_secs();
+            let spellings = match seconds < 60 {
+                true => [format!("`{seconds}s`"), format!(" {seconds} s")],
+                false => [format!("`{}m`", seconds / 60), format!(" {} minutes", seconds / 60)],
+            };
+            let is_documented = passages.iter().any(|passage| {
+                passage.contains(&name) && spellings.iter().any(|it| passage.contains(it))
+            });
+            assert!(is_documented, "http-api.md lacks the {seconds} s of {}", route.path);
+        }
+    }
+
     #[test]
     fn get_implies_head_and_options_is_always_allowed() {
         let allow = |path| find(path).unwrap().0.allow_header();
