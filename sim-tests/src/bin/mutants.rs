@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_docs_list_the_same_mutants() {
-        let page = include_str!("../../../docs/simulation.md");
+        let page = include_str!("../../MUTANTS.md");
         let mut rows = page.lines().filter(|line| line.starts_with("| M"));
         for Mutant { name, description, .. } in mutants() {
             let row = rows.next().unwrap_or_default();
