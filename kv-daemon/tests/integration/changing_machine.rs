@@ -49,7 +49,10 @@ fn a_single_node_makes_its_files_again_from_memory() {
         for (number, script) in scripts.into_iter().enumerate() {
             cluster.put(0, &format!("/kv/before{number}"), b"1");
             cluster.take_snapshot(0);
+            // Otherwise the node may fill a folder again before `rm` has removed it.
+            cluster.pause(0);
             shell(&dir, script);
+            cluster.resume(0);
             cluster.put(0, &format!("/kv/after{number}"), b"2");
             // A stop waits for the healing. A crash must come after it.
             if number % 2 == usize::from(is_encrypted) {
@@ -95,7 +98,9 @@ fn a_member_fetches_deleted_values_without_being_asked_for_them() {
     cluster.take_snapshot(1);
     let dir = cluster.node_setup_mut(1).data_dir.clone();
     wait_until("the acknowledgements are stored", || dir.join("ACKED").exists());
+    cluster.pause(1);
     shell(&dir, "rm -r values ACKED");
+    cluster.resume(1);
     wait_until("both are back", || {
         let packs = fs::read_dir(dir.join("values")).into_iter().flatten().flatten();
         packs.filter(|it| it.path().extension().unwrap() == "pack").count() == 1

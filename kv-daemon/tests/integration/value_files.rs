@@ -229,7 +229,8 @@ fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
     };
     write_and_snapshot(0);
     for (key, folder) in [(1, "values"), (2, "snap")] {
-        std::fs::remove_dir_all(dir.join(folder)).unwrap();
+        // The node may fill the folder again before it is removed.
+        wait_until("the folder is removed", || std::fs::remove_dir_all(dir.join(folder)).is_ok());
         write_and_snapshot(key);
     }
     let lost = value(0, 5000);
