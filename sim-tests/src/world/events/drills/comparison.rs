@@ -17,7 +17,7 @@ impl<A: App> World<A> {
         let membership = self.raft_on(members[0])?.log().membership().clone();
         self.hosts.iter_mut().for_each(|host| host.is_astray = true);
         // For each round and member: its id, the variant of its state, and its fingerprint.
-        let mut rounds = Vec::new();
+        let (mut rounds, began_at) = (Vec::new(), self.now);
         for _ in 0..ROUNDS {
             let variants =
                 Vec::from_iter(members.iter().map(|_| *self.rng.pick(&[0, 0, 0, 1, 1, 2])));
@@ -29,6 +29,13 @@ impl<A: App> World<A> {
             self.propose_entry(leader, None, command.clone(), Time::NEVER);
             self.wait(super::POLL_INTERVAL)?;
             self.expect("all have compared", |world| world.agree(&members))?;
+            // A node that has restarted has lost its alteration.
+            if members
+                .iter()
+                .any(|it| self.hosts[*it].running().is_none_or(|it| began_at < it.started_at))
+            {
+                return None;
+            }
             let results = members.iter().zip(variants).map(|(it, variant)| {
                 Some((self.hosts[*it].id, variant, comparer.fingerprint(self.state_on(*it))?))
             });
