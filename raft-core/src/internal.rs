@@ -2,6 +2,7 @@
 //! change or remove it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
 use crate::replica::Replica;
+pub use crate::replica::priority::{SETTLE_TIME, is_priority_signal};
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
 use crate::space::DiskUsage;
@@ -44,6 +46,11 @@ pub fn findings<S: StateMachine>(node: &Handle<S>) -> &Findings {
     &node.shared.findings
 }
 
+/// Tells a node that it is about to be stopped, so that it does not ask for the lead.
+pub fn announce_stop<S: StateMachine>(node: &Handle<S>) {
+    node.shared.is_stop_announced.store(true, Ordering::Relaxed);
+}
+
 /// For how long the log has been waiting for the disk.
 pub fn disk_wait<S: StateMachine>(node: &Handle<S>) -> Duration {
     lock(&node.shared.wal_busy_since).map_or(Duration::ZERO, |since| node.now().since(since))
@@ -71,6 +78,8 @@ pub trait ReplicaDriver {
     fn ask_to_publish_snapshot(&mut self);
     /// Whether that is confirmed by now.
     fn may_publish_snapshot(&mut self) -> bool;
+    /// Tells the replica that it is about to be stopped.
+    fn begin_stop(&mut self);
 }
 
 impl<S: StateMachine> ReplicaDriver for Replica<S> {
@@ -94,6 +103,10 @@ impl<S: StateMachine> ReplicaDriver for Replica<S> {
 
     fn may_publish_snapshot(&mut self) -> bool {
         self.take_snapshot_confirmation()
+    }
+
+    fn begin_stop(&mut self) {
+        self.announce_stop();
     }
 }
 

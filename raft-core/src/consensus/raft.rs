@@ -245,10 +245,7 @@ impl Raft {
             durable: log.durable(),
             committed: log.committed(),
             committed_term: log.committed_position().term,
-            leader_commit: match &self.role {
-                Role::Follower(follower) => follower.leader_commit.max(log.committed()),
-                _ => log.committed(),
-            },
+            leader_commit: self.leader_commit(),
             applied: log.applied(),
             is_ready_leader,
             membership: log.membership().clone(),
@@ -268,6 +265,14 @@ impl Raft {
                 Some(self.term())
             }
             _ => None,
+        }
+    }
+
+    /// The highest commit index that this node has heard of.
+    pub(crate) fn leader_commit(&self) -> Index {
+        match &self.role {
+            Role::Follower(follower) => follower.leader_commit.max(self.log().committed()),
+            _ => self.log().committed(),
         }
     }
 

@@ -50,6 +50,11 @@ impl<S: StateMachine> Replica<S> {
         Ok(())
     }
 
+    /// Whether a segment, a snapshot or a value is known to be damaged.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.healing.findings.has_any() || self.lacks_values()
+    }
+
     pub(super) fn tend_healing(&mut self) {
         let (healing, newest) = (&mut self.healing, self.raft.newest_snapshot());
         if !healing.findings.has_any() {

@@ -19,6 +19,7 @@ mod healing;
 mod levels;
 mod log_limit;
 mod membership_changes;
+pub(crate) mod priority;
 mod quarantine;
 mod rollback;
 mod space;
@@ -102,6 +103,7 @@ pub struct Replica<S: StateMachine> {
     space: SpaceWatch,
     healing: healing::Healing,
     rollback: rollback::RollbackGuard,
+    priorities: priority::Priorities,
     values: Option<Box<values::Values>>,
     /// Set when the replica ends: from then on nothing is acknowledged, written or sent.
     end_cause: Option<UnknownOutcomeCause>,
@@ -166,6 +168,7 @@ impl<S: StateMachine> Replica<S> {
             space: SpaceWatch::default(),
             healing: Default::default(),
             rollback: Default::default(),
+            priorities: Default::default(),
             values: None,
             end_cause: None,
             work: Box::default(),
@@ -221,6 +224,9 @@ impl<S: StateMachine> Replica<S> {
                     return;
                 }
                 self.transfer_request = Some(id);
+                if to == Some(self.raft.common.config.id) {
+                    self.hold_the_lead();
+                }
                 // What a leader knows ends with its term.
                 self.rollback.share_at = now;
                 self.raft.step(now, Event::Transfer { to });
@@ -258,6 +264,7 @@ impl<S: StateMachine> Replica<S> {
         self.tend_values();
         self.tend_healing();
         self.tend_rollback_guard();
+        self.tend_priority();
         self.enforce_log_limit();
         let Effects {
             write,
@@ -271,7 +278,7 @@ impl<S: StateMachine> Replica<S> {
             membership_changes,
             decision_notes,
         } = self.raft.prepare_effects();
-        let work = &mut self.work;
+        let (work, has_handed_over) = (&mut self.work, transfers.iter().any(Result::is_ok));
         if write.is_some() {
             work.write = write.take();
         }
@@ -305,6 +312,9 @@ impl<S: StateMachine> Replica<S> {
             }
         }
         let has_more = !membership_changes.is_empty() || restore.is_some();
+        if has_handed_over {
+            self.ask_successor_to_hold();
+        }
         self.guard_messages();
         if let Some(values) = &mut self.values {
             values.drain_messages_into(&mut self.work.send);

@@ -235,8 +235,12 @@ impl<S: StateMachine> Replica<S> {
     }
 
     pub(super) fn send_notice(&mut self, to: NodeId, id: u64, notice: &Notice) {
+        self.send_beside_raft(to, id, notice.encode());
+    }
+
+    pub(super) fn send_beside_raft(&mut self, to: NodeId, id: u64, body: Body) {
         let (from, term) = (self.raft.common.config.id, self.raft.term());
-        self.rollback.notices.push(Message { from, to, term, id, body: notice.encode() });
+        self.rollback.notices.push(Message { from, to, term, id, body });
     }
 
     /// Whether, for all that this node knows, this peer cannot be the leader of this term.

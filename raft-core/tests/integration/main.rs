@@ -19,6 +19,7 @@ mod ended_node;
 mod full_disk;
 mod golden;
 mod kept_state;
+mod leader_priority;
 mod levels;
 mod member_cluster;
 mod meta_crash;

@@ -73,11 +73,18 @@ impl<S: StateMachine> Replica<S> {
         values.map(|it| mem::take(&mut it.jobs)).unwrap_or_default()
     }
 
+    pub(super) fn lacks_values(&self) -> bool {
+        self.values.as_ref().is_some_and(|it| !it.store.table().wanted.is_empty())
+    }
+
     pub(super) fn receive(&mut self, mut message: Message) {
         if let Some(data) = message.body.value_message() {
             let is_for_us = message.to == self.raft.common.config.id && message.from != message.to;
             if is_for_us && let Some(Ok(notice)) = Notice::decode(data) {
                 return self.receive_notice(&message, notice);
+            }
+            if is_for_us && super::priority::is_priority_signal(&message.body) {
+                return self.receive_signal(&message);
             }
             match (&mut self.values, ValueMessage::decode(data)) {
                 (Some(values), Ok(contents)) if is_for_us => {
@@ -87,7 +94,10 @@ impl<S: StateMachine> Replica<S> {
             }
             return;
         }
-        if !self.passes_rollback_guard(&message) || !self.fit_message(&mut message) {
+        if !self.passes_rollback_guard(&message)
+            || !self.fit_message(&mut message)
+            || self.answers_outdated_offer(&message)
+        {
             return;
         }
         if let Body::InstallSnapshot { meta, .. } = &message.body

@@ -175,10 +175,7 @@ impl SafetyChecker {
             Body::SnapshotReply { position, next_offset: None } => {
                 assert_durable(position.index, "snapshot")
             }
-            Body::Append { .. }
-            | Body::Heartbeat { .. }
-            | Body::InstallSnapshot { .. }
-            | Body::TimeoutNow { .. } => {
+            body if body.is_from_leader() => {
                 let vote = (synced_model.hard_state.term, synced_model.hard_state.vote);
                 assert!(
                     vote == (term, Some(from)),
