@@ -431,6 +431,12 @@ described_enum! {
     SnapshotSourceFailed,
     /// a leader whose state machine hung gave way
     HungLeaderGaveWay,
+    /// the voter with the highest priority got the lead
+    PreferredNodeLeads,
+    /// a leader that an operator chose kept the lead from a higher priority
+    ChosenLeaderHeld,
+    /// the voter with the highest priority crashed whenever it led
+    PreferredNodeFlapped,
 
     // The marks below are about locks and reservations.
     /// the node of a call that waited for a lock stopped

@@ -105,6 +105,8 @@ pub enum Drill {
     LostValue,
     /// State machines hang.
     HungState,
+    /// Some voters are preferred as the leader, during the faults too.
+    Priority,
     /// Replicas differ. No drill follows this one.
     Comparison,
     /// Clients contend for a lock. This and the next are stories of `kv/drills`.

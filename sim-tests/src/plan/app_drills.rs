@@ -8,6 +8,10 @@ use crate::rng::Rng;
 
 pub(super) fn add_app_drills(script: &mut Script) {
     let mut rng = Rng::stream(script.plan.seed, "application drills", 0);
+    if Rng::stream(script.plan.seed, "priorities", 0).below(5) == 0 {
+        let at = script.plan.fault_phase - Duration::from_micros(1600);
+        add(script, at, AddedFault::Drill { drill: Drill::Priority });
+    }
     // After the other drills, except for the one that has to be last.
     let at = script.plan.fault_phase - Duration::from_micros(1500);
     for (drill, one_in) in [(Drill::Locks, 8), (Drill::Reservations, 4)] {

@@ -84,6 +84,8 @@ pub(super) struct Host<A: App> {
     pub(super) disk_busy_until: Time,
     pub(super) faults: FaultEffects,
     pub(super) filler: Option<Filler>,
+    pub(super) has_failed_snapshot_when_full: bool,
+    pub(super) leader_priority: Option<u32>,
     /// The last time at which a full-disk fault left no space for the log.
     pub(super) log_last_full_at: Option<Time>,
     /// Whether the disk was damaged. If so, the node is not required to recover.
@@ -369,6 +371,8 @@ impl<A: App> Host<A> {
             disk_busy_until: Time(0),
             faults: FaultEffects::default(),
             filler: None,
+            has_failed_snapshot_when_full: false,
+            leader_priority: None,
             log_last_full_at: None,
             is_disk_damaged: false,
             must_repair: false,

@@ -98,6 +98,7 @@ impl<A: App> World<A> {
             }
         }
         self.clients.iter_mut().for_each(|client| client.queue.clear());
+        self.clear_leader_priorities();
         let (mut quorums, mut recoveries) = (Vec::new(), Vec::new());
         for cluster in self.plan.clusters() {
             let memberships = &self.memberships[usize::from(cluster.0)];

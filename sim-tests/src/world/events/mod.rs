@@ -12,6 +12,7 @@
 //! membership                                       changes of the membership, new disks
 //! repair, rot_everywhere, rollback                 damaged disks, and old copies of them
 //! levels                                           old and new programs, upgrades
+//! priority                                         preferred leaders
 //! space                                            small disks, and the way out of full ones
 //! sharding                                         which cluster owns which keys
 //! upkeep                                           commands that leaders propose on their own
@@ -34,6 +35,7 @@ mod forming;
 mod levels;
 mod membership;
 mod packets;
+mod priority;
 mod proposals;
 mod raft;
 mod repair;

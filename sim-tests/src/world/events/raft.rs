@@ -135,6 +135,12 @@ impl<A: App> World<A> {
         {
             self.record_violation(Rule::I14, format!("{from} leads {to} with wrong data"));
         }
+        // The server's transport knows the programs of its peers.
+        if raft_core::internal::is_priority_signal(&message.body)
+            && self.hosts[to].has_older_program()
+        {
+            return;
+        }
         if message.body.value_message().is_some() && self.hosts[to].has_first_program() {
             return self.on_unknown_message(from, to);
         }

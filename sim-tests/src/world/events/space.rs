@@ -88,10 +88,12 @@ impl<A: App> World<A> {
         limiter.observe(now);
         let Some(report) = running.replica.disk_usage().map(|usage| usage.report()) else { return };
         let (leader, is_due) = (running.replica.raft().leader(), limiter.concerns_leader(&report));
+        let has_packs = running.value_stats().packs != 0;
         let was_full = std::mem::replace(&mut running.was_disk_full, report.is_full());
+        host.has_failed_snapshot_when_full |= report.is_full() && host.faults.has_bad_snapshots;
         let situations = [
             (was_full && !report.is_full() && is_filled, AddedMark::LeftFilledDisk),
-            (report.is_full() && running.value_stats().packs != 0, AddedMark::FullDiskWithPacks),
+            (report.is_full() && has_packs, AddedMark::FullDiskWithPacks),
             (report.needs_snapshot, AddedMark::FollowerLackedRoom),
             (SpacePriority::FreesLittle < report.priority_min, AddedMark::SmallDeletesRefused),
         ];
@@ -111,7 +113,8 @@ impl<A: App> World<A> {
 
     /// No delete can be committed if it needs a node that has no room for the entries before it.
     /// That happens when another node has lost its disk or was removed, and takes larger disks. So
-    /// does a damaged snapshot, for which the node has to keep the fallback.
+    /// does a damaged snapshot, for which the node has to keep the fallback, and a state machine whose
+    /// snapshots have failed until deletes had used up their room.
     fn enlarge_disk_without_way_out(&mut self, machine: Machine) {
         let cluster = self.plan.cluster_of(machine);
         let committed = self.cluster_progress[usize::from(cluster.0)].commit_index;
@@ -131,7 +134,8 @@ impl<A: App> World<A> {
         };
         let is_exhausted = report.needs_snapshot && report.priority_min == SpacePriority::Essential;
         if report.is_full() && self.hosts[machine].is_disk_damaged
-            || is_exhausted && stands_in_for_lost_voter()
+            || is_exhausted
+                && (self.hosts[machine].has_failed_snapshot_when_full || stands_in_for_lost_voter())
             || report.needs_snapshot && !memberships.have_quorum(has_committed)
         {
             self.add_free_space(machine, RESERVE_BYTES);

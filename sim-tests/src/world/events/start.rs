@@ -172,6 +172,7 @@ impl<A: App> World<A> {
         if let Some(bytes_max) = self.plan.log_bytes_max() {
             replica.limit_log(bytes_max);
         }
+        self.leader_priority_at_start(machine).inspect(|it| replica.set_leader_priority(*it));
         replica.set_tracing(self.is_traced);
         let log_writer = LogWriter::new(storage);
         let mut limiter = None;

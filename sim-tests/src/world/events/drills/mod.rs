@@ -10,6 +10,7 @@ mod hung_state;
 mod last_copy;
 mod lost_value;
 mod old_copy;
+mod priority;
 mod recovery;
 mod second_cluster;
 #[cfg_attr(not(feature = "kv"), expect(dead_code, reason = "only the service has such drills"))]
@@ -59,6 +60,7 @@ impl<A: App> World<A> {
                     Drill::RecentCopy => self.drill_recent_copy()?,
                     Drill::SecondCluster => self.drill_second_cluster()?,
                     Drill::HungState => self.drill_hung_state()?,
+                    Drill::Priority => self.drill_priority()?,
                     Drill::LastCopy => self.drill_last_copy()?,
                     Drill::LostValue => self.drill_lost_value()?,
                     Drill::Locks | Drill::Reservations => self.drill_application(drill)?,

@@ -1,0 +1,35 @@
+//! Leader priorities. In a script with their drill, the nodes have random ones during the faults.
+
+use crate::app::App;
+use crate::plan::{AddedFault, AnyFault, Drill, Machine};
+use crate::world::{Phase, World};
+
+impl<A: App> World<A> {
+    /// The priority for a process that starts; `None` if it uses none.
+    pub(super) fn leader_priority_at_start(&mut self, machine: Machine) -> Option<u32> {
+        let drill = AnyFault::Added(AddedFault::Drill { drill: Drill::Priority });
+        let host = &mut self.hosts[machine];
+        if host.has_older_program() || self.faults.iter().all(|it| it.what != drill) {
+            return None;
+        }
+        if matches!(self.phase, Phase::Faults) {
+            host.leader_priority = Some(host.rng.below(4) as u32);
+        }
+        Some(*host.leader_priority.get_or_insert(0))
+    }
+
+    pub(super) fn set_leader_priority(&mut self, machine: Machine, priority: u32) {
+        let host = &mut self.hosts[machine];
+        host.leader_priority = Some(priority);
+        host.running_mut().iter_mut().for_each(|it| it.replica.set_leader_priority(priority));
+    }
+
+    /// The final checks count on a leader that stays.
+    pub(super) fn clear_leader_priorities(&mut self) {
+        for machine in self.plan.machines() {
+            if self.hosts[machine].leader_priority.is_some_and(|it| it != 0) {
+                self.set_leader_priority(machine, 0);
+            }
+        }
+    }
+}
