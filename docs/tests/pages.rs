@@ -7,8 +7,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The pages outside of `docs/`.
-const OTHER_PAGES: [&str; 4] =
-    ["README.md", "CHANGELOG.md", "raft-core/README.md", "raft-core/CHANGELOG.md"];
+const OTHER_PAGES: [&str; 6] = [
+    "README.md",
+    "CHANGELOG.md",
+    "raft-core/README.md",
+    "raft-core/CHANGELOG.md",
+    "sim-tests/MUTANTS.md",
+    "sim-tests/COVERAGE.md",
+];
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

@@ -162,7 +162,7 @@ pub struct Flags {
     #[arg(long, env = "KV_MAX_VALUE_SIZE", default_value = "64MiB", value_parser = parse_size)]
     pub max_value_size: u64,
 
-    /// The room for keys and values; see also --disk-quota. Beyond it, writes that need more are
+    /// The quota for keys and values; see also --disk-quota. Beyond it, writes that need more are
     /// refused. The same on all nodes. A node needs up to twice as much memory [default: half of the
     /// memory that it may use]
     #[arg(long, env = "KV_QUOTA", value_parser = parse_size)]
@@ -172,7 +172,7 @@ pub struct Flags {
     #[command(flatten)]
     pub security: SecurityFlags,
 
-    /// Do not serve the web page at /ui
+    /// Do not serve the web UI at /ui
     #[arg(long, env = "KV_NO_UI")]
     pub no_ui: bool,
 

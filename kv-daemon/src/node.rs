@@ -271,6 +271,7 @@ impl KvNode {
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.
     pub fn refuse_new_requests(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
+        self.raft().inspect(|raft| raft_core::internal::announce_stop(&raft.handle));
         self.watches.close();
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::headers::EPOCH;
-use kv_client::json::status::{ClusterStatus, Health, MemberStatus};
+use kv_client::json::status::{ClusterReport, ClusterStatus, Health, MemberStatus};
 use kv_client::pool::{HttpRequest, HttpResponse};
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
 use serde::de::DeserializeOwned;
@@ -169,7 +169,7 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
                         field_text(&member.problem),
                     ]);
                 }
-                session.print_note(format!("{name}: {}", summary(status)));
+                session.print_note(format!("{name}: {}{}", summary(status), priorities(status)));
             }
             Err(why) => session.print_note(format!("{name}: {why}")),
         }
@@ -223,6 +223,18 @@ fn summary(status: &ClusterStatus) -> String {
         status.revision,
         field_text(status.failure_tolerance)
     )
+}
+
+/// The end of the summary, if any member is preferred as the leader.
+fn priorities(status: &Received<ClusterStatus>) -> String {
+    let report: ClusterReport = serde_json::from_value(status.json.clone()).unwrap_or_default();
+    let preferred = report.leader_priorities.iter().filter(|(_, priority)| **priority != 0);
+    let list: Vec<_> = preferred.map(|(name, priority)| format!("{name} {priority}")).collect();
+    if list.is_empty() {
+        String::new()
+    } else {
+        format!(", leader priorities: {}", list.join(", "))
+    }
 }
 
 /// The clusters of the shard map. Without a map, the servers given on the command line are one

@@ -62,7 +62,7 @@ impl KeyCounts {
     /// The end of a message such as "wrote 7 keys"; empty if the copy lacks nothing.
     pub fn remarks(&self) -> String {
         let mut text = String::new();
-        for (count, noun) in [(self.locks, "lock"), (self.marks, "mirror mark")] {
+        for (count, noun) in [(self.locks, "lock"), (self.marks, "mirror checkpoint")] {
             if count != 0 {
                 text += &format!("; left out {}", count_with_noun(count, noun));
             }

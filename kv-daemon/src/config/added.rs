@@ -33,7 +33,7 @@ pub(crate) struct AddedFlags {
     /// With --restore: drop the shard map, and serve this file's keys without the other clusters
     #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore", conflicts_with = "restore_urls")]
     pub restore_alone: bool,
-    /// With --restore and a snapshot of etcd: go on without what cannot come along
+    /// With --restore and a snapshot of etcd: go on without what cannot be migrated
     #[arg(long, env = "KV_RESTORE_PARTIAL", requires = "restore")]
     pub restore_partial: bool,
     /// With --restore: raise all revisions by this much, and at least by 4294967296. This keeps them
@@ -50,7 +50,7 @@ pub(crate) struct AddedFlags {
     /// history is larger than both 64MiB and a quarter of the data [default: 5m]
     #[arg(long, env = "KV_HISTORY_AGE", value_parser = parse_duration)]
     pub history_age: Option<Duration>,
-    /// The room for values of 1KiB or more, which are kept in files and then do not count towards
+    /// The quota for values of 1KiB or more, which are kept in files and then do not count towards
     /// --quota. The same on all nodes [default: without --quota, a third of the file system]
     #[arg(long, env = "KV_DISK_QUOTA", value_parser = parse_disk_quota)]
     pub disk_quota: Option<u64>,
@@ -62,6 +62,9 @@ pub(crate) struct AddedFlags {
     /// turns it off [default: 5m]
     #[arg(long, env = "KV_COMPARE_INTERVAL", value_parser = parse_duration)]
     pub compare_interval: Option<Duration>,
+    /// Prefer this node as the leader: a leader hands over to a healthy voter with a higher priority
+    #[arg(long, env = "KV_LEADER_PRIORITY", value_name = "N", default_value_t = 0)]
+    pub leader_priority: u32,
     /// Serve clients without tokens, even as a new node of a cluster that requires them
     #[arg(long, env = "KV_ALLOW_NO_TOKENS")]
     pub allow_no_tokens: bool,
@@ -101,6 +104,7 @@ impl AddedFlags {
     /// Adds these settings to those of [`Config::to_json`].
     pub fn add_to(&self, mut settings: Value) -> Value {
         settings["max_level"] = json!(self.max_level);
+        settings["leader_priority"] = json!(self.leader_priority);
         settings["metrics_port"] = json!(self.metrics_port);
         let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
         settings["restore_urls"] = urls.collect();

@@ -39,7 +39,7 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
         let parts =
             Vec::from_iter(parts.map(|(part, bytes)| format!("{part} {} MiB", bytes >> 20)));
         format!(
-            "the node needs {percent} % of its disk, including room for the next snapshot ({})",
+            "the node needs {percent} % of its disk, including space for the next snapshot ({})",
             parts.join(", ")
         )
     })

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_client::json::status::ClusterStatus;
+use kv_client::json::status::{ClusterReport, ClusterStatus};
 use tokio::sync::Mutex;
 use warp::http::{HeaderMap, Method};
 
@@ -19,27 +19,28 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// When the leader's status was last fetched, and that status, which is empty if the request failed.
 #[derive(Default)]
-pub struct LeaderStatusCache(Mutex<Option<(Instant, ClusterStatus)>>);
+pub struct LeaderStatusCache(Mutex<Option<(Instant, ClusterReport)>>);
 
 impl LeaderStatusCache {
-    /// Overwrites the fields about members in this node's `status` with the leader's values.
+    /// Overwrites the fields about members in this node's `report` with the leader's values.
     /// Changes nothing if this node leads, knows no leader, or gets no answer.
-    pub async fn merge_into(&self, status: &mut ClusterStatus, node: &KvNode, raft: &RunningRaft) {
+    pub async fn merge_into(&self, report: &mut ClusterReport, node: &KvNode, raft: &RunningRaft) {
         let own_status = raft.handle.status();
         let leader = own_status.leader().filter(|_| !own_status.is_leader());
         let Some(leader) = leader.and_then(|id| own_status.core.membership.member(id)) else {
             return;
         };
         let mut cached = self.0.lock().await;
-        let (_, leader_status) = match &mut *cached {
+        let (_, of_leader) = match &mut *cached {
             Some(fresh) if fresh.0.elapsed() < CACHE_DURATION => fresh,
             stale => {
                 let leader_status = fetch_status(node, &leader.address).await.unwrap_or_default();
                 stale.insert((Instant::now(), leader_status))
             }
         };
+        let (status, leader_status) = (&mut report.status, &of_leader.status);
         // Use the answer only if both nodes agree on the leader, and the leader itself sent it.
-        let ClusterStatus { cluster, term, leader, id, .. } = &*leader_status;
+        let ClusterStatus { cluster, term, leader, id, .. } = leader_status;
         let nodes_agree =
             (cluster, term, leader) == (&status.cluster, &status.term, &status.leader);
         if nodes_agree && leader.as_ref() == Some(id) {
@@ -47,13 +48,14 @@ impl LeaderStatusCache {
             status.quorum = leader_status.quorum;
             status.failure_tolerance = leader_status.failure_tolerance;
             status.changing = leader_status.changing;
+            report.leader_priorities = of_leader.leader_priorities.clone();
         }
     }
 }
 
 /// Fetches the leader's status. No token is sent: in a cluster that requires tokens, nodes
 /// authenticate each other with certificates.
-async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterStatus> {
+async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterReport> {
     let (tls, path) = (node.tls.between_nodes.as_deref(), "/cluster/status");
     let (body, headers) = (Bytes::new(), HeaderMap::new());
     let response =

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use kv_client::json::status::{ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig};
+use kv_client::json::status::{
+    ClusterReport, ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig,
+};
 use kv_service::request::Reason;
 use raft_core::cluster::Standing;
 use raft_core::internal::disk_wait;
@@ -204,7 +206,7 @@ pub fn fatal_failure(node: &KvNode) -> Option<String> {
     status.failure.as_ref().map(ToString::to_string)
 }
 
-pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
+pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterReport {
     let status = raft.handle.status();
     let core = &status.core;
     let members = member_statuses(node, raft);
@@ -213,7 +215,10 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
     let (new_voter_count, old_voter_count) =
         (core.membership.voters().len(), core.membership.outgoing().len());
     let quorum = new_voter_count.max(old_voter_count) / 2 + 1;
-    ClusterStatus {
+    let priorities = core.membership.members().filter_map(|(id, member)| {
+        Some((member.name.clone(), raft.peers.program_of(id)?.leader_priority.unwrap_or(0)))
+    });
+    let cluster_status = ClusterStatus {
         cluster: raft.cluster.to_string(),
         cluster_name: node.cluster_name(),
         carp_epoch: raft.store.map_epoch(),
@@ -235,7 +240,8 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterStatus {
         config_digest: config_digest(&core.membership),
         changing: core.membership.is_joint(),
         members,
-    }
+    };
+    ClusterReport::new(cluster_status, priorities.collect())
 }
 
 /// How many more voters can fail without losing the majority; `None` if there is no majority.

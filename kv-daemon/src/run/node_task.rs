@@ -74,7 +74,7 @@ impl NodeTask {
         load_cluster(&self.node, &dir)?;
         let disk = Arc::clone(dir.disk());
         self.offer_copies(Arc::clone(&disk));
-        let program = Program::of_this_node(dir.level_mark());
+        let program = Program::of_this_node(dir.level_mark(), self.added.leader_priority);
         let mut opened_node = self.read_log(dir).await?;
         let shares = self.node.shares;
         opened_node.limit_log(shares.log);
@@ -118,6 +118,7 @@ impl NodeTask {
             spawn::task(legacy::confirm_map(handle.clone(), store.clone(), hold_requests));
         }
         let first_addresses = self.node.sharding.identity.addresses().collect();
+        handle.set_leader_priority(self.added.leader_priority);
         self.node.set_raising_level(founder.is_some());
         self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers, shares));
         if let Some(founder) = founder {

@@ -63,6 +63,7 @@ mod join_cluster;
 mod join_with_data;
 mod kill_all;
 mod kill_leader;
+mod leader_priority;
 mod load_check;
 #[cfg(target_os = "linux")]
 mod lock_jobs;

@@ -129,7 +129,7 @@ pub const CHECK_READY: Operation =
 
 pub const GET_STATUS: Operation =
     Operation::new("GET", "get_status", "Show the state of the cluster")
-        .returns(&[(200, json::<ClusterStatus>())]);
+        .returns(&[(200, json::<ClusterReport>())]);
 
 pub const LIST_MEMBERS: Operation = Operation::new("GET", "list_members", "List the members")
     .returns(&[(200, json::<Vec<MemberStatus>>())]);

@@ -1,6 +1,8 @@
 //! What a node reports about itself and its cluster. Fields that an older server lacks get their
 //! default, and those that a newer one adds are ignored.
 
+use std::collections::BTreeMap;
+
 use carp::ClusterName;
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +90,25 @@ impl std::fmt::Display for NodeProblem {
 }
 
 /// The body of `/cluster/status`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ClusterStatus"))]
+#[non_exhaustive]
+pub struct ClusterReport {
+    #[serde(flatten)]
+    pub status: ClusterStatus,
+    /// The `--leader-priority` of each member that this node has heard from, by name. Servers before
+    /// 0.3.0 leave it out.
+    #[serde(default)]
+    pub leader_priorities: BTreeMap<String, u32>,
+}
+
+impl ClusterReport {
+    pub fn new(status: ClusterStatus, leader_priorities: BTreeMap<String, u32>) -> ClusterReport {
+        ClusterReport { status, leader_priorities }
+    }
+}
+
+/// The fields of `/cluster/status` that every server has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]

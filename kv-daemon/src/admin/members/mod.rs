@@ -101,6 +101,8 @@ pub async fn transfer_leadership(
     let (status, me) = (admin.raft.handle.status(), admin.node.me.node_id);
     let target = request.id.map(|it| members::require(&status.core.membership, &it)).transpose()?;
     if target == Some(me) {
+        // It changes no leader, but makes this one hold the lead against higher priorities.
+        drop(admin.raft.handle.transfer_leadership(target));
         return Ok(TransferredLeader { id: name_of(&status, me), changed: false });
     }
     let transfer = timeout_at(admin.deadline.into(), admin.raft.handle.transfer_leadership(target));

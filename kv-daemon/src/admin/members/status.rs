@@ -12,7 +12,6 @@ use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 
 use crate::cluster::transport::PeerStats;
-use crate::cluster::transport::levels::Program;
 use crate::node::{KvNode, RunningRaft, name_of};
 
 /// The leader reports a member as reachable if its last answer is at most this old.
@@ -49,10 +48,7 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
                 [peer.matched, core.committed.min(peer.matched).max(peer.applied), peer.applied]
             }),
         };
-        let program = match is_this_node {
-            true => Some(Program::of_this_node(raft.handle.level_mark())),
-            false => raft.peers.program_of(id).filter(|_| reachable == Some(true)),
-        };
+        let program = raft.peers.program_of(id).filter(|_| reachable == Some(true));
         MemberStatus {
             id: member.name.clone(),
             node_id: node_id_hex(id),

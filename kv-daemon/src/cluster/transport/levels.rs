@@ -1,5 +1,5 @@
 //! What nodes tell each other about their programs and levels (`raft_core::level`): the bodies of
-//! `/raft/level`, and two headers with which both sides of a stream introduce themselves.
+//! `/raft/level`, and the headers with which both sides of a stream introduce themselves.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -14,7 +14,8 @@ use crate::version::with_build;
 
 const KV_VERSION: HeaderName = HeaderName::from_static("kv-version");
 const KV_MAX_LEVEL: HeaderName = HeaderName::from_static("kv-max-level");
-/// Release 21019b6f speaks this protocol, and sends neither header.
+const KV_LEADER_PRIORITY: HeaderName = HeaderName::from_static("kv-leader-priority");
+/// Release 21019b6f speaks this protocol, and sends none of these headers.
 const VERSION_WITHOUT_LEVELS: &str = "0.1.0";
 const VERSION_BYTES_MAX: usize = 100;
 
@@ -64,11 +65,14 @@ impl NodeLevels {
 pub(crate) struct Program {
     pub(crate) version: String,
     pub(crate) max_level: u32,
+    /// `None` if the program knows no priorities.
+    pub(crate) leader_priority: Option<u32>,
 }
 
 impl Program {
-    pub(crate) fn of_this_node(mark: &LevelMark) -> Program {
-        Program { version: with_build().to_owned(), max_level: mark.report().level_max() }
+    pub(crate) fn of_this_node(mark: &LevelMark, leader_priority: u32) -> Program {
+        let (version, max_level) = (with_build().to_owned(), mark.report().level_max());
+        Program { version, max_level, leader_priority: Some(leader_priority) }
     }
 
     pub(super) fn from_headers(headers: &HeaderMap) -> Program {
@@ -77,11 +81,13 @@ impl Program {
         Program {
             version: version.unwrap_or(VERSION_WITHOUT_LEVELS).to_owned(),
             max_level: text(KV_MAX_LEVEL).and_then(|level| level.parse().ok()).unwrap_or(0),
+            leader_priority: text(KV_LEADER_PRIORITY).and_then(|it| it.parse().ok()),
         }
     }
 
     pub(super) fn insert_headers(&self, headers: &mut HeaderMap) {
         headers.extend(HeaderValue::from_str(&self.version).map(|version| (KV_VERSION, version)));
         headers.insert(KV_MAX_LEVEL, self.max_level.into());
+        headers.extend(self.leader_priority.map(|it| (KV_LEADER_PRIORITY, it.into())));
     }
 }

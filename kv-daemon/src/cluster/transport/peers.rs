@@ -89,8 +89,11 @@ impl Peers {
         let _ = self.shared.own_address.set(address);
     }
 
-    /// The program that a peer ran when it last opened or accepted a stream.
+    /// The program of this node, or the one that a peer ran when it last opened or accepted a stream.
     pub(crate) fn program_of(&self, id: NodeId) -> Option<Program> {
+        if id == self.shared.config.node_id {
+            return self.shared.program.get().cloned();
+        }
         let peer = lock(&self.shared.peers).get(&id).cloned()?;
         lock(&peer.program).clone()
     }

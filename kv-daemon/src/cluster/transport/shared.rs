@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
 use log::warn;
+use raft_core::internal::is_priority_signal;
 use raft_core::membership::{MEMBERS_MAX, Membership};
 use raft_core::message::Message;
 use raft_core::transport::stream::{PeerLink, StreamKind};
@@ -77,6 +78,12 @@ impl Shared {
     pub(super) fn send_request(self: &Arc<Self>, now: Time, message: Message, should_flush: bool) {
         let peer = self.peer(message.to);
         let Some(kind) = StreamKind::of(&message.body) else {
+            let knows_priorities = |program: &Program| program.leader_priority.is_some();
+            if is_priority_signal(&message.body)
+                && !lock(&peer.program).as_ref().is_some_and(knows_priorities)
+            {
+                return;
+            }
             // Snapshot chunks and values do not travel on a stream: separate tasks send them. In a
             // full queue, a new message replaces the oldest.
             let (queue, task) = match message.body.value_message() {

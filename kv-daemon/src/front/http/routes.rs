@@ -128,11 +128,11 @@ pub static ROUTES: &[Route] = &[
     )
     .accesses_keys(),
     Route::new("/", "this page", &[(api::GET_INDEX, |it| Box::pin(index_page(it)))]),
-    Route::new("/ui", "the web page", &[(api::GET_UI, |it| Box::pin(ui::get_page(it)))])
+    Route::new("/ui", "the web UI", &[(api::GET_UI, |it| Box::pin(ui::get_page(it)))])
         .allowed_users(AllowedUsers::Everybody),
     Route::new(
         "/ui/{file}",
-        "the web page's files",
+        "the files of the web UI",
         &[(api::GET_UI_FILE, |it| Box::pin(ui::get_file(it)))],
     )
     .allowed_users(AllowedUsers::Everybody),

@@ -39,7 +39,7 @@ fn serve_file(
     // The page expects values as text. Under `/api/v1` values are base64, so the page is not served
     // there.
     let file = file.filter(|_| matches!(context.encoding, ValueEncoding::Text));
-    let file = file.ok_or_else(|| not_found("The web page is at /ui."))?;
+    let file = file.ok_or_else(|| not_found("The web UI is at /ui."))?;
     let content_type = HeaderValue::from_static(file.content_type());
     let mut response = reply::with_content_type(StatusCode::OK, &content_type, file.text);
     for (name, value) in [

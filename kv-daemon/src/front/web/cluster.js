@@ -32,11 +32,13 @@ function drawMember(member) {
     : `${duration(silence)} ago${rtt_ms ? `, round trip ${duration(rtt_ms)}` : ""}`;
   // The scale is logarithmic: the bar is full at 100,000 entries.
   const width = Math.min(100, 20 * Math.log10(1 + (lag ?? 0)));
+  const priorities = live.status.leader_priorities ?? {};
   const facts = {
     address: member.address,
     version: member.version ? `${member.version}, up to level ${member.max_level}` : "not known",
     term: member.term ?? "not known",
     "may vote": voter ? "yes" : becomes ? `not yet, becomes ${becomes}` : "no, a read replica",
+    ...(Object.values(priorities).some(Boolean) && { priority: priorities[id] ?? "not known" }),
     contact,
     lag: [lag == null ? "not known" : count(lag, "entry", "entries"),
       el("div.lag", el("div", { style: `width: ${width}%` }))],
