@@ -94,11 +94,11 @@ impl<S: StateMachine> Replica<S> {
             }
             return;
         }
-        if !self.passes_rollback_guard(&message)
-            || !self.fit_message(&mut message)
-            || self.answers_outdated_offer(&message)
-        {
+        if !self.passes_rollback_guard(&message) || !self.fit_message(&mut message) {
             return;
+        }
+        if self.answers_outdated_offer(&message) {
+            return self.note_contact(&message);
         }
         if let Body::InstallSnapshot { meta, .. } = &message.body
             && self.raft.accepts_term(message.term)
