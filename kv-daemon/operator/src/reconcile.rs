@@ -1,0 +1,192 @@
+//! One pass over one cluster: observes it, carries out the next step, and writes the status.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::runtime::controller::Action;
+use kube::{Client, ResourceExt};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::nodes::Nodes;
+use crate::objects::Objects;
+use crate::observe::{Versions, observe, serving_ordinal};
+use crate::resource::KvCluster;
+use crate::status::{Status, describe};
+use crate::step::{Step, next_step};
+use crate::view::{Start, View};
+use crate::{Error, Result, backups, manifests};
+
+/// The operator polls, because Kubernetes does not tell it what the nodes know.
+pub const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// A pass is given up after this time, so that no step follows from an old view.
+const PASS_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub async fn reconcile(cached: Arc<KvCluster>, client: Arc<Client>) -> kube::Result<Action> {
+    let (api, name) = (Objects { client: &client, cluster: &cached }.api(), cached.name_any());
+    let cluster: Option<KvCluster> = api.get_opt(&name).await?;
+    let Some(cluster) = cluster.filter(|it| it.metadata.deletion_timestamp.is_none()) else {
+        return Ok(Action::await_change());
+    };
+
+    let mut status = cluster.status.clone().unwrap_or_default();
+    let pass = pass(Objects { client: &client, cluster: &cluster }, &mut status);
+    let result = timeout(PASS_TIMEOUT, pass).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let is_idle = result.unwrap_or_else(|error| {
+        log::warn!("{}: {}", full_name(&cluster), explain(&error));
+        status.record_no_view(&cluster, explain(&error));
+        false
+    });
+    if cluster.status.as_ref() != Some(&status) {
+        // With the UID, this status cannot land on a new resource of the same name.
+        let patch = Patch::Merge(json!({"metadata": {"uid": cluster.uid()}, "status": status}));
+        api.patch_status(&name, &PatchParams::default(), &patch).await?;
+    }
+    Ok(Action::requeue(if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }))
+}
+
+/// Returns whether there is nothing to do. Fails if it gets no view.
+async fn pass(objects: Objects<'_>, status: &mut Status) -> Result<bool> {
+    let cluster = objects.cluster;
+    let nodes = Nodes::new(objects).await?;
+    if !cluster.spec.paused {
+        // Nothing is created beside a StatefulSet of somebody else.
+        objects.get_own::<StatefulSet>(&cluster.name_any()).await?;
+        objects.apply::<Service>(manifests::node_service(cluster)).await?;
+        objects.apply::<PodDisruptionBudget>(manifests::disruption_budget(cluster)).await?;
+    }
+
+    let (view, versions) = observe(objects, &nodes).await?;
+    status.record_view(cluster, &view);
+    let step = next_step(cluster, &view);
+    let (reason, message) = describe(cluster, &view, &step);
+    if reason == "Working" || status.message.as_ref() != Some(&message) {
+        log::info!("{}: {reason}: {message}", full_name(cluster));
+    }
+    let mut result = carry_out(objects, &nodes, &view, versions, &step).await;
+    // Clients get their service only when the cluster can no longer be founded a second time.
+    if view.start == Some(Start::Join) && result.is_ok() && !cluster.spec.paused {
+        result = objects.apply::<Service>(manifests::client_service(cluster)).await.map(drop);
+    }
+    match result {
+        Ok(()) => status.record_progress(cluster, reason, message),
+        Err(error) => {
+            log::warn!("{}: {}", full_name(cluster), explain(&error));
+            // An object has changed since the view, or the disruption budget is used up.
+            let is_transient = matches!(error.downcast_ref(), Some(kube::Error::Api(it)) if matches!(it.code, 409 | 429));
+            let reason = if is_transient { "Waiting" } else { "Failed" };
+            status.record_progress(cluster, reason, format!("{message}: {}", explain(&error)));
+        }
+    }
+
+    if let Some(id) = &view.cluster_id {
+        let result = backups::reconcile(objects, id, &mut status.last_backup).await;
+        status.record_backups(cluster, result.err().as_ref().map(explain));
+    }
+    Ok(matches!(step, Step::Done | Step::Paused))
+}
+
+async fn carry_out(
+    objects: Objects<'_>,
+    nodes: &Nodes<'_>,
+    view: &View,
+    versions: Versions,
+    step: &Step,
+) -> Result<()> {
+    let cluster = objects.cluster;
+    let (pods, claims) = (objects.api::<Pod>(), objects.api::<PersistentVolumeClaim>());
+    let serving = serving_ordinal(view).unwrap_or_default();
+    let same_pod = |ordinal| {
+        let uid = view.pods.get(ordinal).map(|pod| pod.uid.clone());
+        DeleteParams::default().preconditions(Preconditions { uid, resource_version: None })
+    };
+    match step {
+        Step::Found { backup } => {
+            write_start(objects, &Start::Found { backup: backup.clone() }, None, versions).await?;
+        }
+        Step::Join { cluster_id } => {
+            write_start(objects, &Start::Join, cluster_id.as_deref(), versions).await?;
+        }
+        Step::ApplySet { replicas } => {
+            let size = view.set.as_ref().map_or(&cluster.spec.storage.size, |it| &it.volume_size);
+            let mut set = manifests::stateful_set(cluster, view.start.as_ref(), *replicas, size);
+            set["metadata"]["resourceVersion"] = json!(versions.set);
+            objects.apply::<StatefulSet>(set).await?;
+        }
+        Step::OrphanPods => {
+            objects
+                .api::<StatefulSet>()
+                .delete(&cluster.name_any(), &DeleteParams::orphan())
+                .await?;
+        }
+        Step::GrowClaim(ordinal) => {
+            let requests = json!({"storage": cluster.spec.storage.size});
+            let patch = Patch::Merge(json!({"spec": {"resources": {"requests": requests}}}));
+            claims.patch(&cluster.claim_name(*ordinal), &PatchParams::default(), &patch).await?;
+        }
+        Step::DeleteClaim(ordinal) => {
+            claims.delete(&cluster.claim_name(*ordinal), &DeleteParams::default()).await?;
+        }
+        Step::EvictPod(ordinal) => {
+            // `Api::evict` misspells `deleteOptions`, so the API server would ignore the UID.
+            let name = cluster.pod_name(*ordinal);
+            let eviction = json!({
+                "apiVersion": "policy/v1",
+                "kind": "Eviction",
+                "metadata": {"name": name},
+                "deleteOptions": same_pod(ordinal),
+            });
+            let params = PostParams::default();
+            pods.create_subresource::<_, Value>("eviction", &name, &params, &eviction).await?;
+        }
+        Step::DeletePod(ordinal) => {
+            pods.delete(&cluster.pod_name(*ordinal), &same_pod(ordinal)).await?;
+        }
+        Step::TransferLeadership { to } => {
+            nodes.client(serving)?.transfer_leadership(Some(&cluster.pod_name(*to))).await?;
+        }
+        Step::AddMember(ordinal) => {
+            let name = cluster.pod_name(*ordinal);
+            nodes.client(serving)?.add_member(&name, &cluster.address(&name), true).await?;
+        }
+        Step::RemoveMember { node_id, .. } => {
+            nodes.client(serving)?.remove_member(node_id).await?;
+        }
+        Step::FinishUpgrade => nodes.finish_upgrade(serving).await?,
+        Step::Wait(_) | Step::Blocked(_) | Step::Paused | Step::Done => {}
+    }
+    Ok(())
+}
+
+async fn write_start(
+    objects: Objects<'_>,
+    start: &Start,
+    cluster_id: Option<&str>,
+    versions: Versions,
+) -> Result<()> {
+    let manifest = manifests::start_config(objects.cluster, start, cluster_id);
+    let mut config: ConfigMap = serde_json::from_value(manifest)?;
+    config.metadata.resource_version = versions.start;
+    let (api, params) = (objects.api(), PostParams::default());
+    match config.metadata.resource_version {
+        None => api.create(&params, &config).await?,
+        Some(_) => api.replace(&config.name_any(), &params, &config).await?,
+    };
+    Ok(())
+}
+
+fn explain(error: &Error) -> String {
+    match error.downcast_ref() {
+        Some(kube::Error::Api(status)) => status.message.clone(),
+        _ => error.to_string(),
+    }
+}
+
+fn full_name(cluster: &KvCluster) -> String {
+    format!("{}/{}", cluster.namespace().unwrap_or_default(), cluster.name_any())
+}

@@ -1,0 +1,325 @@
+//! Chooses the operator's next step. There is no IO here, and no memory.
+//!
+//! The rules:
+//!
+//! 1. No step leaves fewer healthy voters than a majority. Only a linearizable read shows that a
+//!    voter is healthy. The update of a single replica is the one exception.
+//! 2. The spec says how many members there are, and not the pods that happen to run.
+//! 3. A claim is deleted only after the removal of its member is committed.
+//! 4. A cluster is founded once, and only if nothing is left of an earlier one.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use kube::ResourceExt;
+
+use crate::resource::KvCluster;
+use crate::view::{Pod, Raft, Start, StatefulSet, View, is_smaller};
+
+/// The numbers are the ordinals of pods.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Step {
+    /// Lets the first pod found the cluster.
+    Found {
+        backup: Option<String>,
+    },
+    /// Makes empty nodes join from now on, and records the cluster's id if it is known.
+    Join {
+        cluster_id: Option<String>,
+    },
+    /// Writes the StatefulSet, with the template for pods that the spec asks for.
+    ApplySet {
+        replicas: u32,
+    },
+    /// Deletes the StatefulSet but not its pods, so that it can be made with larger volumes.
+    OrphanPods,
+    GrowClaim(u32),
+    DeleteClaim(u32),
+    /// Stops a ready pod, if the disruption budget allows that.
+    EvictPod(u32),
+    DeletePod(u32),
+    TransferLeadership {
+        to: u32,
+    },
+    AddMember(u32),
+    RemoveMember {
+        ordinal: u32,
+        node_id: String,
+    },
+    FinishUpgrade,
+    /// Waits for something that usually happens by itself.
+    Wait(String),
+    /// Says what a person has to do.
+    Blocked(String),
+    Paused,
+    Done,
+}
+
+/// `Break` has the step. `Continue` means that this concern needs none.
+type Choice<T = ()> = ControlFlow<Step, T>;
+
+pub fn next_step(cluster: &KvCluster, view: &View) -> Step {
+    Planner { cluster, view }.choose().break_value().unwrap_or(Step::Done)
+}
+
+struct Planner<'a> {
+    cluster: &'a KvCluster,
+    view: &'a View,
+}
+
+impl<'a> Planner<'a> {
+    fn choose(&self) -> Choice {
+        if self.cluster.spec.paused {
+            return Break(Step::Paused);
+        }
+        // These need no majority, and may bring it back.
+        self.choose_start()?;
+        let set = self.apply_set()?;
+        self.replace_down_pods(set)?;
+        self.grow_volumes(set)?;
+
+        let raft = self.require_majority(set)?;
+        self.shrink(set, raft)?;
+        self.add_removed_members(raft)?;
+        self.await_pods(set)?;
+        self.replace_unready_pods()?;
+        self.grow(set)?;
+        self.replace_healthy_pods(raft)?;
+        self.finish_upgrade(raft)
+    }
+
+    fn choose_start(&self) -> Choice {
+        let View { start, cluster_id, set, pods, claims, .. } = self.view;
+        let backup = self.cluster.spec.restore.as_ref().map(|restore| restore.file.clone());
+        let has_remains = set.is_some() || !pods.is_empty() || !claims.is_empty();
+        match start {
+            Some(Start::Join) => Continue(()),
+            _ if cluster_id.is_some() => Break(Step::Join { cluster_id: cluster_id.clone() }),
+            Some(Start::Found { backup: chosen }) if *chosen == backup => Continue(()),
+            None if has_remains && backup.is_some() => Break(Step::Blocked(format!(
+                "claims or pods of an earlier cluster exist, such as {}: delete them to restore \
+                 the backup, or remove spec.restore to use them",
+                self.cluster.claim_name(0)
+            ))),
+            None if has_remains => Break(Step::Join { cluster_id: None }),
+            _ => Break(Step::Found { backup }),
+        }
+    }
+
+    fn apply_set(&self) -> Choice<&'a StatefulSet> {
+        // A second pod would found a second cluster.
+        let is_founding = self.view.start != Some(Start::Join);
+        match &self.view.set {
+            None if is_founding => Break(Step::ApplySet { replicas: 1 }),
+            None => Break(Step::ApplySet { replicas: self.replicas_with_data() }),
+            Some(set) if set.is_pending => wait("Kubernetes to process the StatefulSet"),
+            Some(set) if is_founding && set.replicas != 1 => Break(Step::ApplySet { replicas: 1 }),
+            Some(set) if !set.is_current => Break(Step::ApplySet { replicas: set.replicas }),
+            Some(set) => Continue(set),
+        }
+    }
+
+    /// A pod that is down has no vote to lose. This is how the old spec undoes a bad one.
+    fn replace_down_pods(&self, set: &StatefulSet) -> Choice {
+        let is_outage = self.view.raft.is_none() && self.view.pods.values().all(|it| !it.is_ready);
+        for (ordinal, pod) in self.pods_to_replace() {
+            // A running node that does not answer may be slow, or the operator may be cut off.
+            let hangs = is_outage && pod.is_long_unready;
+            let is_down = pod.node.is_none() && (!pod.is_running || hangs);
+            let is_alone = hangs && set.replicas == 1;
+            if (is_down || is_alone) && !self.view.is_losing_volume(ordinal) {
+                return Break(Step::DeletePod(ordinal));
+            }
+        }
+        Continue(())
+    }
+
+    fn grow_volumes(&self, set: &StatefulSet) -> Choice {
+        let size = &self.cluster.spec.storage.size;
+        for (&ordinal, claim) in self.view.claims.range(..self.cluster.spec.replicas) {
+            if claim.is_bound && !claim.is_terminating && is_smaller(&claim.size, size) {
+                return Break(Step::GrowClaim(ordinal));
+            }
+        }
+        if is_smaller(&set.volume_size, size) { Break(Step::OrphanPods) } else { Continue(()) }
+    }
+
+    fn require_majority(&self, set: &StatefulSet) -> Choice<&'a Raft> {
+        let Some(raft) = &self.view.raft else { return Break(self.without_majority(set)) };
+        match &self.view.cluster_id {
+            None => Break(Step::Join { cluster_id: Some(raft.cluster_id.clone()) }),
+            Some(id) if *id != raft.cluster_id => Break(Step::Blocked(format!(
+                "the pods serve the cluster {} instead of {id}: to accept that, delete this \
+                 resource, which keeps the claims, and create it again",
+                raft.cluster_id
+            ))),
+            Some(_) if !raft.is_committed => wait("a change of the members to end"),
+            Some(_) => Continue(raft),
+        }
+    }
+
+    fn without_majority(&self, set: &StatefulSet) -> Step {
+        if self.view.start != Some(Start::Join) {
+            return self.wait_for_pod(0);
+        }
+        // Somebody has scaled the StatefulSet down.
+        if set.replicas < self.replicas_with_data() {
+            return Step::ApplySet { replicas: self.replicas_with_data() };
+        }
+        let problems = (0..set.replicas).map(|ordinal| self.describe_pod(ordinal));
+        Step::Blocked(format!(
+            "no majority answers; if its volumes are lost for good, use kv recover or restore a \
+             backup ({})",
+            Vec::from_iter(problems).join("; ")
+        ))
+    }
+
+    /// Removes a member, then its pod, then its claim.
+    fn shrink(&self, set: &StatefulSet, raft: &Raft) -> Choice {
+        let (view, replicas) = (self.view, self.cluster.spec.replicas);
+        if let Some((&ordinal, _)) = view.pods.range(set.replicas..).next() {
+            return Break(self.wait_for_pod(ordinal));
+        }
+        for (&ordinal, claim) in view.claims.range(set.replicas..) {
+            if claim.is_terminating {
+                return wait(format!("{} to be deleted", self.cluster.claim_name(ordinal)));
+            } else if !view.has_member(ordinal) {
+                return Break(Step::DeleteClaim(ordinal));
+            }
+        }
+        if replicas < set.replicas && !view.has_member(set.replicas - 1) {
+            return Break(Step::ApplySet { replicas: set.replicas - 1 });
+        }
+
+        // Members that are down go first, because the majority does not depend on them.
+        let surplus = raft.members.iter().filter_map(|member| Some((member.ordinal?, member)));
+        let surplus = surplus.filter(|(ordinal, _)| replicas <= *ordinal);
+        let next = surplus.max_by_key(|(ordinal, member)| (!view.is_healthy(member), *ordinal));
+        let Some((ordinal, member)) = next else { return Continue(()) };
+        let others = Vec::from_iter(view.healthy_voters_without(ordinal).flat_map(|it| it.ordinal));
+        if member.is_voter && others.len() < majority(view.voter_count() - 1) {
+            return Continue(());
+        }
+        match others.into_iter().min() {
+            Some(to) if raft.leader == Some(ordinal) => Break(Step::TransferLeadership { to }),
+            _ => Break(Step::RemoveMember { ordinal, node_id: member.node_id.clone() }),
+        }
+    }
+
+    /// An empty node joins by itself. One that was removed, and is wanted again, does not.
+    fn add_removed_members(&self, raft: &Raft) -> Choice {
+        for (&ordinal, pod) in self.view.pods.range(..self.cluster.spec.replicas) {
+            let cluster_id = pod.node.as_ref().and_then(|node| node.cluster_id.as_ref());
+            let was_removed =
+                cluster_id == Some(&raft.cluster_id) && !self.view.has_member(ordinal);
+            if was_removed && !pod.is_terminating {
+                return Break(Step::AddMember(ordinal));
+            }
+        }
+        Continue(())
+    }
+
+    /// A pod that does not come back stops the rollout.
+    fn await_pods(&self, set: &StatefulSet) -> Choice {
+        for ordinal in 0..set.replicas {
+            let will_be_replaced = self.pods_to_replace().any(|(other, _)| other == ordinal);
+            if !will_be_replaced && !self.view.has_healthy_member(ordinal) {
+                return Break(self.wait_for_pod(ordinal));
+            }
+        }
+        Continue(())
+    }
+
+    fn replace_unready_pods(&self) -> Choice {
+        let unready = self.pods_to_replace().find(|(it, _)| !self.view.has_healthy_member(*it));
+        unready.map_or(Continue(()), |(ordinal, pod)| Break(self.stop(ordinal, pod)))
+    }
+
+    /// All pods are healthy here, so the last one has caught up.
+    fn grow(&self, set: &StatefulSet) -> Choice {
+        let replicas = self.cluster.spec.replicas;
+        if self.view.members().any(|member| Some(replicas) <= member.ordinal) {
+            return wait("a majority of the members that remain");
+        }
+        if set.replicas < replicas {
+            // A sole voter promotes only two learners together.
+            return Break(Step::ApplySet { replicas: (set.replicas + 1).max(3).min(replicas) });
+        }
+        Continue(())
+    }
+
+    /// The leader is the last, so that the leadership moves only once.
+    fn replace_healthy_pods(&self, raft: &Raft) -> Choice {
+        let next = self.pods_to_replace().min_by_key(|(it, _)| raft.leader == Some(*it));
+        next.map_or(Continue(()), |(ordinal, pod)| Break(self.stop(ordinal, pod)))
+    }
+
+    fn finish_upgrade(&self, raft: &Raft) -> Choice {
+        let spec = &self.cluster.spec;
+        let is_wanted = spec.finish_upgrade_to.as_ref() == Some(&spec.image);
+        if is_wanted && raft.level < raft.level_max {
+            return Break(Step::FinishUpgrade);
+        }
+        Continue(())
+    }
+
+    /// Stops a pod that may have a vote.
+    fn stop(&self, ordinal: u32, pod: &Pod) -> Step {
+        let (view, name) = (self.view, self.cluster.pod_name(ordinal));
+        let is_single = self.cluster.spec.replicas == 1 && view.voter_count() == 1;
+        if is_single && view.is_losing_volume(ordinal) {
+            return Step::Blocked(format!(
+                "the claim of {name} was deleted, and has the only copy of the data: raise \
+                 spec.replicas to 3 before the pod stops"
+            ));
+        }
+        if !is_single && view.healthy_voters_without(ordinal).count() < majority(view.voter_count())
+        {
+            return Step::Wait(format!("a majority without {name}"));
+        }
+        if pod.is_ready { Step::EvictPod(ordinal) } else { Step::DeletePod(ordinal) }
+    }
+
+    /// The pods that are outdated, and those whose deleted claim waits for them to stop.
+    fn pods_to_replace(&self) -> impl Iterator<Item = (u32, &'a Pod)> {
+        let pods = self.view.pods.iter().map(|(ordinal, pod)| (*ordinal, pod));
+        pods.filter(|(ordinal, pod)| {
+            !pod.is_terminating && (pod.is_outdated || self.view.is_losing_volume(*ordinal))
+        })
+    }
+
+    /// How many replicas the StatefulSet needs so that everything that may be a member runs.
+    fn replicas_with_data(&self) -> u32 {
+        let ordinals = self.view.pods.keys().chain(self.view.claims.keys());
+        ordinals.max().map_or(1, |ordinal| ordinal + 1)
+    }
+
+    fn wait_for_pod(&self, ordinal: u32) -> Step {
+        match self.view.pods.get(&ordinal) {
+            Some(pod) if pod.is_stuck => Step::Blocked(self.describe_pod(ordinal)),
+            _ => Step::Wait(self.describe_pod(ordinal)),
+        }
+    }
+
+    fn describe_pod(&self, ordinal: u32) -> String {
+        let (name, claim) = (self.cluster.pod_name(ordinal), self.cluster.claim_name(ordinal));
+        let set = self.cluster.name_any();
+        match self.view.pods.get(&ordinal) {
+            None => format!("{name}, which is missing (see kubectl describe statefulset {set})"),
+            Some(pod) if pod.is_stuck => format!(
+                "{name} does not terminate: if its machine is off for good, run kubectl delete pod \
+                 {name} --force, and if its volume is lost too, kubectl delete pvc {claim}"
+            ),
+            Some(pod) if pod.is_terminating => format!("{name}, which is terminating"),
+            Some(pod) if pod.problem.is_empty() => name,
+            Some(pod) => format!("{name}: {}", pod.problem),
+        }
+    }
+}
+
+fn wait<T>(what: impl Into<String>) -> Choice<T> {
+    Break(Step::Wait(what.into()))
+}
+
+fn majority(voter_count: usize) -> usize {
+    voter_count / 2 + 1
+}
