@@ -1,0 +1,14 @@
+# The image that kv-daemon/operator/Dockerfile builds.
+image: kv-operator:0.3.0
+imagePullSecrets: []
+
+# The only namespace in which the operator works and has rights. If empty, it works in all of them.
+watchNamespace: ""
+# The only secrets that the operator may read. If empty, it may read any whose name it knows.
+secretNames: []
+
+resources:
+  requests: {cpu: 50m, memory: 64Mi}
+  limits: {memory: 256Mi}
+nodeSelector: {}
+tolerations: []
