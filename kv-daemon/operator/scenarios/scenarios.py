@@ -1,0 +1,353 @@
+"""The scenarios. Each gets a namespace of its own, and `stage.py` says what all of them check."""
+
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+from control_plane import CommandError, kubectl, run, wait_until
+from kubelet import claim_directory
+from stage import ROOT
+
+OLD, CURRENT, NEXT = "kv-daemon:0.2.0", "kv-daemon:0.3.0", "kv-daemon:next"
+MISSING = "kv-daemon:missing"
+ALL = {"kv-0", "kv-1", "kv-2"}
+
+
+def resize(stage):
+    """From 1 to 3 to 5 to 3 members, and the leader is among those that leave."""
+    stage.create(replicas=1)
+    for replicas in [3, 5]:
+        kubectl("scale", "kvcluster/kv", f"--replicas={replicas}")
+        stage.settle()
+    lead(stage, "kv-4")
+    kubectl("scale", "kvcluster/kv", "--replicas=3")
+    stage.settle()
+    assert {pod.name for pod in stage.stopped} == {"kv-3", "kv-4"}
+
+
+def update(stage):
+    """An update while one pod is down, and another while one is being evicted."""
+    stage.create()
+    stage.crash("kv-0")
+    stage.change(image=NEXT)
+    wait_until("kv-0 is replaced", lambda: stage.intact(NEXT) == {"kv-0"})
+    stage.expect("waiting for kv-0: CrashLoopBackOff")
+    assert stage.intact(CURRENT) == {"kv-1", "kv-2"}
+    stage.await_write()
+    stage.kubelet.down.clear()
+    stage.settle()
+    assert stage.evicted()
+
+    stage.kubelet.lingering.add("kv-1")
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "kv-1"}}
+    path = f"/api/v1/namespaces/{stage.namespace}/pods/kv-1/eviction"
+    wait_until("kv-1 is evicted", lambda: stage.api.request("POST", path, eviction))
+    stage.change(image=CURRENT)
+    stage.expect("waiting for kv-1, which is terminating")
+    assert stage.intact(NEXT) == {"kv-0", "kv-2"}
+    stage.kubelet.lingering.clear()
+    stage.settle()
+
+
+def refusals(stage):
+    """A spec that cannot work is refused, or gets a condition, and the pod stays as it is."""
+    stage.create(replicas=1, storage={"size": "2Gi", "className": "fixed"})
+    before = stage.uids()
+    for spec, words in [
+        ({"replicas": 0}, "greater than or equal to 1"),
+        ({"replicas": 2}, "two replicas"),
+        ({"image": ""}, "spec.image"),
+        ({"storage": {"size": "2047Mi"}}, "cannot shrink"),
+        ({"storage": {"size": "much"}}, "spec.storage.size"),
+        ({"storage": {"className": "other"}}, "className cannot change"),
+        ({"insecure": False}, "insecure: true"),
+        ({"tlsSecret": "tls"}, "TLS cannot be turned on"),
+        ({"tokensSecret": "tokens"}, "needs tlsSecret"),
+        ({"encryptionSecret": "key"}, "encryptionSecret cannot change"),
+        ({"restore": {"claim": "a", "file": "b"}}, "only a new cluster"),
+        ({"env": {"KV_PEERS": "a:1"}}, "the operator sets"),
+    ]:
+        refused(words, stage.change, **spec)
+    refused("two replicas", kubectl, "scale", "kvcluster/kv", "--replicas=2")
+
+    stage.change(storage={"size": "3Gi"})
+    stage.expect("must support resize")
+    stage.change(storage={"size": "2Gi"}, resources={"limits": {"memory": "much"}})
+    stage.expect("quantities must match")
+    stage.change(resources=None, backups={"schedule": "often", "claim": "backups", "keep": 1})
+    stage.expect("spec.schedule", "BackedUp")
+    stage.change(backups=None, paused=True, image=NEXT)
+    stage.expect("paused")
+    stage.change(paused=False, image=CURRENT)
+    stage.settle()
+    assert stage.uids() == before
+
+    stage.name = "a.b"
+    refused("the name must", stage.apply, stage.manifest())
+    stage.name = "secure"
+    stage.apply(stage.manifest(tlsSecret="absent"))
+    stage.expect("create the secret absent with the keys ca.crt, tls.crt, tls.key")
+    stage.name = "kv"
+
+
+def bad_image(stage):
+    """An image that does not start, a setting that the node refuses, and back from both."""
+    stage.create()
+    stage.change(image=MISSING)
+    stage.expect("ImagePullBackOff")
+    survivors = {name: stage.uids()[name] for name in stage.intact(CURRENT)}
+    assert len(survivors) == 2
+    stage.await_write()
+    stage.change(image=CURRENT)
+    stage.settle()
+    assert survivors.items() <= stage.uids().items()
+
+    before = stage.uids()
+    stage.change(env={"KV_QUOTA": "plenty"})
+    stage.expect("CrashLoopBackOff")
+    stage.await_write()
+    stage.change(env=None)
+    stage.settle()
+    assert len(before.items() & stage.uids().items()) == 2
+
+
+def deleted_claim(stage):
+    """One claim is deleted with its pod. Then all are deleted, and are replaced one by one."""
+    stage.create()
+    for names in [["data-kv-0"], [f"data-{name}" for name in ALL]]:
+        before = stage.uids("persistentvolumeclaims")
+        kubectl("delete", "pvc", *names, "--wait=false")
+        if len(names) == 1:
+            kubectl("delete", "pod", "kv-0", "--wait=false", "--ignore-not-found")
+
+        def are_replaced(before=before, names=names):
+            now = stage.uids("persistentvolumeclaims")
+            return all(now.get(name) not in (None, before[name]) for name in names)
+
+        wait_until("the claims are replaced", are_replaced)
+        stage.outdate_status()
+        stage.settle()
+
+
+def lost_volumes(stage):
+    """The data outlives the resource. When all volumes are lost, no empty cluster forms."""
+    stage.create()
+    cluster_id = stage.status()["clusterId"]
+    stage.stop_writing()
+    stage.unwatch()
+    kubectl("delete", "kvcluster", "kv", "--cascade=foreground")
+    wait_until("the pods are gone", lambda: not stage.uids())
+    stage.apply(stage.manifest())
+    stage.settle()
+    assert stage.status()["clusterId"] == cluster_id
+    stage.check_keys(stage.acknowledged)
+
+    for name in ALL:
+        stage.crash(name)
+    kubectl("delete", "pvc", "--all", "--wait=false")
+    kubectl("delete", "pods", *ALL, "--wait=false")
+    kubectl("delete", "configmap", "kv-start")
+    stage.kubelet.down.clear()
+    stage.expect("there is no cluster to join yet")
+    assert not any(stage.health(node).get("cluster") for node in stage.nodes())
+    assert stage.status()["clusterId"] == cluster_id
+
+
+def upgrade(stage):
+    """From 0.2.0. The level rises only when the spec asks for it."""
+    stage.cuts_evictions = True
+    stage.create(image=OLD)
+    stage.change(image=CURRENT)
+    stage.settle()
+    stage.expect("spec.finishUpgradeTo", status="True")
+    assert stage.status()["level"] == 5
+    stage.change(finishUpgradeTo=CURRENT)
+    wait_until("the level has risen", lambda: stage.status()["level"] > 5)
+    stage.settle()
+
+
+def backup(stage):
+    """Backups of a cluster with TLS, tokens and encryption, and a new cluster from the newest."""
+    hosts = [f"*.{name}-nodes.{stage.namespace}.svc" for name in ["kv", "copy"]]
+    run("kv", "dev", "certs", "backup-certs", *hosts)
+    token = run("sh", "-c", "cd backup-certs && kv token new operator --role admin")
+    Path("backup-certs/token").write_text(token)
+    Path("backup-certs/key").write_bytes(os.urandom(32))
+    for name, sources in {
+        "tls": ["tls.crt=node.pem", "tls.key=node-key.pem", "ca.crt=ca.pem"],
+        "tokens": ["tokens=tokens", "operator-token=token"],
+        "disk": ["key=key"],
+    }.items():
+        flags = [f"--from-file={it.replace('=', '=backup-certs/')}" for it in sources]
+        kubectl("create", "secret", "generic", name, *flags)
+    stage.use_credentials("backup-certs/ca.pem", token)
+    secrets = {"tlsSecret": "tls", "tokensSecret": "tokens", "encryptionSecret": "disk"}
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    kind = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
+    stage.apply(kind | {"metadata": {"name": "backups"}, "spec": spec})
+    stage.create(**secrets, backups={"schedule": "* * * * *", "claim": "backups", "keep": 2})
+    stage.expect("is complete", "BackedUp", "True")
+
+    # Two more by hand, so that the first is replaced.
+    stage.change(backups={"schedule": "0 0 29 2 *"})
+    stage.settle()
+    for job in ["second", "third"]:
+        saved, last = list(stage.acknowledged), stage.status()["lastBackup"]
+        kubectl("create", "job", job, "--from=cronjob/kv-backup")
+        kubectl("wait", f"job/{job}", "--for=condition=Complete", "--timeout=10m")
+        wait_until("the status has it", lambda last=last: stage.status()["lastBackup"] != last)
+    claim = json.loads(kubectl("get", "pvc", "backups", "-o", "json"))
+    assert len(list(claim_directory(claim).glob("*.backup"))) == 2
+    stage.stop_writing()
+
+    restore = {"claim": "backups", "file": stage.status()["lastBackup"]["file"]}
+    stage.name = "copy"
+    stage.apply(stage.manifest(**secrets, restore=restore | {"file": "misspelled"}))
+    stage.expect("waiting for copy-0: CrashLoopBackOff")
+    stage.change(restore=restore)
+    stage.settle()
+    stage.check_keys(saved)
+    assert '"backups"' not in json.dumps(stage.objects("pods"))
+
+
+def larger_volume(stage):
+    """The volumes grow without a restart, and a later member gets the new size."""
+    stage.create()
+    before = stage.uids()
+    stage.change(storage={"size": "2Gi"})
+    stage.settle()
+    assert (stage.uids(), stage.status()["volumeSize"]) == (before, "2Gi")
+    stage.change(replicas=4)
+    stage.settle()
+    for claim in stage.objects("persistentvolumeclaims").values():
+        assert claim["spec"]["resources"]["requests"] == {"storage": "2Gi"}
+
+
+def change_of_mind(stage):
+    """A member that was just removed is wanted again. Then down to one, which is updated."""
+    stage.create()
+    lead(stage, "kv-0")
+    stage.change(paused=True)
+    stage.expect("paused")
+    leader = next(node for node in stage.nodes() if node.name == "kv-0")
+    wait_until(
+        "kv-2 is removed", lambda: stage.ask(leader, "/cluster/nodes/kv-2", "DELETE")[0] == 204
+    )
+    stage.change(paused=False)
+    stage.settle()
+    stage.change(replicas=1)
+    stage.settle()
+    stage.change(image=NEXT)
+    stage.settle()
+
+
+def docs(stage):
+    """The commands of docs/kubernetes.md, as they stand there."""
+    page = (ROOT / "docs/kubernetes.md").read_text()
+    blocks = re.findall(
+        r"<!-- the scenario `docs` runs this -->\n```console\n(.*?)```", page, re.DOTALL
+    )
+    assert len(blocks) == 4
+    Path("docs").mkdir()
+    Path("docs/kv-daemon").symlink_to(ROOT / "kv-daemon")
+    stage.operator_namespace = "kv-system"
+    for block in blocks[:3]:
+        run("bash", "-euc", f"cd docs\n{block}")
+    stage.use_credentials("docs/certs/ca.pem", Path("docs/app-token").read_text())
+    stage.settle()
+    stage.start_writing()
+    run("bash", "-euc", f"cd docs\n{blocks[3]}")
+    stage.settle()
+    assert re.search(r"kv +\d/5 +(kv-\d)? +6 ", kubectl("get", "kvclusters"))
+    stage.stop_writing()
+    stage.token = None
+    assert stage.ask(stage.nodes()[0], "/kv/1")[0] == 401
+    # The token that must appear in no log.
+    stage.token = Path("docs/operator-token").read_text().strip()
+
+
+def plain_manifest(stage):
+    """deploy/kubernetes.yaml over that of 0.2.0, with its script. Then the operator takes over."""
+    deploy = ROOT / "kv-daemon/deploy"
+
+    def apply(image):
+        manifest = re.sub("image: .*", f"image: {image}", (deploy / "kubernetes.yaml").read_text())
+        kubectl("apply", "-f", "-", stdin=manifest)
+
+    def stops(reason, image, count):
+        """The script must come to wait for this reason, and leave so many pods with the image."""
+        with subprocess.Popen(
+            deploy / "kubernetes-update", stdout=subprocess.PIPE, text=True
+        ) as it:
+            has_stopped = any(re.fullmatch(f"waiting for {reason}\n", line) for line in it.stdout)
+            it.terminate()
+        assert has_stopped
+        gave_up = ["env", "WAIT_SECONDS=5", deploy / "kubernetes-update"]
+        refused("Gave up waiting for", run, *gave_up)
+        assert len(stage.intact(image)) == count, stage.intact(image)
+
+    old = run("git", "-C", deploy, "show", "77395765:./kubernetes.yaml")
+    kubectl("apply", "-f", "-", stdin=old)
+    kubectl("wait", "--for=jsonpath={.status.readyReplicas}=3", "--timeout=10m", "statefulset/kv")
+    stage.start_writing()
+
+    stage.crash("kv-0")
+    apply(CURRENT)
+    stops("kv-0 to become ready", OLD, 2)
+    stage.kubelet.down.clear()
+    output = run(deploy / "kubernetes-update")
+    assert re.findall("replacing .*", output)[-1].endswith("the leader"), output
+
+    stage.kubelet.lingering.add("kv-0")
+    kubectl("delete", "pod", "kv-0", "--wait=false")
+    apply(NEXT)
+    stops("kv-0 to terminate", CURRENT, 2)
+    stage.kubelet.lingering.clear()
+    run(deploy / "kubernetes-update")
+
+    apply(MISSING)
+    stops(r"kv-\d to become ready", NEXT, 2)
+    apply(NEXT)
+    run(deploy / "kubernetes-update")
+    assert stage.intact(NEXT) == ALL
+
+    stage.install_operator()
+    stage.apply(stage.manifest(storage={"size": "10Gi"}))
+    stage.expect("the StatefulSet kv is not ours")
+    stage.unwatch()
+    kubectl("delete", "-f", deploy / "kubernetes.yaml", "--cascade=foreground")
+    stage.settle()
+
+
+def lead(stage, name):
+    def transfer():
+        return stage.ask(stage.nodes()[0], "/cluster/leader", "POST", json.dumps({"id": name}))[0]
+
+    wait_until(f"{name} leads", lambda: transfer() == 200)
+
+
+def refused(words, function, *arguments, **named):
+    try:
+        function(*arguments, **named)
+    except CommandError as error:
+        assert words in str(error), error
+    else:
+        raise AssertionError(f"not refused: {arguments} {named}")
+
+
+SCENARIOS = [
+    resize,
+    update,
+    refusals,
+    bad_image,
+    deleted_claim,
+    lost_volumes,
+    upgrade,
+    backup,
+    larger_volume,
+    change_of_mind,
+    docs,
+    plain_manifest,
+]
