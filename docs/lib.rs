@@ -41,6 +41,8 @@ pub mod operations {}
 pub mod sizing {}
 #[doc = include_str!("recovery.md")]
 pub mod recovery {}
+#[doc = include_str!("kubernetes.md")]
+pub mod kubernetes {}
 #[doc = include_str!("backups.md")]
 pub mod backups {}
 #[doc = include_str!("damage.md")]
