@@ -8,6 +8,7 @@ import argparse
 import json
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import threading
@@ -33,6 +34,8 @@ def main():
     flags = parser.parse_args()
     if os.getpid() != 1:
         os.execvp("unshare", [*UNSHARE.split(), sys.executable, "-u", *sys.argv])
+    # The first process of a namespace gets only the signals that it handles.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
     directory = tempfile.mkdtemp(prefix="kv-scenarios.")
     os.chdir(directory)

@@ -131,6 +131,21 @@ def deleted_claim(stage):
         stage.settle()
 
 
+def dead_machine(stage):
+    """A pod stays terminating, and the commands in the status free it."""
+    stage.create()
+    stage.kubelet.lingering.add("kv-1")
+    kubectl("delete", "pod", "kv-1", "--wait=false", "--grace-period=1")
+    stage.expect("kv-1 does not terminate")
+    commands = re.findall("kubectl ([^,]*)", stage.status()["message"])
+    assert len(commands) == 2, commands
+    for command in commands:
+        kubectl(*command.split(), "--wait=false")
+    stage.kubelet.lingering.clear()
+    stage.outdate_status()
+    stage.settle()
+
+
 def lost_volumes(stage):
     """The data outlives the resource. When all volumes are lost, no empty cluster forms."""
     stage.create()
@@ -157,7 +172,7 @@ def lost_volumes(stage):
 
 def upgrade(stage):
     """From 0.2.0. The level rises only when the spec asks for it."""
-    stage.cuts_evictions = True
+    stage.cuts_eviction = True
     stage.create(image=OLD)
     stage.change(image=CURRENT)
     stage.settle()
@@ -200,6 +215,13 @@ def backup(stage):
         wait_until("the status has it", lambda last=last: stage.status()["lastBackup"] != last)
     claim = json.loads(kubectl("get", "pvc", "backups", "-o", "json"))
     assert len(list(claim_directory(claim).glob("*.backup"))) == 2
+
+    # A directory in the place of the next file makes a job fail.
+    oldest = min(claim_directory(claim).glob("*.backup"), key=os.path.getmtime)
+    oldest.unlink()
+    oldest.mkdir()
+    kubectl("create", "job", "fourth", "--from=cronjob/kv-backup")
+    stage.expect("see kubectl logs job/fourth", "BackedUp")
     stage.stop_writing()
 
     restore = {"claim": "backups", "file": stage.status()["lastBackup"]["file"]}
@@ -214,7 +236,10 @@ def backup(stage):
 
 def larger_volume(stage):
     """The volumes grow without a restart, and a later member gets the new size."""
-    stage.create()
+    tolerations = [{"key": "storage", "operator": "Exists"}]
+    stage.create(scheduling={"affinity": {}, "tolerations": tolerations})
+    pod = stage.objects("pods")["kv-0"]["spec"]
+    assert not pod.get("affinity") and tolerations[0] in pod["tolerations"], pod
     before = stage.uids()
     stage.change(storage={"size": "2Gi"})
     stage.settle()
@@ -343,6 +368,7 @@ SCENARIOS = [
     refusals,
     bad_image,
     deleted_claim,
+    dead_machine,
     lost_volumes,
     upgrade,
     backup,

@@ -30,7 +30,7 @@ class Stage:
         # The cluster that the scenario is about, and how a client gets into it.
         self.name, self.tls, self.token = "kv", None, None
         self.acknowledged, self.outages, self.stopped, self.kills = [], [], [], 0
-        self.is_over, self.writer, self.cuts_evictions = False, None, False
+        self.is_over, self.writer, self.cuts_eviction = False, None, False
         kubelet.on_stop = self.check_majority
         manifest = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}
         manifest["metadata"]["labels"] = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -39,7 +39,8 @@ class Stage:
         threading.Thread(target=self.kill_operator, daemon=True).start()
 
     def install_operator(self):
-        run("helm", "install", "kv-operator", CHART, "--set", f"watchNamespace={self.namespace}")
+        values = f"watchNamespace={self.namespace},secretNames={{tls,tokens,disk,absent}}"
+        run("helm", "install", "kv-operator", CHART, "--set", values)
 
     def use_credentials(self, ca, token):
         self.tls, self.token = ssl.create_default_context(cafile=ca), token.strip()
@@ -212,16 +213,21 @@ class Stage:
         delays, next_step = random.Random(self.namespace), 1
         while not self.is_over:
             time.sleep(0.03)
-            steps = re.findall(": Working: (.*)", self.operator_log())
-            if next_step <= len(steps):
-                # Kubernetes holds the budget of an eviction that is cut off for two minutes.
-                is_eviction = steps[-1].startswith("evicting") and not self.cuts_evictions
-                time.sleep(1 if is_eviction else delays.choice([0, 0, 0.01, 0.1]))
-                for pod in self.kubelet.running(self.operator_namespace):
-                    if pod.name.startswith("kv-operator-"):
-                        pod.kill()
-                        self.kills += 1
-                next_step = self.operator_log().count(": Working: ") + 2
+            lines = re.findall(r"INFO +kv_operator::reconcile\] (.*)", self.operator_log())
+            if sum(": Working: " in line for line in lines) < next_step:
+                continue
+            # Kubernetes holds the budget of an eviction that was cut off for two minutes. So the
+            # kill waits for the end of an eviction, unless the scenario asks otherwise, once.
+            if ": evicting " in lines[-1]:
+                if not self.cuts_eviction:
+                    continue
+                self.cuts_eviction = False
+            time.sleep(delays.choice([0, 0, 0.01, 0.1]))
+            for pod in self.kubelet.running(self.operator_namespace):
+                if pod.name.startswith("kv-operator-"):
+                    pod.kill()
+                    self.kills += 1
+            next_step = self.operator_log().count(": Working: ") + 2
 
     def unwatch(self):
         """For a scenario that takes the majority away itself."""
