@@ -16,6 +16,7 @@ pub const REPLICAS_MAX: u32 = 9;
 type Object = Map<String, Value>;
 
 /// What the cluster should be like.
+#[allow(clippy::duplicated_attributes, reason = "several columns have the same type")]
 #[derive(Clone, Debug, Default, CustomResource, Serialize, Deserialize, JsonSchema)]
 #[kube(group = "raft-kv.dev", version = "v1alpha1", kind = "KvCluster", namespaced)]
 #[kube(doc = "A cluster of raft-kv.", status = "Status")]
