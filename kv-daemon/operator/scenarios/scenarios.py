@@ -38,7 +38,8 @@ def update(stage):
     stage.await_write()
     stage.kubelet.down.clear()
     stage.settle()
-    assert stage.evicted()
+    # The first eviction is that of the founder.
+    assert stage.evicted()[1:]
 
     stage.kubelet.lingering.add("kv-1")
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "kv-1"}}
@@ -172,8 +173,8 @@ def lost_volumes(stage):
 
 def upgrade(stage):
     """From 0.2.0. The level rises only when the spec asks for it."""
-    stage.cuts_eviction = True
     stage.create(image=OLD)
+    stage.cuts_eviction = True
     stage.change(image=CURRENT)
     stage.settle()
     stage.expect("spec.finishUpgradeTo", status="True")

@@ -62,6 +62,8 @@ class Stage:
         self.install_operator()
         self.apply(self.manifest(**spec))
         self.settle()
+        # The founder has been replaced by a pod that can only join.
+        self.stopped.clear()
         self.start_writing()
 
     def change(self, **spec):

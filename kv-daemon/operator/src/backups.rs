@@ -53,7 +53,11 @@ pub async fn reconcile(
     let ended = jobs.iter().filter(|job| has_failed(job) || backup_of(job).is_some());
     match ended.max_by_key(|job| job.creation_timestamp()).filter(|job| has_failed(job)) {
         Some(job) => {
-            Err(format!("a job has failed: see kubectl logs job/{}", job.name_any()).into())
+            let name = job.name_any();
+            Err(format!(
+                "a job has failed: see kubectl logs job/{name}, and kubectl describe job/{name}"
+            )
+            .into())
         }
         None => Ok(()),
     }

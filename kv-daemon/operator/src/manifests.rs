@@ -47,15 +47,18 @@ pub fn disruption_budget(cluster: &KvCluster) -> Value {
     })
 }
 
-/// The way to start is not in the template for pods, so that it changes without a restart.
+fn join_addresses(cluster: &KvCluster) -> String {
+    [0, 1, 2].map(|ordinal| cluster.address(&cluster.pod_name(ordinal))).join(",")
+}
+
+/// The founder's pod reads the way to start from here, so that it founds no cluster a second time.
 pub fn start_config(cluster: &KvCluster, start: &Start, cluster_id: Option<&str>) -> Value {
-    let addresses = [0, 1, 2].map(|ordinal| cluster.address(&cluster.pod_name(ordinal)));
     let data = match start {
         Start::Found { backup: None } => json!({}),
         Start::Found { backup: Some(file) } => {
             json!({"KV_RESTORE": format!("{RESTORE_DIR}{file}")})
         }
-        Start::Join => json!({"KV_JOIN": addresses.join(",")}),
+        Start::Join => json!({"KV_JOIN": join_addresses(cluster)}),
     };
     let mut metadata = metadata(cluster, &cluster.name_with("start"));
     metadata["annotations"] = json!(cluster_id.map(|id| json!({CLUSTER_ID_ANNOTATION: id})));
@@ -95,7 +98,13 @@ fn node_pod(cluster: &KvCluster, start: Option<&Start>) -> Value {
     let mut pod = PodBuilder::default();
     pod.env
         .push(json!({"name": "KV_ID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}));
-    pod.set("KV_HOST", "0.0.0.0");
+    if spec.env.as_ref().is_none_or(|env| !env.contains_key("KV_HOST")) {
+        pod.set("KV_HOST", "0.0.0.0");
+    }
+    // A kubelet may have an old copy of the ConfigMap, with which a new pod would found a cluster.
+    if start == Some(&Start::Join) {
+        pod.set("KV_JOIN", &join_addresses(cluster));
+    }
     pod.set("KV_ADVERTISE", &cluster.address("$(KV_ID)"));
     pod.set("KV_METRICS_PORT", "9001");
     pod.set("KV_DATA_DIR", "/data/node");
@@ -126,8 +135,6 @@ fn node_pod(cluster: &KvCluster, start: Option<&Start>) -> Value {
         pod.set(name, value);
     }
 
-    let resources =
-        json!({"requests": {"cpu": "500m", "memory": "2Gi"}, "limits": {"memory": "2Gi"}});
     let probe = |path| json!({"path": path, "port": "metrics"});
     let mut pod = pod.build(cluster, json!({
         "ports": [
@@ -135,7 +142,6 @@ fn node_pod(cluster: &KvCluster, start: Option<&Start>) -> Value {
             {"name": "metrics", "containerPort": 9001},
         ],
         "envFrom": [{"configMapRef": {"name": cluster.name_with("start")}}],
-        "resources": spec.resources.clone().map_or(resources, Value::Object),
         "livenessProbe": {"httpGet": probe("/livez"), "timeoutSeconds": 5, "failureThreshold": 6},
         "readinessProbe": {"httpGet": probe("/readyz"), "timeoutSeconds": 5, "periodSeconds": 5},
         "lifecycle": {"preStop": {"sleep": {"seconds": 5}}},
@@ -190,6 +196,9 @@ impl PodBuilder {
     pub fn build(self, cluster: &KvCluster, mut container: Value) -> Value {
         container["name"] = json!("kv");
         container["image"] = json!(cluster.spec.image);
+        let default =
+            json!({"requests": {"cpu": "500m", "memory": "2Gi"}, "limits": {"memory": "2Gi"}});
+        container["resources"] = cluster.spec.resources.clone().map_or(default, Value::Object);
         container["env"] = json!(self.env);
         container["volumeMounts"] = json!(self.mounts);
         container["securityContext"] = json!({

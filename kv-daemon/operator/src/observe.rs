@@ -19,6 +19,8 @@ use crate::view::{Claim, Pod, Start, StatefulSet, View};
 
 /// How long a pod may be unready, or outlive its grace period, before it is given up.
 const OVERDUE_SECONDS: i64 = 60;
+/// For how long the DNS of Kubernetes caches an address by default.
+const DNS_CACHE_SECONDS: i64 = 30;
 
 /// A step that writes one of these objects fails if it has changed since it was observed.
 pub struct Versions {
@@ -138,15 +140,20 @@ fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
         state.waiting.and_then(|it| it.reason),
         last_words.and_then(|log| log.lines().rfind(|it| it.contains("error")).map(str::to_owned)),
     ];
-    let unready = condition("Ready").filter(|it| it.status != "True");
+    let ready = condition("Ready").filter(|it| it.status == "True");
+    // `Ready` also turns false when the control plane loses sight of a machine whose pods serve on.
+    let unready = condition("ContainersReady").filter(|it| it.status != "True");
     let deadline = pod.metadata.deletion_timestamp.as_ref();
-    let is_long_ago =
-        |time: &Time| time.0.as_second() + OVERDUE_SECONDS < Timestamp::now().as_second();
+    let age = |time: &Time| Timestamp::now().as_second() - time.0.as_second();
+    let is_long_ago = |time: &Time| OVERDUE_SECONDS < age(time);
     Pod {
         uid: pod.uid().unwrap_or_default(),
         is_outdated: pod.labels().get("controller-revision-hash") != revision,
         is_running: state.running.is_some(),
-        is_ready: condition("Ready").is_some_and(|it| it.status == "True"),
+        is_ready: ready.is_some(),
+        is_new: ready
+            .and_then(|it| it.last_transition_time.as_ref())
+            .is_some_and(|since| age(since) < DNS_CACHE_SECONDS),
         is_terminating: deadline.is_some(),
         is_long_unready: unready
             .and_then(|it| it.last_transition_time.as_ref())
@@ -158,8 +165,10 @@ fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
 }
 
 fn claim_of(claim: &PersistentVolumeClaim) -> Claim {
+    let capacity = claim.status.as_ref().and_then(|it| it.capacity.as_ref()?.get("storage"));
     Claim {
         size: size_of_claim(claim).unwrap_or_default(),
+        capacity: capacity.map(|it| it.0.clone()).unwrap_or_default(),
         is_bound: claim.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound"),
         is_terminating: claim.metadata.deletion_timestamp.is_some(),
     }

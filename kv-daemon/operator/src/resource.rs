@@ -79,12 +79,12 @@ pub struct Spec {
     /// A secret with at least 32 random bytes in key, which encrypt the volumes.
     #[schemars(length(min = 1, max = 253))]
     pub encryption_secret: Option<String>,
-    /// The resources of each node. The default is half a CPU and 2Gi of memory.
+    /// The resources of each node and of each backup. The default is half a CPU and 2Gi of memory.
     #[schemars(transform = keep_fields)]
     pub resources: Option<Object>,
     /// More settings of the nodes, such as KV_QUOTA.
     #[schemars(extend("maxProperties" = 64, "x-kubernetes-validations" = [{
-        "rule": "self.all(name, !name.matches('^KV_(ID|HOST|.*PORT|BIND_ADDRESS|ADVERTISE|\
+        "rule": "self.all(name, !name.matches('^KV_(ID|.*PORT|BIND_ADDRESS|ADVERTISE|\
             DATA_DIR|PEERS?(_.*)?|JOIN|BOOTSTRAP|LEARNER|RESTORE.*|INSECURE|TLS_.*|.*_FILE)$'))",
         "message": "the operator sets the addresses, the files and the way to start",
     }]))]

@@ -84,7 +84,8 @@ impl<'a> Planner<'a> {
         self.replace_unready_pods()?;
         self.grow(set)?;
         self.replace_healthy_pods(raft)?;
-        self.finish_upgrade(raft)
+        self.finish_upgrade(raft)?;
+        self.await_volumes()
     }
 
     fn choose_start(&self) -> Choice {
@@ -140,7 +141,21 @@ impl<'a> Planner<'a> {
                 return Break(Step::GrowClaim(ordinal));
             }
         }
-        if is_smaller(&set.volume_size, size) { Break(Step::OrphanPods) } else { Continue(()) }
+        if is_smaller(&set.volume_size, size) && self.await_volumes().is_continue() {
+            return Break(Step::OrphanPods);
+        }
+        Continue(())
+    }
+
+    fn await_volumes(&self) -> Choice {
+        let spec = &self.cluster.spec;
+        for (&ordinal, claim) in self.view.claims.range(..spec.replicas) {
+            if !claim.is_terminating && is_smaller(&claim.capacity, &spec.storage.size) {
+                let name = self.cluster.claim_name(ordinal);
+                return wait(format!("{name} to grow (see kubectl describe pvc {name})"));
+            }
+        }
+        Continue(())
     }
 
     fn require_majority(&self, set: &StatefulSet) -> Choice<&'a Raft> {
@@ -166,11 +181,12 @@ impl<'a> Planner<'a> {
             return Step::ApplySet { replicas: self.replicas_with_data() };
         }
         let problems = (0..set.replicas).map(|ordinal| self.describe_pod(ordinal));
-        Step::Blocked(format!(
-            "no majority answers; if its volumes are lost for good, use kv recover or restore a \
-             backup ({})",
-            Vec::from_iter(problems).join("; ")
-        ))
+        let advice = match self.view.cluster_id {
+            Some(_) => "if its volumes are lost for good, use kv recover or restore a backup",
+            None => "to start empty, delete this resource and its claims, and create it again",
+        };
+        let problems = Vec::from_iter(problems).join("; ");
+        Step::Blocked(format!("no majority answers; {advice} ({problems})"))
     }
 
     /// Removes a member, then its pod, then its claim.
@@ -195,6 +211,13 @@ impl<'a> Planner<'a> {
         let surplus = surplus.filter(|(ordinal, _)| replicas <= *ordinal);
         let next = surplus.max_by_key(|(ordinal, member)| (!view.is_healthy(member), *ordinal));
         let Some((ordinal, member)) = next else { return Continue(()) };
+        // A member that stays must not be left with a copy that vanishes when its pod stops.
+        let is_doomed = |(it, _): &(u32, _)| *it < replicas && view.is_losing_volume(*it);
+        if view.is_healthy(member)
+            && let Some((doomed, pod)) = self.pods_to_replace().find(is_doomed)
+        {
+            return Break(self.stop(doomed, pod));
+        }
         let others = Vec::from_iter(view.healthy_voters_without(ordinal).flat_map(|it| it.ordinal));
         if member.is_voter && others.len() < majority(view.voter_count() - 1) {
             return Continue(());
@@ -275,6 +298,11 @@ impl<'a> Planner<'a> {
         if !is_single && view.healthy_voters_without(ordinal).count() < majority(view.voter_count())
         {
             return Step::Wait(format!("a majority without {name}"));
+        }
+        // So far, a new pod is only known to reach the leader.
+        let is_leader = view.raft.as_ref().is_some_and(|raft| raft.leader == Some(ordinal));
+        if is_leader && view.pods.iter().any(|(other, it)| *other != ordinal && it.is_new) {
+            return Step::Wait("the DNS to know the new pods".into());
         }
         if pod.is_ready { Step::EvictPod(ordinal) } else { Step::DeletePod(ordinal) }
     }

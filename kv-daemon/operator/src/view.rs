@@ -45,6 +45,8 @@ pub struct Pod {
     pub is_ready: bool,
     /// Whether it has been unready for longer than an election or a pause of its machine takes.
     pub is_long_unready: bool,
+    /// Whether it became ready so recently that caches of DNS may still have an earlier address.
+    pub is_new: bool,
     pub is_terminating: bool,
     /// Whether it should have terminated long ago, which means that its machine does not answer.
     pub is_stuck: bool,
@@ -67,6 +69,8 @@ pub struct Node {
 pub struct Claim {
     /// The size that was requested.
     pub size: String,
+    /// The size that its volume has; empty if it has none.
+    pub capacity: String,
     pub is_bound: bool,
     pub is_terminating: bool,
 }

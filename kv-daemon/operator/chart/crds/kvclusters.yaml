@@ -74,7 +74,7 @@ spec:
                 - message: the operator sets the addresses, the files and the way to start
                   rule: >-
                     self.all(name,
-                    !name.matches('^KV_(ID|HOST|.*PORT|BIND_ADDRESS|ADVERTISE|DATA_DIR|PEERS?(_.*)?|JOIN|BOOTSTRAP|LEARNER|RESTORE.*|INSECURE|TLS_.*|.*_FILE)$'))
+                    !name.matches('^KV_(ID|.*PORT|BIND_ADDRESS|ADVERTISE|DATA_DIR|PEERS?(_.*)?|JOIN|BOOTSTRAP|LEARNER|RESTORE.*|INSECURE|TLS_.*|.*_FILE)$'))
               finishUpgradeTo:
                 description: Finishes the upgrade once all members run this image. There is no way back.
                 nullable: true
@@ -106,7 +106,9 @@ spec:
                 minimum: 1.0
                 type: integer
               resources:
-                description: The resources of each node. The default is half a CPU and 2Gi of memory.
+                description: >-
+                  The resources of each node and of each backup. The default is half a CPU and
+                  2Gi of memory.
                 nullable: true
                 type: object
                 x-kubernetes-preserve-unknown-fields: true

@@ -351,7 +351,12 @@ impl World {
         let claim = |(&ordinal, it): (&u32, &Volume)| {
             (
                 ordinal,
-                Claim { size: it.size.clone(), is_bound: true, is_terminating: it.is_terminating },
+                Claim {
+                    size: it.size.clone(),
+                    capacity: it.size.clone(),
+                    is_bound: true,
+                    is_terminating: it.is_terminating,
+                },
             )
         };
         let members = self.members.iter().filter(|(id, _)| self.leaving != Some(**id));

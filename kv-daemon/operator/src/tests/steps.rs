@@ -18,7 +18,7 @@ fn healthy(replicas: u32) -> View {
         }),
         ..Pod::default()
     };
-    let claim = || Claim { size: size(), is_bound: true, is_terminating: false };
+    let claim = || Claim { size: size(), capacity: size(), is_bound: true, is_terminating: false };
     let member = |it| Member { node_id: format!("n{it}"), ordinal: Some(it), is_voter: true };
     View {
         cluster_id: Some(cluster_id()),
@@ -241,7 +241,24 @@ fn volumes_grow_without_a_majority_because_full_ones_may_be_the_cause() {
     cluster.spec.storage.size = "2Gi".into();
     assert_eq!(next_step(&cluster, &view), Step::GrowClaim(0));
     view.claims.get_mut(&0).unwrap().size = "2048Mi".into();
+    let serving = View { raft: healthy(1).raft, ..view.clone() };
+    assert_says(next_step(&cluster, &serving), "data-kv-0 to grow");
+    view.claims.get_mut(&0).unwrap().capacity = "2Gi".into();
     assert_eq!(next_step(&cluster, &view), Step::OrphanPods);
+}
+
+#[test]
+fn a_deleted_claim_is_replaced_before_the_other_copies_are_removed() {
+    let mut view = healthy(3);
+    view.claims.get_mut(&0).unwrap().is_terminating = true;
+    assert_eq!(next_step(&cluster(1), &view), Step::EvictPod(0));
+}
+
+#[test]
+fn the_leader_stays_until_the_others_can_find_each_other() {
+    let mut view = healthy(3);
+    (pod(&mut view, 0).is_outdated, pod(&mut view, 2).is_new) = (true, true);
+    assert_says(next_step(&cluster(3), &view), "DNS");
 }
 
 #[test]
