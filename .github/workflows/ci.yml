@@ -1,0 +1,64 @@
+# Checks each pull request and each commit on main. release.yml calls it before it publishes.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  all:
+    name: .ci/run
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # .ci/run installs Debian's packages as root, and some tests create namespaces and mount disks.
+    # With --init, servers whose parent has ended do not remain as zombies.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          # Earlier releases are built from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      # The checkout belongs to the runner's user, and git would refuse it to root.
+      - run: git config --system --add safe.directory '*'
+      - run: .ci/run
+
+  build:
+    name: Rust ${{ matrix.rust }} on ${{ matrix.runner }}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: macos-15, rust: stable}
+          - {runner: ubuntu-24.04, rust: "1.89"}
+    env:
+      RUSTUP_TOOLCHAIN: ${{ matrix.rust }}
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - run: cargo build --locked --workspace --all-targets
+      - run: target/debug/kv-daemon --check
+
+  workflows:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: docker://rhysd/actionlint:1.7.12
