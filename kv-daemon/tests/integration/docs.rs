@@ -398,6 +398,7 @@ fn initial_environment(default_port: u16) -> BTreeMap<OsString, OsString> {
         ("KV_DEV_PORT_BASE".into(), default_port.to_string().into()),
         ("KV_PORT".into(), default_port.to_string().into()),
     ]);
+    environment.extend(crate::support::command::coverage_variable());
     environment
 }
 

@@ -1,6 +1,6 @@
 //! Builds command lines. It starts nothing.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::process::Command;
 
 /// A command that does not inherit the environment variables whose names begin with a prefix.
@@ -11,7 +11,20 @@ pub fn without_variables(program: impl AsRef<OsStr>, prefixes: &[&str]) -> Comma
             command.env_remove(name);
         }
     }
+    command.envs(coverage_variable());
     command
+}
+
+/// Under `cargo tarpaulin`, the variable that tells a child process where to count its lines.
+///
+/// Tarpaulin asks for a file for each process (`%p`), written at its exit. Thousands of those would
+/// fill the disk, and a killed server would write none. With `%c`, all processes of a program count
+/// directly in one mapped file.
+pub fn coverage_variable() -> Option<(OsString, OsString)> {
+    const NAME: &str = "LLVM_PROFILE_FILE";
+    let pattern = std::env::var(NAME).ok()?;
+    let prefix = pattern.strip_suffix("_%m-%p.profraw")?;
+    Some((NAME.into(), format!("{prefix}_%m%c.profraw").into()))
 }
 
 /// Adds the flags that give a member of an etcd cluster its name and its addresses.

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
+use super::command::coverage_variable;
 use super::process::Process;
 
 /// The exit code and the output of one run of `kv`.
@@ -27,7 +28,7 @@ impl KvOutput {
 /// default of 5 s can be too short on a busy machine.
 pub fn kv_command(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
-    command.env_clear().stdin(Stdio::null());
+    command.env_clear().envs(coverage_variable()).stdin(Stdio::null());
     if args.first() != Some(&"serve") && !args.contains(&"--timeout") {
         command.args(["--timeout", "100s"]);
     }
