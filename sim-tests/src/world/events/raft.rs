@@ -135,9 +135,9 @@ impl<A: App> World<A> {
         {
             self.record_violation(Rule::I14, format!("{from} leads {to} with wrong data"));
         }
-        // The server's transport knows the programs of its peers.
+        // The server's transport knows the programs of its peers. One may still run that is replaced.
         if raft_core::internal::is_priority_signal(&message.body)
-            && self.hosts[to].has_older_program()
+            && (self.hosts[to].has_older_program() || self.hosts[to].has_first_program())
         {
             return;
         }
