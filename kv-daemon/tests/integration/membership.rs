@@ -426,8 +426,11 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
 fn a_node_whose_data_directory_is_deleted_exits_and_can_rejoin() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.put(0, "/kv/color", b"blue");
+    // Otherwise the node may fill a folder again before it is removed.
+    cluster.pause(2);
     fs::remove_dir_all(&cluster.node_setup_mut(2).data_dir)
         .expect("a directory in use can be deleted");
+    cluster.resume(2);
     assert_eq!(cluster.daemon(2).wait(), Exit::Code(15));
     cluster.kill(2);
     cluster.start_node(2);

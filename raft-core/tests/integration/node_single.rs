@@ -328,9 +328,13 @@ fn a_full_inbox_refuses_at_once() {
     let mut options = options();
     options.inbox.proposals_max = 2;
     options.inbox.reads_max = 1;
-    let node = start(&disk, 1, 1, options, NoTransport);
+    start_single(&disk).stop().unwrap();
+    let dir = DataDir::open(Arc::new(disk), Some("node1"), 1).unwrap();
+    let mut opened = OpenedNode::read(options, dir).unwrap();
+    raft_core::internal::call_state_in_passes(&mut opened);
+    let node = Node::start(opened, CommandList::default(), NoTransport).unwrap();
     wait_until_ready_leader(&node);
-    // Block the node inside a read, so that the inbox fills up.
+    // Block the pass inside a read, so that the inbox fills up.
     let (entered_tx, entered_rx) = channel();
     let (release_tx, release_rx) = channel::<()>();
     let blocked_read = node.read(move |_| {
