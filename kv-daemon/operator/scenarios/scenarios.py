@@ -279,9 +279,10 @@ def docs(stage):
     Path("docs").mkdir()
     Path("docs/kv-daemon").symlink_to(ROOT / "kv-daemon")
     stage.operator_namespace = "kv-system"
-    for block in blocks[:3]:
+    for block in blocks[:2]:
         run("bash", "-euc", f"cd docs\n{block}")
     stage.use_credentials("docs/certs/ca.pem", Path("docs/app-token").read_text())
+    run("bash", "-euc", f"cd docs\n{blocks[2]}")
     stage.settle()
     stage.start_writing()
     run("bash", "-euc", f"cd docs\n{blocks[3]}")
