@@ -31,8 +31,10 @@ impl<A: App> World<A> {
         self.set_leader_priority(second, 1);
         self.set_leader_priority(best, 2);
         if !self.run_until(SETTLE_TIME * 4 + self.a_while(), |world| leader(world) == Some(best))? {
+            // A value that no member has keeps the node damaged.
+            let lacks_values = self.hosts[best].running()?.value_stats().wanted_bytes != 0;
             return self
-                .require(!self.has_fast_disks(), Rule::Liveness, || {
+                .require(lacks_values || !self.has_fast_disks(), Rule::Liveness, || {
                     format!("{best} has the highest priority, and does not get the lead")
                 })
                 .map(|()| self.clear_leader_priorities());
