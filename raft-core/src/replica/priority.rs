@@ -109,6 +109,7 @@ impl<S: StateMachine> Replica<S> {
     /// Whether this message hands over the lead for an offer that is no longer true.
     pub(super) fn answers_outdated_offer(&self, message: &Message) -> bool {
         matches!(message.body, Body::TimeoutNow { .. })
+            && message.term == self.raft.term()
             && self.now < self.priorities.offered_until
             && !self.wants_the_lead()
     }
