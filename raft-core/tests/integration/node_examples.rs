@@ -14,7 +14,7 @@ mod three_processes;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -122,10 +122,15 @@ impl Drop for Process {
 
 /// Three free addresses. Their ports are below the ephemeral range (the ports of outgoing
 /// connections), so no connection takes one of them while its process restarts.
+///
+/// Other tests keep off a TCP port whose UDP port is bound, so that stays bound until the process ends.
 fn free_addresses() -> Vec<String> {
-    let first_port = 20_001 + random_bits() % 12_000;
+    let first_port = 22_000 + random_bits() % 10_000;
     let addresses = (first_port..first_port + 100).map(|port| format!("127.0.0.1:{port}"));
-    addresses.filter(|it| TcpListener::bind(it).is_ok()).take(3).collect()
+    let reserve = |address: &String| {
+        UdpSocket::bind(address).map(std::mem::forget).is_ok() && TcpListener::bind(address).is_ok()
+    };
+    addresses.filter(reserve).take(3).collect()
 }
 
 /// Clients add words to the replicated state. The test kills each process in turn and deletes its

@@ -41,6 +41,6 @@ impl Sandbox {
 
     /// Reserves `count` consecutive ports and returns the first.
     pub fn reserve_ports(&self, count: u16) -> u16 {
-        self.ports.reserve(count).unwrap()
+        self.ports.reserve(count).expect("a test needs free ports")
     }
 }
