@@ -70,6 +70,21 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     browser.assert_clean_console(&TRANSIENT_STATUSES);
 }
 
+#[test]
+fn each_member_shows_its_leader_priority() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::prepare(3, &[]);
+    cluster.node_setup_mut(2).flags.push("--leader-priority=7".to_owned());
+    (0..3).for_each(|node| cluster.start_node(node));
+    wait_until("the preferred node leads", || cluster.wait_leader() == 2);
+    let tab = browser.open_panel(cluster.ports()[0], "cluster");
+    let priorities = "[...document.querySelectorAll('.member dt')]
+        .filter((it) => it.textContent === 'priority').map((it) => it.nextSibling.textContent)";
+    tab.wait_for(&format!("{priorities}.join() === '0,0,7'"));
+    tab.wait_text(".member.leader", "node3");
+    browser.assert_clean_console(&TRANSIENT_STATUSES);
+}
+
 /// Set `RATES_SECONDS=60` to collect rates for longer, so that the screenshot shows more data.
 #[test]
 fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {

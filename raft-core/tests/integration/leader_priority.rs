@@ -72,6 +72,42 @@ fn a_node_that_is_full_stopping_or_behind_does_not_get_the_lead() {
 }
 
 #[test]
+fn a_damaged_node_gets_the_lead_only_once_it_is_healed() {
+    let (mut cluster, [first, _, best]) = start();
+    cluster.run(SECOND);
+    // A snapshot would heal it.
+    cluster.node(best).set_held(&[Hold::Snapshot], true);
+    cluster.node(best).damage_log_and_scrub();
+    replica(&mut cluster, best).set_leader_priority(1);
+    assert_eq!(leader_after(&mut cluster, 30), first);
+
+    cluster.node(best).set_held(&[Hold::Snapshot], false);
+    // The damaged segment is given up once a snapshot reaches beyond it.
+    cluster.propose(first, "a", Time::NEVER);
+    assert_eq!(leader_after(&mut cluster, 15), best);
+}
+
+#[test]
+fn a_node_that_restores_a_snapshot_gets_the_lead_only_afterwards() {
+    let (mut cluster, [first, _, best]) = start();
+    replica(&mut cluster, best).set_leader_priority(1);
+    cluster.node(best).set_held(&[Hold::Restore], true);
+    cluster.isolate(best);
+    cluster.propose(first, "a", Time::NEVER);
+    cluster.settle();
+    cluster.admin_request(first, |id| Input::SnapshotNow { id });
+    cluster.settle();
+    cluster.cut_links.clear();
+    let term = cluster.status(first).term;
+    assert_eq!(leader_after(&mut cluster, 30), first);
+    assert_eq!(cluster.status(first).term, term);
+    assert!(cluster.replica(best).is_restoring());
+
+    cluster.node(best).set_held(&[Hold::Restore], false);
+    assert_eq!(leader_after(&mut cluster, 8), best);
+}
+
+#[test]
 fn a_node_refuses_the_lead_if_its_offer_is_no_longer_true() {
     let (mut cluster, [first, _, best]) = start();
     replica(&mut cluster, best).set_leader_priority(1);

@@ -10,8 +10,9 @@ use raft_core::consensus::event::{ChunkRequest, Status};
 use raft_core::consensus::invariants;
 use raft_core::log_writer::SnapshotFileReader;
 use raft_core::replica::{Input, PieceRequest, Replica, SnapshotJob};
+use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
-use raft_core::storage::{FileRemover, Storage};
+use raft_core::storage::{FileRemover, Scrubber, Storage};
 use raft_core::types::{Time, WriteId};
 use raft_core::write::{SnapshotMeta, SnapshotWrite, Write};
 
@@ -239,6 +240,20 @@ impl Node {
     }
 
     /// Whether the node still has to write a snapshot of its own state.
+    /// Flips a bit in the first segment of the log, and lets the replica learn of it.
+    pub fn damage_log_and_scrub(&mut self) {
+        let segment = self.disk.paths().into_iter().find(|it| it.ends_with(".log")).unwrap();
+        self.disk.flip_bit(&segment, 3);
+        let snapshots = self.storage.as_ref().unwrap().snapshots();
+        // This node has no `DataDir`, so the scrubber gets an empty one.
+        let dir = DataDir::open(SimulatedDisk::new(0).start_process(), None, 0).unwrap();
+        let mut scrubber =
+            Scrubber::new(snapshots.clone(), dir.level_mark().clone(), Scrubber::INTERVAL);
+        assert!((0..1000).any(|_| scrubber.step() == Scrubber::INTERVAL));
+        assert!(snapshots.findings().has_any());
+        self.replica.as_mut().unwrap().watch_findings(snapshots.findings().clone());
+    }
+
     pub fn is_writing_snapshot(&self) -> bool {
         self.jobs.iter().any(|job| matches!(job, Job::Snapshot(_)))
     }
