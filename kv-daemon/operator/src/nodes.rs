@@ -102,9 +102,7 @@ impl<'a> Nodes<'a> {
     }
 
     pub async fn finish_upgrade(&self, ordinal: u32) -> Result<()> {
-        let response =
-            send(&self.client(ordinal)?, Method::POST, "/cluster/upgrade/finish").await?;
-        if response.status.is_success() { Ok(()) } else { Err(refusal(&response).into()) }
+        require(&self.client(ordinal)?, Method::POST, "/cluster/upgrade/finish").await.map(drop)
     }
 }
 
@@ -122,11 +120,12 @@ async fn is_committed(client: &Client, status: &ClusterStatus) -> Result<bool> {
 }
 
 async fn cluster_status(client: &Client) -> Result<ClusterStatus> {
-    let response = send(client, Method::GET, "/cluster/status").await?;
-    if !response.status.is_success() {
-        return Err(refusal(&response).into());
-    }
-    Ok(serde_json::from_slice(&response.body)?)
+    Ok(serde_json::from_slice(&require(client, Method::GET, "/cluster/status").await?.body)?)
+}
+
+async fn require(client: &Client, method: Method, path: &str) -> Result<HttpResponse> {
+    let response = send(client, method, path).await?;
+    if response.status.is_success() { Ok(response) } else { Err(refusal(&response).into()) }
 }
 
 async fn send(client: &Client, method: Method, path: &str) -> Result<HttpResponse> {

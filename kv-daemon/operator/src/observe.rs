@@ -22,25 +22,17 @@ const OVERDUE_SECONDS: i64 = 60;
 /// For how long the DNS of Kubernetes caches an address by default.
 const DNS_CACHE_SECONDS: i64 = 30;
 
-/// A step that writes one of these objects fails if it has changed since it was observed.
-pub struct Versions {
-    pub start: Option<String>,
-    pub set: Option<String>,
-}
-
-pub async fn observe(objects: Objects<'_>, nodes: &Nodes<'_>) -> Result<(View, Versions)> {
+pub async fn observe(objects: Objects<'_>, nodes: &Nodes<'_>) -> Result<View> {
     let cluster = objects.cluster;
     let config = objects.get_own::<ConfigMap>(&cluster.name_with("start")).await?;
     let set = objects.get_own::<apps::StatefulSet>(&cluster.name_any()).await?;
-    let versions = Versions {
-        start: config.as_ref().and_then(ResourceExt::resource_version),
-        set: set.as_ref().and_then(ResourceExt::resource_version),
-    };
 
     // The id is recorded twice, so that losing either the ConfigMap or the status does no harm.
     let id = config.as_ref().and_then(|it| it.annotations().get(CLUSTER_ID_ANNOTATION).cloned());
     let mut view = View {
         cluster_id: id.or_else(|| cluster.status.as_ref()?.cluster_id.clone()),
+        start_version: config.as_ref().and_then(ResourceExt::resource_version),
+        set_version: set.as_ref().and_then(ResourceExt::resource_version),
         start: config.map(start_of),
         ..View::default()
     };
@@ -55,7 +47,7 @@ pub async fn observe(objects: Objects<'_>, nodes: &Nodes<'_>) -> Result<(View, V
     // Claims are found by their names, as the StatefulSet does it, whatever their labels are.
     let claims = list(objects, ListParams::default(), |it| cluster.claim_name(it)).await?;
     view.claims = claims.into_iter().map(|(ordinal, claim)| (ordinal, claim_of(&claim))).collect();
-    Ok((view, versions))
+    Ok(view)
 }
 
 /// A pod whose node serves; if possible, one of the recorded cluster.
@@ -128,7 +120,7 @@ async fn observe_pods(
     Ok(pods)
 }
 
-fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
+pub fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
     let status = pod.status.clone().unwrap_or_default();
     let condition = |name| status.conditions.iter().flatten().find(|it| it.type_ == name);
     let container = status.container_statuses.iter().flatten().find(|it| it.name == "kv");
@@ -145,20 +137,16 @@ fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
     let unready = condition("ContainersReady").filter(|it| it.status != "True");
     let deadline = pod.metadata.deletion_timestamp.as_ref();
     let age = |time: &Time| Timestamp::now().as_second() - time.0.as_second();
-    let is_long_ago = |time: &Time| OVERDUE_SECONDS < age(time);
+    let age_of = |it: Option<&core::PodCondition>| it?.last_transition_time.as_ref().map(age);
     Pod {
         uid: pod.uid().unwrap_or_default(),
         is_outdated: pod.labels().get("controller-revision-hash") != revision,
         is_running: state.running.is_some(),
         is_ready: ready.is_some(),
-        is_new: ready
-            .and_then(|it| it.last_transition_time.as_ref())
-            .is_some_and(|since| age(since) < DNS_CACHE_SECONDS),
+        is_new: age_of(ready).is_some_and(|age| age < DNS_CACHE_SECONDS),
         is_terminating: deadline.is_some(),
-        is_long_unready: unready
-            .and_then(|it| it.last_transition_time.as_ref())
-            .is_some_and(is_long_ago),
-        is_stuck: deadline.is_some_and(is_long_ago),
+        is_long_unready: Some(OVERDUE_SECONDS) < age_of(unready),
+        is_stuck: Some(OVERDUE_SECONDS) < deadline.map(age),
         node: None,
         problem: Vec::from_iter(problems.into_iter().flatten()).join(", "),
     }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::nodes::Nodes;
 use crate::objects::Objects;
-use crate::observe::{Versions, observe, serving_ordinal};
+use crate::observe::{observe, serving_ordinal};
 use crate::resource::KvCluster;
 use crate::status::{Status, describe};
 use crate::step::{Step, next_step};
@@ -61,14 +61,14 @@ async fn pass(objects: Objects<'_>, status: &mut Status) -> Result<bool> {
         objects.apply::<PodDisruptionBudget>(manifests::disruption_budget(cluster)).await?;
     }
 
-    let (view, versions) = observe(objects, &nodes).await?;
+    let view = observe(objects, &nodes).await?;
     status.record_view(cluster, &view);
     let step = next_step(cluster, &view);
     let (reason, message) = describe(cluster, &view, &step);
     if reason == "Working" || status.message.as_ref() != Some(&message) {
         log::info!("{}: {reason}: {message}", full_name(cluster));
     }
-    let mut result = carry_out(objects, &nodes, &view, versions, &step).await;
+    let mut result = carry_out(objects, &nodes, &view, &step).await;
     // Clients get their service only when the cluster can no longer be founded a second time.
     if view.start == Some(Start::Join) && result.is_ok() && !cluster.spec.paused {
         result = objects.apply::<Service>(manifests::client_service(cluster)).await.map(drop);
@@ -95,7 +95,6 @@ async fn carry_out(
     objects: Objects<'_>,
     nodes: &Nodes<'_>,
     view: &View,
-    versions: Versions,
     step: &Step,
 ) -> Result<()> {
     let cluster = objects.cluster;
@@ -107,15 +106,15 @@ async fn carry_out(
     };
     match step {
         Step::Found { backup } => {
-            write_start(objects, &Start::Found { backup: backup.clone() }, None, versions).await?;
+            write_start(objects, &Start::Found { backup: backup.clone() }, None, view).await?;
         }
         Step::Join { cluster_id } => {
-            write_start(objects, &Start::Join, cluster_id.as_deref(), versions).await?;
+            write_start(objects, &Start::Join, cluster_id.as_deref(), view).await?;
         }
         Step::ApplySet { replicas } => {
             let size = view.set.as_ref().map_or(&cluster.spec.storage.size, |it| &it.volume_size);
             let mut set = manifests::stateful_set(cluster, view.start.as_ref(), *replicas, size);
-            set["metadata"]["resourceVersion"] = json!(versions.set);
+            set["metadata"]["resourceVersion"] = json!(view.set_version);
             objects.apply::<StatefulSet>(set).await?;
         }
         Step::OrphanPods => {
@@ -167,11 +166,11 @@ async fn write_start(
     objects: Objects<'_>,
     start: &Start,
     cluster_id: Option<&str>,
-    versions: Versions,
+    view: &View,
 ) -> Result<()> {
     let manifest = manifests::start_config(objects.cluster, start, cluster_id);
     let mut config: ConfigMap = serde_json::from_value(manifest)?;
-    config.metadata.resource_version = versions.start;
+    config.metadata.resource_version = view.start_version.clone();
     let (api, params) = (objects.api(), PostParams::default());
     match config.metadata.resource_version {
         None => api.create(&params, &config).await?,

@@ -8,6 +8,9 @@ pub struct View {
     pub cluster_id: Option<String>,
     pub start: Option<Start>,
     pub set: Option<StatefulSet>,
+    /// A step that writes one of those two fails if it no longer has this `resourceVersion`.
+    pub start_version: Option<String>,
+    pub set_version: Option<String>,
     /// By ordinal.
     pub pods: BTreeMap<u32, Pod>,
     /// By ordinal.

@@ -384,6 +384,7 @@ impl World {
                 level: self.level,
                 level_max: 6,
             }),
+            ..View::default()
         }
     }
 

@@ -39,6 +39,7 @@ fn healthy(replicas: u32) -> View {
             level: 6,
             level_max: 6,
         }),
+        ..View::default()
     }
 }
 
