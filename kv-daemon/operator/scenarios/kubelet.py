@@ -80,7 +80,7 @@ class Kubelet:
     def __init__(self, api, network, images):
         self.api, self.network, self.images = api, network, images
         self.pods = {}
-        # The names of pods that are kept from starting, and from terminating.
+        # The names of pods that are kept from starting, and from terminating or being scheduled.
         self.down, self.lingering = set(), set()
         # Called when a running pod begins to terminate, and again just before its SIGTERM.
         self.on_stop = lambda pod: None
@@ -152,6 +152,8 @@ class Pod:
         self.kill()
 
     def schedule(self):
+        if self.name in self.kubelet.lingering:
+            return
         for volume in self.spec.get("volumes", []):
             if source := volume.get("persistentVolumeClaim"):
                 claim = self.get("persistentvolumeclaims", source["claimName"])

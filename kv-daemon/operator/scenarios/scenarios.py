@@ -140,8 +140,11 @@ def dead_machine(stage):
     stage.expect("kv-1 does not terminate")
     commands = re.findall("kubectl ([^,]*)", stage.status()["message"])
     assert len(commands) == 2, commands
-    for command in commands:
-        kubectl(*command.split(), "--wait=false")
+    old_pod = stage.uids()["kv-1"]
+    kubectl(*commands[0].split(), "--wait=false")
+    # The new pod cannot be scheduled while its volume is on the dead machine.
+    wait_until("a new pod exists", lambda: stage.uids().get("kv-1", old_pod) != old_pod)
+    kubectl(*commands[1].split())
     stage.kubelet.lingering.clear()
     stage.outdate_status()
     stage.settle()

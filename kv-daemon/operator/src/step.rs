@@ -307,11 +307,14 @@ impl<'a> Planner<'a> {
         if pod.is_ready { Step::EvictPod(ordinal) } else { Step::DeletePod(ordinal) }
     }
 
-    /// The pods that are outdated, and those whose deleted claim waits for them to stop.
+    /// The pods that are outdated, those whose deleted claim waits for them to stop, and those that
+    /// cannot start without a claim. The StatefulSet makes a claim when it makes the pod.
     fn pods_to_replace(&self) -> impl Iterator<Item = (u32, &'a Pod)> {
         let pods = self.view.pods.iter().map(|(ordinal, pod)| (*ordinal, pod));
         pods.filter(|(ordinal, pod)| {
-            !pod.is_terminating && (pod.is_outdated || self.view.is_losing_volume(*ordinal))
+            let lacks_claim = !pod.is_running && !self.view.claims.contains_key(ordinal);
+            let is_doomed = lacks_claim || self.view.is_losing_volume(*ordinal);
+            !pod.is_terminating && (pod.is_outdated || is_doomed)
         })
     }
 

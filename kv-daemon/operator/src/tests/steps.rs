@@ -112,6 +112,17 @@ fn a_terminating_pod_counts_as_down() {
 }
 
 #[test]
+fn a_pod_that_waits_for_a_claim_that_is_gone_is_made_again() {
+    let mut view = healthy(3);
+    view.claims.remove(&1);
+    assert_eq!(next_step(&cluster(3), &view), Step::Done);
+    *pod(&mut view, 1) = Pod::default();
+    assert_eq!(next_step(&cluster(3), &view), Step::DeletePod(1));
+    view.raft = None;
+    assert_eq!(next_step(&cluster(3), &view), Step::DeletePod(1));
+}
+
+#[test]
 fn a_new_node_does_not_count_as_the_voter_that_it_replaces() {
     let mut view = outdated(3);
     pod(&mut view, 2).is_outdated = false;
