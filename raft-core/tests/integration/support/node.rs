@@ -239,7 +239,6 @@ impl Node {
         }
     }
 
-    /// Whether the node still has to write a snapshot of its own state.
     /// Flips a bit in the first segment of the log, and lets the replica learn of it.
     pub fn damage_log_and_scrub(&mut self) {
         let segment = self.disk.paths().into_iter().find(|it| it.ends_with(".log")).unwrap();
@@ -254,6 +253,7 @@ impl Node {
         self.replica.as_mut().unwrap().watch_findings(snapshots.findings().clone());
     }
 
+    /// Whether the node still has to write a snapshot of its own state.
     pub fn is_writing_snapshot(&self) -> bool {
         self.jobs.iter().any(|job| matches!(job, Job::Snapshot(_)))
     }
