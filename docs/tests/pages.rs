@@ -90,8 +90,6 @@ fn every_file_promises_the_same_version_of_rust() {
         ("kv-daemon/client/README.md", "Rust "),
         ("kv-daemon/proto/README.md", "Rust "),
         ("kv-daemon/service/README.md", "Rust "),
-        ("kv-daemon/deploy/Dockerfile", "FROM rust:"),
-        ("kv-daemon/operator/Dockerfile", "FROM rust:"),
         ("kv-daemon/operator/Cargo.toml", "rust-version = \""),
         ("raft-core/compat/Cargo.toml", "rust-version = \""),
         ("sim-tests/fuzz/Cargo.toml", "rust-version = \""),

@@ -1,10 +1,11 @@
-# An image with kv-daemon and kv, and nothing else. Build it in the root of the repository:
+# An image with kv-daemon and kv, and their licences. Build it in the root of the repository:
 #
 #     docker build -t kv-daemon -f kv-daemon/deploy/Dockerfile .
 #     docker run -p 127.0.0.1:8001:8001 -v kv:/data kv-daemon
 
 # On Alpine, Rust links with musl, so that the programs need no files of an operating system.
-FROM rust:1.89-alpine AS build
+# The version is that of the archives (.ci/release). It also decides which musl is linked.
+FROM rust:1.95-alpine AS build
 RUN apk add --no-cache musl-dev
 WORKDIR /src
 COPY . .
@@ -13,8 +14,10 @@ ENV CARGO_PROFILE_RELEASE_LTO=fat CARGO_PROFILE_RELEASE_STRIP=debuginfo
 # The sources come without git. For `--version` to name the commit: --build-arg RAFT_KV_BUILD=COMMIT
 ARG RAFT_KV_BUILD
 RUN cargo build --release --locked -p kv-daemon && mkdir /data
+RUN kv-daemon/deploy/notices kv-daemon >copyright
 
 FROM scratch
+COPY --from=build /src/copyright /usr/share/doc/kv-daemon/
 COPY --from=build /src/target/release/kv /src/target/release/kv-daemon /usr/local/bin/
 # An empty directory, so that a new volume belongs to the user of the node.
 COPY --from=build --chown=65532:65532 /data /data
