@@ -24,6 +24,9 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+    env:
+      # Before a release, not even the advisories may be skipped.
+      NO_SKIPS: ${{ github.ref_type == 'tag' && '1' || '' }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -32,6 +35,25 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and git would refuse it to root.
       - run: git config --system --add safe.directory '*'
+      # With it, .ci/run installs Helm, Kubernetes and actionlint.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Cache the tools and the earlier releases
+        uses: actions/cache@v5
+        with:
+          key: tools-${{ hashFiles('.ci/**') }}
+          path: |
+            ~/.cache/raft-kv
+            /usr/local/cargo/bin/cargo-audit
+            /usr/local/cargo/bin/cargo-semver-checks
+      - name: Cache the dependencies
+        uses: actions/cache@v5
+        with:
+          key: target-${{ hashFiles('.ci/**', '**/Cargo.lock', 'Cargo.toml', '!target/**') }}
+          path: |
+            /usr/local/cargo/registry
+            target
       - run: .ci/run
 
   build:
@@ -53,12 +75,3 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
       - run: cargo build --locked --workspace --all-targets
       - run: target/debug/kv-daemon --check
-
-  workflows:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-      - uses: docker://rhysd/actionlint:1.7.12

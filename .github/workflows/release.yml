@@ -22,10 +22,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: The tag names the version in Cargo.toml, and the changelog describes it
-        run: |
-          test "$GITHUB_REF_NAME" = "v$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)"
-          grep -Fw "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
+      - run: .ci/check-tag "$GITHUB_REF_NAME"
 
   ci:
     needs: tag
@@ -56,6 +53,8 @@ jobs:
             docker build --tag "$1:$ARCHITECTURE" --file "$2" "${@:3}" \
               --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
             docker run --rm "$1:$ARCHITECTURE" --help >/dev/null
+            docker cp "$(docker create "$1:$ARCHITECTURE"):/usr/share/doc/$1/copyright" "$RUNNER_TEMP"
+            .ci/check-notices "$1" "$RUNNER_TEMP/copyright"
             docker save --output "$RUNNER_TEMP/dist/$1.image" "$1:$ARCHITECTURE"
           }
           build kv-daemon kv-daemon/deploy/Dockerfile --build-arg "RAFT_KV_BUILD=${GITHUB_SHA:0:12}"
