@@ -1,31 +1,19 @@
-//! Tests the simulator's linearizability search on histories (logs of client calls) that were
-//! recorded from real systems. For each history, it is known whether it is linearizable.
-//!
-//! The recordings are not part of the project. The test searches for them beside the workspace, in
-//! `../shared/histories`, and is skipped if they are missing.
-
-#![cfg(feature = "kv")]
-#![expect(clippy::print_stdout, reason = "a skipped test prints a message")]
+//! Reads histories that were recorded from real systems, in the formats of Porcupine's test data.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use sim_tests::kv::linearizability::{Call, Model, SearchResult, Verdict, search};
 
-/// The step limit of the search. No recording needs more than about 21,000 steps, and a search that
-/// runs up to the limit takes only about a second.
-const STEPS_MAX: u64 = 1_000_000;
+use crate::STEPS_MAX;
+use crate::register::{Register, RegisterOp};
 
-#[test]
-fn every_recorded_history_gets_its_known_verdict() {
-    let Some(folder) = histories_folder() else {
-        println!("skipped: there are no recorded histories in ../shared/histories");
-        return;
-    };
+/// Checks that every history in the folder gets its known verdict.
+pub fn check(folder: &Path) {
     let mut wrong_verdicts = Vec::new();
     let mut longest_search = (0, String::new());
-    let verdicts = known_verdicts(&folder);
+    let verdicts = known_verdicts(folder);
     assert!(50 < verdicts.len(), "too few histories have a known verdict");
     for (name, is_linearizable) in &verdicts {
         let text = fs::read_to_string(folder.join(name)).unwrap();
@@ -49,18 +37,12 @@ fn every_recorded_history_gets_its_known_verdict() {
     );
 }
 
-/// Finds the recordings: `shared/histories` in the nearest directory above the workspace that has
-/// them.
-fn histories_folder() -> Option<PathBuf> {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent()?;
-    let mut candidates = workspace.ancestors().skip(1).map(|it| it.join("shared/histories"));
-    candidates.find(|it| it.join("expected.json").is_file())
-}
-
 /// Whether each history is linearizable, according to `expected.json` or to its file name
 /// (`-ok.txt`, `-bad.txt`).
 fn known_verdicts(folder: &Path) -> BTreeMap<String, bool> {
-    let json = fs::read_to_string(folder.join("expected.json")).unwrap();
+    let json = fs::read_to_string(folder.join("expected.json")).unwrap_or_else(|error| {
+        panic!("RECORDED_HISTORIES must name a folder with expected.json: {folder:?}: {error}")
+    });
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let listed = json["linearizable"].as_object().unwrap();
     let mut verdicts: BTreeMap<String, bool> =
@@ -72,46 +54,6 @@ fn known_verdicts(folder: &Path) -> BTreeMap<String, bool> {
         }
     }
     verdicts
-}
-
-/// A register that holds one number and supports compare-and-swap. Its state is `None` until the
-/// first write.
-struct Register;
-
-#[derive(Clone, Debug, PartialEq)]
-enum RegisterOp {
-    Read { saw: Option<u64> },
-    Write { value: u64 },
-    CompareAndSwap { from: u64, to: u64, matched: bool },
-}
-
-impl Model for Register {
-    type State = Option<u64>;
-    type Op = RegisterOp;
-
-    fn initial(&self) -> Option<u64> {
-        None
-    }
-
-    fn step(&self, state: &Option<u64>, op: &RegisterOp, next_states: &mut Vec<Option<u64>>) {
-        match *op {
-            RegisterOp::Read { saw } => next_states.extend((*state == saw).then_some(*state)),
-            RegisterOp::Write { value } => next_states.push(Some(value)),
-            RegisterOp::CompareAndSwap { from, to, matched } => {
-                if (*state == Some(from)) == matched {
-                    next_states.push(if matched { Some(to) } else { *state });
-                }
-            }
-        }
-    }
-
-    fn is_read_only(&self, op: &RegisterOp) -> bool {
-        match op {
-            RegisterOp::Read { .. } => true,
-            RegisterOp::Write { .. } => false,
-            RegisterOp::CompareAndSwap { matched, .. } => !matched,
-        }
-    }
 }
 
 /// Parses a log of Jepsen (a tool that tests distributed systems). Its lines end in
