@@ -300,6 +300,23 @@ fn only_codecs_use_bincode() {
     }
 }
 
+/// A test that decides or reports its own skip would pass in CI without running.
+#[test]
+fn only_the_harness_skips_tests() {
+    for dir in ["carp", "docs", "kv-daemon", "raft-core", "sim-tests"] {
+        for file in rust_files(&workspace_root().join(dir)) {
+            let code = fs::read_to_string(&file).unwrap().to_lowercase();
+            let code: String = code.split_whitespace().collect();
+            let skips = ["(\"no_skips\")", "println!(\"skip"].iter().any(|it| code.contains(it));
+            assert!(
+                !skips || file.ends_with("harness/src/internal/skip.rs"),
+                "{}: call `skip` of kv-harness",
+                file.display()
+            );
+        }
+    }
+}
+
 #[test]
 fn a_name_is_found_only_as_a_whole_word() {
     assert!(has_word("std::time::Instant", "Instant"));
@@ -356,7 +373,9 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() {
+            if path.ends_with("target") {
+                // A crate outside the workspace is built here.
+            } else if path.is_dir() {
                 folders.push(path);
             } else if path.ends_with("tests.rs") {
                 // Unit tests may use any name.

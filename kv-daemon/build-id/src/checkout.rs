@@ -65,7 +65,7 @@ mod tests {
         let root = TempDir(std::env::temp_dir().join(name));
         fs::create_dir(&root.0).unwrap();
         if git(&root.0, &["init"]).is_none() {
-            assert!(std::env::var_os("NO_SKIPS").is_none(), "git init fails");
+            crate::skip::skip("git init fails");
             return None;
         }
         add_package(&root.0.join("package"));

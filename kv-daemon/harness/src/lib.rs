@@ -11,5 +11,6 @@ pub mod internal {
     pub mod ports;
     pub mod process;
     pub mod sandbox;
+    pub mod skip;
     pub mod wait;
 }

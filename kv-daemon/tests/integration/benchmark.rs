@@ -9,6 +9,7 @@ use kv_benchmark::Options;
 use crate::support::etcd::is_installed;
 use crate::support::heavy::HeavyTest;
 use crate::support::sandbox::Sandbox;
+use crate::support::skip;
 
 const PAGE: &str = include_str!("../../../docs/performance.md");
 
@@ -65,6 +66,9 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         let has_figure =
             |row: &&str| row.split(" | ").skip(2).any(|it| it.starts_with(char::is_numeric));
         assert!(rows(text).iter().any(has_figure), "{text}");
+    }
+    if !section(&page, "failover").contains("| its machine vanishes |") {
+        skip("no network namespace can be made, so the leader's machine does not vanish");
     }
     // These are wrong results, which a busy machine does not excuse.
     assert!(!output.contains("key was lost") && !output.contains("is missing"), "{output}");

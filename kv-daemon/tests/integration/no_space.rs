@@ -25,13 +25,7 @@ fn start_on_disks(sizes: &[u32]) -> Option<(Vec<SmallDisk>, Cluster)> {
     let (mut cluster, mut disks) =
         (Cluster::prepare(sizes.len(), LONG_ELECTION_TIMEOUT), Vec::new());
     for (i, megabytes) in sizes.iter().enumerate() {
-        let Some(disk) = SmallDisk::mount(&cluster.sandbox.path(&format!("disk{i}")), *megabytes)
-        else {
-            eprintln!(
-                "SKIPPED: this system allows no mount namespace, so no small disk can be made"
-            );
-            return None;
-        };
+        let disk = SmallDisk::mount(&cluster.sandbox.path(&format!("disk{i}")), *megabytes)?;
         std::os::unix::fs::symlink(&disk.root, &cluster.node_setup_mut(i).data_dir).unwrap();
         cluster.node_setup_mut(i).flags.push("--disk-quota=1GiB".to_owned());
         disks.push(disk);

@@ -36,10 +36,7 @@ fn writes_resume_when_three_nodes_form_a_chain() {
 
 #[test]
 fn a_follower_that_is_cut_off_from_its_leader_serves_through_another_member() {
-    let cluster = match HostCluster::start(3) {
-        Ok(cluster) => cluster,
-        Err(why) => return println!("{why}"),
-    };
+    let Some(cluster) = HostCluster::start(3) else { return };
     let succeed = |i, request: Request<'_>| {
         wait_for("a successful answer", || cluster.ask(i, &request).filter(|it| it.status < 300))
     };
@@ -77,10 +74,7 @@ fn check_recovery(
     node_count: usize,
     choose_partition: impl Fn(usize, &[usize]) -> (usize, Vec<(usize, usize)>),
 ) {
-    let cluster = match HostCluster::start(node_count) {
-        Ok(cluster) => cluster,
-        Err(why) => return println!("{why}"),
-    };
+    let Some(cluster) = HostCluster::start(node_count) else { return };
     let can_write = |i: usize| {
         let answer = cluster.ask(i, &Request::put("/kv/color?timeout=200ms", b"blue"));
         answer.is_some_and(|answer| answer.status < 300)

@@ -15,10 +15,7 @@ use crate::support::{SetOnDrop, number_from_env, wait_for};
 
 #[test]
 fn a_follower_that_was_disconnected_catches_up() {
-    let cluster = match HostCluster::start(3) {
-        Ok(cluster) => cluster,
-        Err(why) => return println!("{why}"),
-    };
+    let Some(cluster) = HostCluster::start(3) else { return };
     let leader = cluster.wait_leader();
     let others = cluster.others(leader);
     let (disconnected_follower, other_follower) = (others[0], others[1]);

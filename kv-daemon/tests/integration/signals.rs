@@ -67,7 +67,7 @@ fn the_first_process_of_a_container_ends_at_a_signal() {
         command
     };
     if !unshare().arg("true").status().is_ok_and(|it| it.success()) {
-        return eprintln!("SKIPPED: this system allows no namespace for process ids");
+        return crate::support::skip("this system allows no namespace for process ids");
     }
     let cluster = start(1, &[]);
     let watch = kv_command(&["-p", &cluster.ports()[0].to_string(), "watch", "a"]);

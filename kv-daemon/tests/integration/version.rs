@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
 use crate::support::kv::kv;
+use crate::support::skip;
 
 fn git_succeeds(arguments: &[&str]) -> bool {
     let git = Command::new("git").args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output();
@@ -23,6 +24,8 @@ fn the_programs_and_the_server_name_the_same_commit() {
     } else if git_succeeds(&["ls-files", "--error-unmatch", "Cargo.toml"]) {
         let commit = build.trim_end_matches("-modified");
         assert!(git_succeeds(&["cat-file", "-e", commit]), "{build} is no commit");
+    } else {
+        skip("git does not know these sources, so the build is not compared with a commit");
     }
 
     let version = format!("{} (build {build})", env!("CARGO_PKG_VERSION"));

@@ -44,13 +44,11 @@ pub struct Tab<'a> {
 }
 
 impl Browser {
-    /// Starts Chromium. Returns `None` if it is not installed; the caller then skips its test. With
-    /// `NO_SKIPS` set (as in `.ci/run`), this function panics instead.
+    /// Starts Chromium. If it is not installed, reports a skip and returns `None`.
     pub fn start() -> Option<Browser> {
         let program = std::env::var("CHROMIUM").unwrap_or_else(|_| "chromium".to_owned());
         if !Command::new(&program).arg("--version").output().is_ok_and(|it| it.status.success()) {
-            assert!(std::env::var_os("NO_SKIPS").is_none(), "{program} --version fails");
-            eprintln!("skipped: {program} is not installed; see docs/web.md");
+            super::skip(&format!("{program} is not installed; see docs/web.md"));
             return None;
         }
         let sandbox = Sandbox::new();

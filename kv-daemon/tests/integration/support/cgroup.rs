@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub struct MemoryLimit(Option<PathBuf>);
 
 impl MemoryLimit {
-    /// Limits nothing where no group can be made.
+    /// Where no group can be made, reports a skip and limits nothing.
     pub fn new(bytes: usize) -> MemoryLimit {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -29,7 +29,7 @@ impl MemoryLimit {
         };
         let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         groups.lines().find_map(create).unwrap_or_else(|| {
-            eprintln!("no cgroup can be made, so the kernel does not limit the memory");
+            super::skip("no cgroup can be made, so the kernel does not limit the memory");
             MemoryLimit(None)
         })
     }

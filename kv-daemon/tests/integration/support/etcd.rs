@@ -34,17 +34,12 @@ pub fn post_json(port: u16, path: &str, request: Value) -> Value {
     send_once(port, &Request::post(&target, body.as_bytes())).expect("an answer").json()
 }
 
-/// Whether `program` runs successfully with these arguments. If not, the caller skips its test.
-///
-/// # Panics
-/// Panics instead of returning false if the environment variable `NO_SKIPS` is set, as in
-/// `.ci/run`.
+/// Whether `program` runs successfully with these arguments. If not, reports a skip.
 pub fn is_installed(program: &str, arguments: &[&str]) -> bool {
     let has_succeeded =
         Command::new(program).args(arguments).output().is_ok_and(|it| it.status.success());
     if !has_succeeded {
-        assert!(std::env::var_os("NO_SKIPS").is_none(), "{program} {arguments:?} fails");
-        eprintln!("skipped: {program} {arguments:?} fails; docs/etcd.md says what to install");
+        super::skip(&format!("{program} {arguments:?} fails; docs/etcd.md says what to install"));
     }
     has_succeeded
 }

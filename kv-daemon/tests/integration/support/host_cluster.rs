@@ -8,9 +8,15 @@ use kv_benchmark::hosts::Hosts;
 use super::cluster::Cluster;
 use super::daemon::Daemon;
 use super::http::{Connection, Request, Response};
-use super::wait_for;
+use super::{skip, wait_for};
 
 pub const PORT: u16 = 8001;
+
+/// Where this machine cannot create network namespaces, reports a skip and returns `None`.
+pub fn create_hosts(count: usize) -> Option<Hosts> {
+    let hosts = Hosts::create(count);
+    hosts.inspect_err(|why| skip(&format!("no network namespace can be made: {why}"))).ok()
+}
 
 pub struct HostCluster {
     // Fields are dropped from top to bottom, so the processes end before their hosts and their
@@ -22,13 +28,9 @@ pub struct HostCluster {
 }
 
 impl HostCluster {
-    /// Starts one node on each of `count` new hosts.
-    ///
-    /// # Errors
-    /// Returns the reason if this machine cannot create network namespaces.
-    pub fn start(count: usize) -> Result<HostCluster, String> {
-        let hosts = Hosts::create(count)
-            .map_err(|why| format!("skipped, cannot create network namespaces: {why}"))?;
+    /// Starts one node on each of `count` new hosts. `None` without namespaces.
+    pub fn start(count: usize) -> Option<HostCluster> {
+        let hosts = create_hosts(count)?;
         let mut cluster = Cluster::prepare(count, &["--host", "0.0.0.0", "--insecure"]);
         let address = |i: usize| format!("{}:{PORT}", hosts.address(i));
         let start_node = |i: usize| {
@@ -40,7 +42,7 @@ impl HostCluster {
             Mutex::new(Some(setup.start_with_wrapper(hosts.command_on(i))))
         };
         let processes = (0..count).map(start_node).collect();
-        Ok(HostCluster { processes, hosts, cluster })
+        Some(HostCluster { processes, hosts, cluster })
     }
 
     pub fn others(&self, i: usize) -> Vec<usize> {

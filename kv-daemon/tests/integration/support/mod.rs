@@ -20,6 +20,8 @@
 //! | `certificates`, `problems` | certificates that end soon; the list in `/health` |
 //! | `files`, `random` | damaged files, random numbers |
 //! | `command`, `process`, `log`, `sandbox` | from `kv-harness`: any process, its output, a directory and ports |
+//!
+//! A test that leaves out a check because the machine lacks something calls [`skip`].
 
 pub mod browser;
 pub mod certificates;
@@ -49,6 +51,7 @@ pub mod small_disk;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use kv_harness::internal::log::{self, print_end_of_log};
+pub use kv_harness::internal::skip::skip;
 pub use kv_harness::internal::wait::{TIMEOUT, poll, wait_for, wait_until};
 pub use kv_harness::internal::{command, process, sandbox};
 

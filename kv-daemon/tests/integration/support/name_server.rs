@@ -21,7 +21,7 @@ pub struct NameServer {
 impl NameServer {
     /// Programs first wait for a dead server for `delay_seconds`. `None` without namespaces.
     pub fn start(delay_seconds: u32) -> Option<NameServer> {
-        let hosts = Hosts::create(1).inspect_err(|why| eprintln!("skipped: {why}")).ok()?;
+        let hosts = super::host_cluster::create_hosts(1)?;
         let bind = |address: &str| hosts.run_on(0, || UdpSocket::bind(address).unwrap());
         let (socket, _dead_server) = (bind("127.0.0.1:53"), bind("127.0.0.2:53"));
         socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();

@@ -13,7 +13,16 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
+    /// Where the system does not allow the mount, reports a skip and returns `None`.
     pub fn mount(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
+        let disk = SmallDisk::try_mount(dir, megabytes);
+        if disk.is_none() {
+            super::skip("this system allows no mount namespace, so no small disk can be made");
+        }
+        disk
+    }
+
+    fn try_mount(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(dir).expect("the mount point can be created");
         let script = format!(
             "mount -t tmpfs -o size={megabytes}m none \"$0\" && echo && \
