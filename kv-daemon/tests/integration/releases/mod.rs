@@ -55,3 +55,8 @@ fn the_data_of_21019b6f_opens_whole() {
 fn the_data_of_77395765_opens_whole() {
     check_release("77395765");
 }
+
+#[test]
+fn the_data_of_dfcdcbaa_opens_whole() {
+    check_release("dfcdcbaa");
+}
