@@ -15,7 +15,7 @@ use crate::support::files::find_in_log;
 use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv, kv_command, new_token};
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
+use crate::support::{skip, wait_until};
 
 type Settings = BTreeMap<String, String>;
 
@@ -27,12 +27,12 @@ fn read_deploy_file(name: &str) -> String {
     fs::read_to_string(deploy_path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// Runs a program that may be missing. If the program is not installed, prints a note and returns
+/// Runs a program that may be missing. If the program is not installed, reports a skip and returns
 /// `None`.
 fn run_if_installed(program: &str, args: &[&str]) -> Option<Output> {
     let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     if output.is_err() {
-        println!("not checked, because {program} is not installed: {args:?}");
+        skip(&format!("{program} is not installed"));
     }
     output.ok()
 }
@@ -121,6 +121,8 @@ fn the_user_of_the_service_can_read_the_installed_files() {
     check.env_clear().current_dir(&etc).args(["--check", "--env-file", "kv-daemon.env"]);
     if is_root {
         check.uid(service_id).gid(service_id);
+    } else {
+        skip("only root can read the files as the user of the service");
     }
     let output = check.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
@@ -161,6 +163,26 @@ fn the_settings_of_the_containers_are_valid() {
     let expected =
         format!("the settings are fine: kv-0 at {a}, with {a} and {b} and {c}, data in /data/node");
     assert_eq!(check_settings(&settings, ""), expected);
+}
+
+/// The compiler decides which musl is linked, so an older one would bring back that library's bugs.
+#[test]
+fn the_images_have_the_compiler_of_the_archives_and_their_notices() {
+    let release = read_deploy_file("../../.ci/release");
+    let version = release.split(".ci/toolchain ").nth(1).unwrap().split(' ').next().unwrap();
+    for (file, package) in
+        [("Dockerfile", "kv-daemon"), ("../operator/Dockerfile", "kv-daemon/operator")]
+    {
+        let dockerfile = read_deploy_file(file);
+        for line in [
+            format!("\nFROM rust:{version}-alpine AS build\n"),
+            format!("\nRUN kv-daemon/deploy/notices {package} >copyright\n"),
+            "\nCOPY --from=build /src/copyright /usr/share/doc/".to_owned(),
+        ] {
+            assert!(dockerfile.contains(&line), "{file} lacks {line}");
+        }
+        assert!(read_deploy_file(&format!("{file}.dockerignore")).contains("\n!LICENSE\n"));
+    }
 }
 
 /// The health check of the Docker image tests only its own node: the check succeeds even while the
@@ -311,11 +333,13 @@ fn the_debian_package_can_be_built_and_its_programs_run() {
     let program_dir = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap();
     let mut build = Command::new(deploy_path("debian/build"));
     build.arg(program_dir).arg(sandbox.root()).env("TMPDIR", sandbox.root());
-    // Turn compression off, because it would take most of the test's time.
-    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
+    // Ubuntu's default must not apply. A higher level would take most of the test's time.
+    build.env("DPKG_DEB_COMPRESSOR_TYPE", "zstd").env("DPKG_DEB_COMPRESSOR_LEVEL", "0");
     let build_output = build.output().unwrap();
     assert!(build_output.status.success(), "{build_output:?}");
     let package_path = String::from_utf8(build_output.stdout).unwrap();
+    let package = fs::read(package_path.trim()).unwrap();
+    assert!(package.windows(11).any(|name| name == b"data.tar.xz"), "not packed with xz");
     let root = sandbox.path("installed");
     let unpack_status =
         Command::new("dpkg-deb").arg("-x").arg(package_path.trim()).arg(&root).status();
