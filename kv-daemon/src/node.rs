@@ -132,6 +132,9 @@ pub struct RunningRaft {
     pub store: SharedStore,
     pub peers: Peers,
     pub reader: ValueReader,
+    /// Held while a change of the members or the reservations is decided. The value says whether a
+    /// command for a reservation was proposed, and may still be applied.
+    pub roster_lock: tokio::sync::Mutex<bool>,
     uploads: Uploads,
     /// The time at which this node last heard from a leader, on the Raft node's clock; 0 if never.
     /// The time is kept here because Raft forgets it when there is no leader.
@@ -314,6 +317,7 @@ impl RunningRaft {
             handle,
             store,
             peers,
+            roster_lock: Default::default(),
             last_leader_contact_ns: AtomicU64::new(0),
             last_failed_relay: AtomicU64::new(0),
             commit_samples: Mutex::default(),

@@ -3,6 +3,8 @@
 
 use raft_core::bootstrap::{Hello, Identity};
 use raft_core::cluster::{Call, Change, ChangeInput, ChangeRequest, Contact, Input};
+use raft_core::consensus::event::MembershipChange;
+use raft_core::level::LevelReport;
 use raft_core::types::NodeId;
 
 use crate::plan::Machine;
@@ -36,15 +38,18 @@ pub(super) enum Answer {
     Admission(u64, Result<(), String>),
 }
 
-/// A request to change the members that has reached a leader, and waits for a drill.
+/// A change of the members that has passed a leader's checks, and waits for a drill.
 pub(crate) struct HeldChange {
     pub(crate) leader: ProcessId,
     pub(crate) request: ChangeRequest,
+    pub(crate) change: MembershipChange,
+    pub(super) report: LevelReport,
     pub(super) applicant: Option<Applicant>,
 }
 
 /// A change of the members that a leader is checking.
 pub(super) struct PendingChange {
+    pub(super) request: ChangeRequest,
     pub(super) change: Change,
     pub(super) applicant: Option<Applicant>,
     /// The node that has answered the leader's call.

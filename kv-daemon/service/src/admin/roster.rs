@@ -1,19 +1,23 @@
 //! What a leader does about [reservations](crate::store::reservations): which it accepts, whom it
 //! invites, and what they mean for a change of the members.
+//!
+//! Reservations are in the store, and members are in Raft's membership, so no entry can check both.
+//! Instead the leader decides one change of either at a time, with a roster that has all earlier ones,
+//! and after any node that it has called has answered.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::cluster::ChangeRequest;
-use raft_core::consensus::event::Status;
-use raft_core::membership::{MEMBERS_MAX, Membership};
+use raft_core::consensus::event::{MembershipChange, Status};
+use raft_core::membership::{LearnerGoal, MEMBERS_MAX, Membership};
 use raft_core::proposals::Outcome;
 use raft_core::types::NodeId;
 
 use super::members::parse_address;
 use super::{AdminError, Refusal};
 use crate::store::command::Reply;
-use crate::store::reservations::ReservationCommand::{self, Claim, Move, Reserve};
+use crate::store::reservations::ReservationCommand::{self, Cancel, Claim, Move, Reserve};
 use crate::store::reservations::{Reservation, Reservations, member_at};
 
 /// The members and the reservations, as one node knows them.
@@ -49,16 +53,21 @@ impl Roster {
         self.check_unused(&address).map(|()| Reserve(id, address, is_learner))
     }
 
-    /// The command that moves a reservation; `None` if it has this address already.
+    /// The command that moves a pending reservation; `None` if it has this address already.
     pub fn change_address(
         &self,
         id: u64,
         address: String,
     ) -> Result<Option<ReservationCommand>, AdminError> {
-        if self.has_address(id, &address) {
+        if self.require_pending(id)?.address == address {
             return Ok(None);
         }
         self.check_unused(&address).map(|()| Some(Move(id, address)))
+    }
+
+    /// The command that cancels a pending reservation.
+    pub fn cancel(&self, id: u64) -> Result<ReservationCommand, AdminError> {
+        self.require_pending(id).map(|_| Cancel(id, None))
     }
 
     /// The change that invites the node of a pending reservation.
@@ -67,15 +76,17 @@ impl Roster {
         ChangeRequest::Add { address, expected: None, wants_to_vote }
     }
 
-    /// The claim for a node that has followed an invitation, and that may be listed under another
-    /// address. `None` if the reservation has moved meanwhile: it is for another node then.
-    pub fn claim(
+    /// The claim for a node that has answered an invitation, and that may be listed under another
+    /// address. Fails if the reservation has moved, is gone or was claimed since the node was invited:
+    /// that node must not be added then.
+    pub fn accept(
         &self,
         id: u64,
         invited: &Reservation,
         node: NodeId,
-    ) -> Option<ReservationCommand> {
-        self.has_address(id, &invited.address).then_some(Claim(id, node.0))
+    ) -> Result<ReservationCommand, AdminError> {
+        let is_unchanged = self.require_pending(id)? == invited;
+        is_unchanged.then_some(Claim(id, node.0)).ok_or_else(changed_meanwhile)
     }
 
     /// Whether a leader has to pass a read barrier before it [prepares a change](Self::prepare_change):
@@ -84,19 +95,30 @@ impl Roster {
         !status.is_ready_leader || status.applied < status.committed
     }
 
-    /// Holds back the vote of a node that is reserved as a learner. If it returns a claim, that has to be
-    /// applied first: when a member leaves its address, an unclaimed reservation is pending again.
-    pub fn prepare_change(&self, request: &mut ChangeRequest) -> Option<ReservationCommand> {
-        match request {
-            ChangeRequest::Add { address, wants_to_vote, .. } => {
-                *wants_to_vote &= !self.reservations.holds_back_vote(&self.membership, address);
+    /// The last step before the change for a request is proposed. Holds back the vote of a node that is
+    /// reserved as a learner. If it returns a claim, that has to be applied first: when a member leaves
+    /// its address, an unclaimed reservation is pending again.
+    pub fn prepare_change(
+        &self,
+        request: &ChangeRequest,
+        change: &mut MembershipChange,
+    ) -> Option<ReservationCommand> {
+        match (request, change) {
+            (ChangeRequest::Add { address, .. }, MembershipChange::Add { member, goal, .. }) => {
+                let holds_back =
+                    |address| self.reservations.holds_back_vote(&self.membership, address);
+                if *goal == LearnerGoal::Voter
+                    && (holds_back(address) || holds_back(&member.address))
+                {
+                    *goal = LearnerGoal::Reader;
+                }
                 None
             }
-            ChangeRequest::Remove(Some(node)) | ChangeRequest::Move(node, _) => {
+            (_, MembershipChange::Remove(node) | MembershipChange::Update { id: node, .. }) => {
                 let address = &self.membership.member(*node)?.address;
                 self.reservations.unclaimed_at(address).map(|id| Claim(id, node.0))
             }
-            ChangeRequest::Remove(None) | ChangeRequest::Promote(_) => None,
+            _ => None,
         }
     }
 
@@ -111,8 +133,9 @@ impl Roster {
         }
     }
 
-    fn has_address(&self, id: u64, address: &str) -> bool {
-        self.reservations.get(id).is_some_and(|it| it.address == address)
+    fn require_pending(&self, id: u64) -> Result<&Reservation, AdminError> {
+        let reservation = self.reservations.get(id);
+        reservation.filter(|it| it.member(&self.membership).is_none()).ok_or_else(changed_meanwhile)
     }
 
     fn check_unused(&self, address: &str) -> Result<(), AdminError> {
@@ -122,4 +145,9 @@ impl Roster {
         }
         Ok(())
     }
+}
+
+fn changed_meanwhile() -> AdminError {
+    Refusal::NotAdmitted
+        .because("The member has joined, moved or left meanwhile: list the members.")
 }

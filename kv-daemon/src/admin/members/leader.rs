@@ -5,12 +5,14 @@ use kv_service::admin::AdminError;
 use kv_service::admin::members::{self, explain_error, explain_failure, parse_address};
 use kv_service::internal::Roster;
 use kv_service::request::Reason;
+use kv_service::store::reservations::Reservation;
 use raft_core::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
-use raft_core::consensus::event::MembershipChange::{Add, Promote, Remove, Update};
+use raft_core::consensus::event::MembershipChange::{self, Add, Promote, Remove, Update};
+use raft_core::level::LevelReport;
 use raft_core::proposals::Outcome;
 use raft_core::types::NodeId;
 
-use super::reservations::roster;
+use super::roster_lock::LockedRoster;
 use crate::admin::{Admin, upgrade};
 use crate::cluster::discovery::fetch_hello;
 use crate::node::name_of;
@@ -29,7 +31,8 @@ pub async fn update(
 ) -> Result<NodeId, AdminError> {
     let membership = &admin.raft.handle.status().core.membership;
     let id = members::require(membership, name_or_id)?;
-    if request.voter == Some(false) && membership.is_voter(id) {
+    let is_to_vote = membership.is_voter(id) || members::will_become_voter(membership, id);
+    if request.voter == Some(false) && is_to_vote {
         return Err(explain_error(membership, ChangeError::Demotion));
     }
     if let Some(address) = request.address {
@@ -62,22 +65,29 @@ pub async fn remove(
     }
 }
 
+/// Adds the node at the address of a reservation, if one answers while the reservation still stands.
+pub async fn invite(admin: Admin<'_>, id: u64, invited: &Reservation) -> Result<(), AdminError> {
+    let request = Roster::invitation(invited);
+    let (change, report) = check(admin, request.clone()).await?.ok_or_else(AdminError::bug)?;
+    let mut roster = LockedRoster::acquire(admin).await?;
+    let claim = roster.read().accept(id, invited, subject_of(&change))?;
+    propose(admin, &mut roster, &request, change, report).await?;
+    Roster::explain(&roster.propose(claim).await)
+}
+
 /// Returns the member that has changed.
-pub async fn commit(
+async fn commit(admin: Admin<'_>, request: ChangeRequest) -> Result<Option<NodeId>, AdminError> {
+    let Some((change, report)) = check(admin, request.clone()).await? else { return Ok(None) };
+    let mut roster = LockedRoster::acquire(admin).await?;
+    propose(admin, &mut roster, &request, change, report).await.map(Some)
+}
+
+/// Takes the steps that may wait for other nodes. `None` if there is no member to remove.
+async fn check(
     admin: Admin<'_>,
-    mut request: ChangeRequest,
-) -> Result<Option<NodeId>, AdminError> {
+    request: ChangeRequest,
+) -> Result<Option<(MembershipChange, LevelReport)>, AdminError> {
     let Admin { node, raft, deadline, .. } = admin;
-    if Roster::may_be_stale(&raft.handle.status().core) {
-        let barrier = raft.handle.read_barrier(Some(deadline)).await;
-        barrier.map_err(|_| AdminError::not_applied(Reason::NoLeader))?;
-    }
-    while let Some(claim) = roster(raft).prepare_change(&mut request) {
-        let outcome = raft.handle.propose(claim.encode(), Some(deadline)).await;
-        if !matches!(outcome, Outcome::Applied { .. }) {
-            return Err(AdminError::of_proposal(&outcome));
-        }
-    }
     let (handle, level) = (&raft.handle, raft.handle.level_mark().report().prepared());
     let mut change =
         Change::new(request, raft.cluster, level, handle.now(), handle.time_of(deadline));
@@ -102,16 +112,33 @@ pub async fn commit(
                 ChangeInput::Begin
             }
             ChangeStep::AlreadyRemoved => return Ok(None),
-            ChangeStep::Propose(change, report) => {
-                let (Add { id, .. } | Update { id, .. } | Promote(id) | Remove(id)) = change;
-                if let Add { member, .. } = &change {
-                    node_names::register([(id, &*member.name)]);
-                }
-                let result = handle.admit(change, report, Some(deadline)).await;
-                return result
-                    .map(|_| Some(id))
-                    .map_err(|it| explain_failure(&status.membership, it));
-            }
+            ChangeStep::Propose(change, report) => return Ok(Some((change, report))),
         };
     }
+}
+
+async fn propose(
+    Admin { raft, deadline, .. }: Admin<'_>,
+    roster: &mut LockedRoster<'_>,
+    request: &ChangeRequest,
+    mut change: MembershipChange,
+    report: LevelReport,
+) -> Result<NodeId, AdminError> {
+    while let Some(claim) = roster.read().prepare_change(request, &mut change) {
+        let outcome = roster.propose(claim).await;
+        if !matches!(outcome, Outcome::Applied { .. }) {
+            return Err(AdminError::of_proposal(&outcome));
+        }
+    }
+    let (id, status) = (subject_of(&change), raft.handle.status());
+    if let Add { member, .. } = &change {
+        node_names::register([(id, &*member.name)]);
+    }
+    let result = raft.handle.admit(change, report, Some(deadline)).await;
+    result.map(|_| id).map_err(|it| explain_failure(&status.core.membership, it))
+}
+
+fn subject_of(change: &MembershipChange) -> NodeId {
+    let (Add { id, .. } | Update { id, .. } | Promote(id) | Remove(id)) = change;
+    *id
 }

@@ -3,6 +3,7 @@
 
 mod leader;
 pub mod reservations;
+mod roster_lock;
 pub mod status;
 
 use std::time::{Duration, Instant};

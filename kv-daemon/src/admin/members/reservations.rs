@@ -8,6 +8,7 @@ use kv_service::store::reservations::{ReservationCommand, ReservationStep};
 use raft_core::node::random_bits;
 
 use super::leader;
+use super::roster_lock::LockedRoster;
 use crate::admin::Admin;
 use crate::node::{KvNode, RunningRaft};
 
@@ -22,15 +23,15 @@ pub async fn reserve(
     is_learner: bool,
 ) -> Result<u64, AdminError> {
     let id = random_bits();
-    propose(admin, Some(roster(admin.raft).reserve(id, address, is_learner)?)).await.map(|()| id)
+    propose(admin, |roster| roster.reserve(id, address, is_learner).map(Some)).await.map(|()| id)
 }
 
 pub async fn change_address(admin: Admin<'_>, id: u64, address: String) -> Result<(), AdminError> {
-    propose(admin, roster(admin.raft).change_address(id, address)?).await
+    propose(admin, |roster| roster.change_address(id, address)).await
 }
 
 pub async fn cancel(admin: Admin<'_>, id: u64) -> Result<(), AdminError> {
-    propose(admin, Some(ReservationCommand::Cancel(id, None))).await
+    propose(admin, |roster| roster.cancel(id).map(Some)).await
 }
 
 pub async fn carry_out(
@@ -39,17 +40,17 @@ pub async fn carry_out(
     deadline: Instant,
 ) -> Result<(), AdminError> {
     let admin = Admin::new(node, deadline)?;
-    let command = match step {
-        ReservationStep::Propose(command) => Some(command),
-        ReservationStep::Invite(id, invited) => {
-            let added = leader::commit(admin, Roster::invitation(&invited)).await?;
-            added.and_then(|node| roster(admin.raft).claim(id, &invited, node))
-        }
-    };
-    propose(admin, command).await
+    match step {
+        ReservationStep::Propose(command) => propose(admin, |_| Ok(Some(command))).await,
+        ReservationStep::Invite(id, invited) => leader::invite(admin, id, &invited).await,
+    }
 }
 
-async fn propose(admin: Admin<'_>, command: Option<ReservationCommand>) -> Result<(), AdminError> {
-    let Some(command) = command else { return Ok(()) };
-    Roster::explain(&admin.raft.handle.propose(command.encode(), Some(admin.deadline)).await)
+async fn propose(
+    admin: Admin<'_>,
+    decide: impl FnOnce(Roster) -> Result<Option<ReservationCommand>, AdminError>,
+) -> Result<(), AdminError> {
+    let mut roster = LockedRoster::acquire(admin).await?;
+    let Some(command) = decide(roster.read())? else { return Ok(()) };
+    Roster::explain(&roster.propose(command).await)
 }

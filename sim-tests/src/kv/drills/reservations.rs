@@ -1,14 +1,17 @@
 //! An operator reserves a place, moves or cancels it, starts its node, and promotes and removes that
 //! node, while faults strike. A reserved learner does not vote before its promotion. A reservation is
-//! claimed only by the member at its address, and goes with that member.
+//! claimed only by the member at its address, and goes with that member. A node that answers its
+//! invitation after the reservation has moved is not added.
 
+use kv_service::admin::members::node_id_hex;
 use kv_service::internal::Roster;
 use kv_service::request::{ReadLevel, Request};
-use kv_service::store::reservations::ReservationCommand::{self, Cancel};
+use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::reservations::{
     RESERVATIONS_LEVEL, Reservation, ReservationStep, member_at,
 };
 use raft_core::cluster::ChangeRequest;
+use raft_core::consensus::event::MembershipChange;
 use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Time};
@@ -34,9 +37,21 @@ struct Story<'a, 'b> {
     has_joined: bool,
     is_removing: bool,
     next_round_at: Time,
-    /// The invitation that a leader waits for, until `next_round_at`.
-    invitation: Option<(ProcessId, Reservation)>,
+    /// The reservation as it was when its node was last invited.
+    invited: Option<Reservation>,
+    /// The claim that a leader proposes once it has added the node, until `next_round_at`.
+    claim: Option<(ProcessId, ReservationCommand)>,
+    answer: Answer,
     at_barrier: Vec<(Response<Kv>, HeldChange)>,
+}
+
+/// How the node answers its invitation.
+enum Answer {
+    InTime,
+    /// The answer is kept here until the reservation has moved. The node does not ask to join.
+    Late(Option<HeldChange>),
+    /// The late answer has reached the leader.
+    Delivered,
 }
 
 /// What a leader knows that has applied all that is committed.
@@ -61,7 +76,9 @@ pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
             has_joined: false,
             is_removing: false,
             next_round_at: bed.now(),
-            invitation: None,
+            invited: None,
+            claim: None,
+            answer: Answer::InTime,
             at_barrier: Vec::new(),
             bed,
         };
@@ -91,7 +108,7 @@ impl Story<'_, '_> {
         self.until(
             "a reservation is gone",
             |it| it.reservation.is_none(),
-            |story, it| story.propose(it.leader, (!story.has_joined).then_some(Cancel(id, None))),
+            |story, it| story.propose(it.leader, it.roster.cancel(id).ok()),
         )
     }
 
@@ -100,10 +117,7 @@ impl Story<'_, '_> {
         self.node = Some(node);
         let is_moved_late = self.bed.rng.below(3) == 0;
         if is_moved_late {
-            self.may_vote = true;
-            self.next_round_at = self.bed.now();
-            self.tick("a node is invited")?;
-            self.view().inspect(|it| self.move_to(it, NOWHERE));
+            self.move_before_answer(node)?;
         } else if self.bed.rng.coin() {
             self.bed.inject_fault();
         }
@@ -124,6 +138,29 @@ impl Story<'_, '_> {
             |story, it| story.bed.request_change(it.leader, ChangeRequest::Remove(Some(node))),
         )?;
         self.bed.stop_strangers();
+        Some(())
+    }
+
+    fn move_before_answer(&mut self, node: NodeId) -> Option<()> {
+        self.answer = Answer::Late(None);
+        while matches!(self.answer, Answer::Late(None)) {
+            self.tick("an invited node answers")?;
+        }
+        let has_moved = |it: &View| it.reservation.as_ref().is_some_and(|it| it.address == NOWHERE);
+        self.until("a reservation has moved away", has_moved, |story, it| {
+            story.move_to(it, NOWHERE)
+        })?;
+        if let Answer::Late(Some(change)) = std::mem::replace(&mut self.answer, Answer::Delivered) {
+            self.pass_barrier(change);
+        }
+        let ends_at = self.bed.now() + Roster::ROUND_PAUSE * 4;
+        while self.bed.now() < ends_at {
+            self.tick("a late answer is handled")?;
+            let is_member = self.view().is_some_and(|it| it.members.contains(node));
+            self.bed.require(!is_member, || format!("{node} is added, but its place has moved"))?;
+        }
+        // Like any other node, it may still ask to join.
+        (self.answer, self.may_vote) = (Answer::InTime, true);
         Some(())
     }
 
@@ -155,10 +192,8 @@ impl Story<'_, '_> {
     }
 
     fn move_to(&mut self, view: &View, address: &str) {
-        if view.roster.node_of(self.id).is_none() {
-            let command = view.roster.change_address(self.id, address.into());
-            self.propose(view.leader, command.ok().flatten());
-        }
+        let command = view.roster.change_address(self.id, address.into());
+        self.propose(view.leader, command.ok().flatten());
     }
 
     fn tick(&mut self, goal: &str) -> Option<()> {
@@ -169,78 +204,95 @@ impl Story<'_, '_> {
         self.check(&view)
     }
 
-    /// What the server does between a request to change the members and its checks.
+    /// What the server does between the checks of a change of the members and its proposal.
     fn prepare_changes(&mut self) {
         // A node's request to join waits for a leader, so it arrives right after an election.
-        if let Some(leader) = self.bed.leader().filter(|_| self.node.is_some() && !self.has_joined)
+        if let Some(node) = self.node.filter(|_| !self.has_joined)
+            && let Some(leader) = self.bed.leader()
             && self.bed.status(leader).is_some_and(|it| !it.is_ready_leader)
         {
-            let (address, expected) = (self.address.clone(), None);
+            let (address, expected) = (self.address.clone(), Some(node_id_hex(node)));
             self.bed.request_change(
                 leader,
                 ChangeRequest::Add { address, expected, wants_to_vote: true },
             );
         }
-        let mut ready = Vec::new();
         for change in self.bed.take_changes() {
-            if self.bed.status(change.leader).is_some_and(|it| Roster::may_be_stale(&it)) {
-                let level = ReadLevel::Linearizable;
-                let read = Request::Get { key: "barrier".into(), revision: None, level };
-                self.at_barrier.push((self.bed.send(change.leader, read), change));
-                self.bed.hit(AddedMark::ChangeAwaitedReservations);
-            } else {
-                ready.push(change);
+            match &mut self.answer {
+                Answer::InTime => self.pass_barrier(change),
+                Answer::Late(kept) if is_invitation(&change) => *kept = Some(change),
+                Answer::Late(_) | Answer::Delivered => {}
             }
         }
         for (response, change) in std::mem::take(&mut self.at_barrier) {
             match response.take() {
                 None => self.at_barrier.push((response, change)),
-                Some(Some(Ok(_))) => ready.push(change),
+                Some(Some(Ok(_))) => _ = self.decide(change),
                 Some(_) => {}
             }
         }
-        for mut change in ready {
-            // A late request would add the removed node again, with or without a reservation.
-            let is_late = self.is_removing && matches!(change.request, ChangeRequest::Add { .. });
-            let Some(roster) = self.roster(change.leader).filter(|_| !is_late) else { continue };
-            if let Some(claim) = roster.prepare_change(&mut change.request) {
-                self.bed.hit(AddedMark::RemovedBeforeClaim);
-                // The operator asks again.
-                self.propose(change.leader, Some(claim));
-            } else {
-                self.bed.resume_change(change);
+    }
+
+    fn pass_barrier(&mut self, change: HeldChange) {
+        if self.bed.status(change.leader).is_some_and(|it| Roster::may_be_stale(&it)) {
+            let level = ReadLevel::Linearizable;
+            let read = Request::Get { key: "barrier".into(), revision: None, level };
+            self.at_barrier.push((self.bed.send(change.leader, read), change));
+            self.bed.hit(AddedMark::ChangeAwaitedReservations);
+        } else {
+            self.decide(change);
+        }
+    }
+
+    fn decide(&mut self, mut held: HeldChange) -> Option<()> {
+        let roster = self.roster(held.leader)?;
+        if let MembershipChange::Add { id: node, .. } = held.change {
+            if is_invitation(&held) {
+                let Ok(claim) = roster.accept(self.id, self.invited.as_ref()?, node) else {
+                    if matches!(self.answer, Answer::Delivered) {
+                        self.bed.hit(AddedMark::MovedDuringInvitation);
+                    }
+                    return None;
+                };
+                self.claim = Some((held.leader, claim));
+            } else if self.is_removing || self.node != Some(node) {
+                // A late request would add the removed node again, with or without a reservation.
+                return None;
             }
         }
+        if let Some(claim) = roster.prepare_change(&held.request, &mut held.change) {
+            self.bed.hit(AddedMark::RemovedBeforeClaim);
+            // The operator asks again.
+            self.propose(held.leader, Some(claim));
+        } else {
+            self.bed.resume_change(held);
+        }
+        Some(())
     }
 
     /// The leader's task.
     fn run_round(&mut self, view: &View) -> Option<()> {
         let now = self.bed.now();
-        if let Some((leader, invited)) = self.invitation.clone()
-            && let Some(node) = member_at(&view.members, &invited.address)
-            && leader.machine == view.leader.machine
-            && let Some(roster) = self.roster(leader)
+        let has_joined = member_at(&view.members, &self.address).is_some();
+        if let Some((leader, claim)) =
+            self.claim.take_if(|(leader, _)| has_joined && leader.machine == view.leader.machine)
         {
-            (self.invitation, self.next_round_at) = (None, now + Roster::ROUND_PAUSE);
-            let claim = roster.claim(self.id, &invited, node);
-            self.bed.hit(match claim {
-                Some(_) => AddedMark::ClaimedAfterInvitation,
-                None => AddedMark::MovedDuringInvitation,
-            });
-            self.propose(leader, claim);
+            self.next_round_at = now + Roster::ROUND_PAUSE;
+            self.bed.hit(AddedMark::ClaimedAfterInvitation);
+            self.propose(leader, Some(claim));
         }
         if now < self.next_round_at {
             return None;
         }
-        (self.invitation, self.next_round_at) = (None, now + Roster::ROUND_PAUSE);
+        (self.claim, self.next_round_at) = (None, now + Roster::ROUND_PAUSE);
         for step in self.bed.state(view.leader)?.reservations().due_steps(&view.members) {
             match step {
                 ReservationStep::Propose(command) => self.propose(view.leader, Some(command)),
                 ReservationStep::Invite(_, invited) => {
                     self.bed.request_change(view.leader, Roster::invitation(&invited));
-                    if self.node.is_some() {
+                    if self.node.is_some() && invited.address == self.address {
                         self.next_round_at = now + Roster::ROUND_TIMEOUT;
-                        self.invitation = Some((view.leader, invited));
+                        self.invited = Some(invited);
                     }
                 }
             }
@@ -282,6 +334,11 @@ impl Story<'_, '_> {
     fn propose(&mut self, leader: ProcessId, command: Option<ReservationCommand>) {
         command.inspect(|it| self.bed.propose(leader, it.encode()));
     }
+}
+
+/// A node that asks to join names itself.
+fn is_invitation(change: &HeldChange) -> bool {
+    matches!(change.request, ChangeRequest::Add { expected: None, .. })
 }
 
 fn claimant(reservation: &Reservation) -> Option<NodeId> {

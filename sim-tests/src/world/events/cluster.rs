@@ -167,10 +167,6 @@ impl<A: App> World<A> {
         let leader = host.running().and_then(|running| running.replica.raft().leader());
         match (host.running(), leader.and_then(|id| self.machine_of_node(id))) {
             (Some(running), _) if leader == Some(host.id) => {
-                let process = self.process_on(machine);
-                if let Some(held) = &mut self.held_changes {
-                    return held.push(HeldChange { leader: process, request, applicant });
-                }
                 let leaving = match request {
                     ChangeRequest::Remove(id) => {
                         id.filter(|id| self.is_certainly_member(machine, *id))
@@ -179,8 +175,9 @@ impl<A: App> World<A> {
                 };
                 let level = running.dir.level_mark().report().prepared();
                 let change =
-                    Change::new(request, running.cluster, level, now, now + CHANGE_TIMEOUT);
-                let change = Box::new(PendingChange { change, applicant, called: None, leaving });
+                    Change::new(request.clone(), running.cluster, level, now, now + CHANGE_TIMEOUT);
+                let change =
+                    Box::new(PendingChange { request, change, applicant, called: None, leaving });
                 self.resume_change(Duration::ZERO, machine, change, ChangeInput::Begin);
             }
             (_, Some(leader)) if !is_forwarded => {
@@ -241,8 +238,13 @@ impl<A: App> World<A> {
                 if !self.may_remove(machine, id) => {}
             Ok(ChangeStep::Propose(MembershipChange::Promote(id), _)) if self.is_data_lost(id) => {}
             Ok(ChangeStep::Propose(change, report)) => {
-                self.answer_applicant(machine, pending.applicant, Ok(()));
-                self.propose_change(machine, change, report);
+                let PendingChange { request, applicant, .. } = *pending;
+                let leader = self.process_on(machine);
+                let checked = HeldChange { leader, request, change, report, applicant };
+                match &mut self.held_changes {
+                    Some(held) => held.push(checked),
+                    None => self.finish_change(checked),
+                }
             }
             Ok(ChangeStep::AlreadyRemoved) => {
                 if let Some(id) =
@@ -277,6 +279,14 @@ impl<A: App> World<A> {
                 }
             }
         }
+    }
+
+    pub(super) fn finish_change(
+        &mut self,
+        HeldChange { leader, change, report, applicant, .. }: HeldChange,
+    ) {
+        self.answer_applicant(leader.machine, applicant, Ok(()));
+        self.propose_change(leader.machine, change, report);
     }
 
     pub(super) fn propose_change(

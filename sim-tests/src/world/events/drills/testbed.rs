@@ -192,15 +192,13 @@ impl<A: App> Testbed<'_, A> {
         self.world.begin_change(leader.machine, request, None, true);
     }
 
-    /// The requests to change the members that have reached a leader. From the first call on, they wait
+    /// The changes of the members that have passed a leader's checks. From the first call on, they wait
     /// for [`Testbed::resume_change`].
     pub(crate) fn take_changes(&mut self) -> Vec<HeldChange> {
         self.world.held_changes.replace(Vec::new()).unwrap_or_default()
     }
 
-    pub(crate) fn resume_change(&mut self, HeldChange { leader, request, applicant }: HeldChange) {
-        let held = self.world.held_changes.take();
-        self.world.begin_change(leader.machine, request, applicant, true);
-        self.world.held_changes = held;
+    pub(crate) fn resume_change(&mut self, change: HeldChange) {
+        self.world.finish_change(change);
     }
 }
