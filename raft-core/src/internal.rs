@@ -17,8 +17,9 @@ pub use crate::replica::priority::{SETTLE_TIME, is_priority_signal};
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
 use crate::space::DiskUsage;
+pub use crate::space::shortage::Shortage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
-use crate::storage::disk::Disk;
+use crate::storage::disk::{Disk, FileDisk};
 use crate::storage::error::StorageError;
 pub use crate::storage::presence::{check_presence, is_deleted};
 use crate::storage::salvage;
@@ -64,6 +65,21 @@ pub fn check_files<S: StateMachine>(node: &Handle<S>) {
 /// Whether the log in memory admits only commands that free space, because snapshots fail.
 pub fn is_log_full(usage: &DiskUsage) -> bool {
     usage.demand.log_priority_min.is_some()
+}
+
+/// What the disk of a node lacks, if it is not free space.
+pub fn shortage<S: StateMachine>(node: &Handle<S>) -> Option<Shortage> {
+    node.space_gauge().lock().shortage
+}
+
+/// The error for a file or folder that could not be created. It names what the disk lacks.
+pub fn creation_error(disk: &dyn Disk, path: &str, error: std::io::Error) -> StorageError {
+    disk.error_mapper("create", path)(error)
+}
+
+/// Opens a data directory, and creates it if need be.
+pub fn open_file_disk(dir: &std::path::Path) -> Result<FileDisk, StorageError> {
+    FileDisk::open_or_explain(dir)
 }
 
 /// What the simulator needs to drive a replica as a node does. See `replica/state_calls.rs`.
@@ -158,6 +174,17 @@ pub fn set_replaced_dir(store: &ValueStore, disk: Arc<dyn Disk>) {
 /// Makes a simulated disk bypass its cache and allocate space when it is asked to, as on Linux.
 pub fn enable_direct_io(disk: &SimulatedDisk) {
     disk.enable_direct_io();
+}
+
+/// Lets another program take the free inodes of a simulated disk, and if it `keeps_taking`, also those
+/// that are freed later. Unless that `is_reported`, the disk shows it only by refusing files.
+pub fn take_inodes(disk: &SimulatedDisk, keeps_taking: bool, is_reported: bool) {
+    disk.take_inodes(keeps_taking, is_reported);
+}
+
+/// Ends the effect of [`take_inodes`].
+pub fn return_inodes(disk: &SimulatedDisk) {
+    disk.return_inodes();
 }
 
 /// Makes the reads of these pages of a simulated file fail with `EIO`, and of no others.

@@ -99,7 +99,7 @@ impl LogWriter {
         self.has_segment_job_failed = job_result.is_err();
         match job_result {
             Ok(segment) => self.storage.adopt_segment(segment),
-            Err(error) => self.retry_segment_at = Some(retry_time(now, &error)),
+            Err(error) => self.retry_segment_at = Some(self.note_refusal(now, &error)),
         }
     }
 
@@ -167,7 +167,7 @@ impl LogWriter {
     fn write_pending(&mut self, now: Time, result: &mut WriteResult) -> Result<(), StorageError> {
         let report = match self.storage.write(&self.pending_writes) {
             Err(error @ StorageError::NoSpace { .. }) => {
-                self.retry_write_at = Some(retry_time(now, &error));
+                self.retry_write_at = Some(self.note_refusal(now, &error));
                 return Ok(());
             }
             written => written?,
@@ -193,6 +193,13 @@ impl LogWriter {
         }
     }
 
+    /// Returns when to try again.
+    fn note_refusal(&mut self, now: Time, error: &StorageError) -> Time {
+        log::debug!("the log cannot grow, trying again later: {error}");
+        self.space.refusal = error.shortage();
+        now + RETRY_DELAY
+    }
+
     fn can_log_grow(&self) -> bool {
         self.retry_write_at.is_none() && (!self.has_segment_job_failed || self.storage.has_room())
     }
@@ -205,11 +212,6 @@ impl LogWriter {
             result.inputs.push(Input::DiskHasRoom(has_room));
         }
     }
-}
-
-fn retry_time(now: Time, error: &StorageError) -> Time {
-    log::debug!("the log cannot grow, trying again later: {error}");
-    now + RETRY_DELAY
 }
 
 /// Whether an attempt is allowed now. `retry_at` is set only after a failed attempt.

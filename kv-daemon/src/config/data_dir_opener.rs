@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use kv_service::store::level::LEVEL_MAX;
+use raft_core::internal::open_file_disk;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::encrypted::EncryptedDisk;
 use raft_core::storage::error::StorageError;
@@ -33,9 +34,7 @@ impl DataDirOpener {
 
     /// Opens a directory. If it does not exist, it is created.
     pub fn open(&self, dir: &Path) -> Result<Arc<dyn Disk>, StorageError> {
-        let disk = FileDisk::open(dir)
-            .map_err(|error| StorageError::io(dir.display().to_string(), "open", error))?;
-        self.with_encryption(Arc::new(disk))
+        self.with_encryption(Arc::new(open_file_disk(dir)?))
     }
 
     /// Opens a directory without changing it. The directory need not exist.

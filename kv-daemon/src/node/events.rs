@@ -15,7 +15,8 @@ pub(super) async fn handle_raft_events(
     node: Arc<KvNode>,
     mut events: raft_core::node::EventReceiver<NodeEvent>,
 ) {
-    let Some(handle) = node.raft().map(|raft| &raft.handle) else { return };
+    let Some(raft) = node.raft() else { return };
+    let handle = &raft.handle;
     let record_role = |term: Term, role, leader: Option<NodeId>| {
         node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
     };
@@ -45,12 +46,11 @@ pub(super) async fn handle_raft_events(
             NodeEvent::SnapshotTaken(at) => log::info!("took a snapshot at {at}"),
             NodeEvent::SnapshotFailed(_) => {}
             NodeEvent::DiskHasRoom(true) => {
-                log::info!("the disk has free space again: accepting writes")
+                log::info!("the disk has room again: accepting writes")
             }
             NodeEvent::DiskHasRoom(false) => {
-                log::error!(
-                    "the disk is full: refusing writes, still serving reads; delete keys, or free some space"
-                );
+                let (refusal, advice) = raft.write_refusal();
+                log::error!("{refusal}; {advice}");
             }
             NodeEvent::SlowSync(took) => log::warn!("slow disk: syncing the log took {took:?}"),
             NodeEvent::Failed(_) | NodeEvent::Stopped => break,

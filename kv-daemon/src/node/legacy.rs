@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
+use raft_core::internal::creation_error;
 use raft_core::node::{Handle, OpenedNode};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::disk::Disk;
@@ -62,7 +63,7 @@ pub fn record_origin(opened: &OpenedNode, disk: &dyn Disk) -> Result<bool, Stora
         return Ok(false);
     }
     let created = disk.create(ORIGIN_FILE).and_then(|_| disk.sync_dir(""));
-    created.map_err(|error| StorageError::io(disk.display_path(ORIGIN_FILE), "create", error))?;
+    created.map_err(|error| creation_error(disk, ORIGIN_FILE, error))?;
     Ok(true)
 }
 

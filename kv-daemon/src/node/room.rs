@@ -1,8 +1,10 @@
-//! Watches the memory of the process.
+//! Watches the memory of the process, and says when it or the disk has no room.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+
+use raft_core::internal::shortage;
 
 use super::{KvNode, RunningRaft};
 use crate::config::memory;
@@ -63,5 +65,16 @@ impl KvNode {
                 || !handle.status().disk_has_room
                 || handle.space_gauge().reports(handle.now()).iter().any(|it| it.is_full())
         })
+    }
+}
+
+impl RunningRaft {
+    /// Why the node refuses writes, and what to do about it.
+    pub fn write_refusal(&self) -> (String, &'static str) {
+        let (cause, advice) = match shortage(&self.handle) {
+            Some(shortage) => (shortage.to_string(), shortage.advice()),
+            None => ("the disk is full".to_owned(), "delete keys, or free some space"),
+        };
+        (format!("{cause}: refusing writes, still serving reads"), advice)
     }
 }

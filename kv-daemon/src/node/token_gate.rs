@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
 use kv_service::internal::TokenGate;
+use raft_core::internal::creation_error;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
@@ -42,7 +43,7 @@ pub fn store(disk: &dyn Disk, gate: TokenGate) -> Result<(), StorageError> {
             _ => continue,
         };
         let synced = changed.and_then(|()| disk.sync_dir(""));
-        synced.map_err(|it| StorageError::io(disk.display_path(file), "write", it))?;
+        synced.map_err(|it| creation_error(disk, file, it))?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
 use kv_service::internal::pinned_file_bytes;
-use raft_core::internal::is_log_full;
+use raft_core::internal::{is_log_full, shortage};
 
 use super::problems::WARN_PERCENT;
 use crate::node::RunningRaft;
@@ -32,6 +32,11 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
 }
 
 pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
+    if let Some(shortage) = shortage(&raft.handle) {
+        let free = raft.handle.space_gauge().usage().map(|it| it.free_bytes() >> 20);
+        let free = free.map_or(String::new(), |free| format!(" ({free} MiB are free)"));
+        return Some(format!("{shortage}{free}: {}", shortage.advice()));
+    }
     let usage = raft.handle.space_gauge().usage()?;
     let percent = usage.needed_bytes().saturating_mul(100) / usage.capacity_bytes().max(1);
     (WARN_PERCENT <= percent).then(|| {

@@ -56,7 +56,7 @@ codes! {
     Damage, "damage", Warns, "check the disk, and that all its volumes are mounted; if it does not heal, start the other members, or else delete or write the keys";
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
     Quota, "quota", Warns, "at 100 %, it refuses writes that need more space: delete keys, or raise the quota on all nodes";
-    Disk, "disk", Warns, "at about 100 %, it accepts only deletes: delete keys, free some space, or enlarge the disk";
+    Disk, "disk", Warns, "when the disk runs out, it accepts only deletes: delete keys or other files, or enlarge the disk";
     LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";
     OldPeer, "old-peer", Warns, "docs/upgrade-from-ac9c422.md has the steps";
     TaskFailing, "task-failing", Warns, "remove that cause";

@@ -95,7 +95,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
-        (None, false) => Some("the disk is full: refusing writes, still serving reads".to_owned()),
+        (None, false) => Some(raft.write_refusal().0),
         (None, true) => Some(disk_wait(&raft.handle))
             .filter(|it| DISK_WAIT_MAX < *it)
             .map(|it| format!("the disk has not finished a write for {} s", it.as_secs())),

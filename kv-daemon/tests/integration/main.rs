@@ -63,6 +63,7 @@ mod join_cluster;
 mod join_with_data;
 mod kill_all;
 mod kill_leader;
+mod late_members;
 mod leader_priority;
 mod load_check;
 #[cfg(target_os = "linux")]
@@ -75,6 +76,7 @@ mod memory;
 mod mirror;
 #[cfg(target_os = "linux")]
 mod names;
+mod no_inodes;
 mod no_space;
 mod old_copies;
 mod open_by_mistake;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::LogWriter;
-use crate::space::{DiskUsage, SpaceGauge};
+use crate::space::{DiskUsage, Shortage, SpaceGauge};
 use crate::storage::error::StorageError;
 use crate::storage::{Reserve, ReserveJob, Storage};
 use crate::types::Time;
@@ -36,8 +36,13 @@ pub(super) struct SpaceKeeper {
     may_grow_reserve: bool,
     /// Since when the disk refuses to let the log grow.
     failing_since: Option<Time>,
+    /// The cause of the last refusal, until the log grows again.
+    pub(super) refusal: Option<Shortage>,
+    /// What the file systems reported to lack at the last measurement.
+    measured_shortage: Option<Shortage>,
     /// The capacity at which the disk has refused although it reports free space, and until when.
     hidden_limit: (u64, Time),
+    hidden_limit_cause: Option<Shortage>,
     /// When room that should be free, but is not, is looked for again.
     clean_up_at: Time,
 }
@@ -46,6 +51,12 @@ impl SpaceKeeper {
     pub(super) fn deadline(&self) -> Option<Time> {
         self.usage
             .map(|_| if self.is_idle { self.measure_at + IDLE_DELAY } else { self.measure_at })
+    }
+
+    fn publish_shortage(&self, usage: Option<DiskUsage>) {
+        let is_limited = usage.is_some_and(|it| it.withheld_bytes != 0);
+        let of_limit = self.hidden_limit_cause.filter(|_| is_limited);
+        self.gauge.lock().shortage = self.refusal.or(self.measured_shortage).or(of_limit);
     }
 }
 
@@ -73,7 +84,12 @@ impl LogWriter {
 
     /// Brings the gauge up to date, and gives up the files that are in the way.
     pub(super) fn keep_space(&mut self, now: Time, has_written: bool) -> Result<(), StorageError> {
-        let Some(mut usage) = self.read_usage(now) else { return Ok(()) };
+        if !self.has_segment_job_failed && self.retry_write_at.is_none() {
+            self.space.refusal = None;
+        }
+        let usage = self.read_usage(now);
+        self.space.publish_shortage(usage);
+        let Some(mut usage) = usage else { return Ok(()) };
         let storage = &mut self.storage;
         storage.limit_segments(usage.segment_bytes_max());
         // An idle node keeps what it has, because whoever fills the disk would take that too.
@@ -132,20 +148,27 @@ impl LogWriter {
                 .map_or(0, |_| Storage::bytes_of(&self.pending_writes)),
             ..space.usage.unwrap_or_default()
         };
-        if space.measure_at <= now {
+        let lacks_files = space.refusal.is_some_and(Shortage::is_of_files);
+        usage.refuses_files = lacks_files && usage.files.next_bytes == 0;
+        if space.measure_at <= now || has_failed && !usage.is_full {
             (space.measure_at, space.may_grow_reserve) = (now + MEASURE_INTERVAL, true);
             match self.storage.measure(usage.demand.state_bytes, space.is_idle) {
                 Some((free_bytes, used_bytes)) => {
                     if used_bytes + usage.reserve_bytes / 2 < usage.used_bytes() {
                         space.reserve.check(&self.storage);
                     }
-                    let is_limit_known = now < space.hidden_limit.1;
+                    space.measured_shortage = self.storage.measure_shortage();
+                    // Smaller files would only need more inodes.
+                    let is_limit_known = now < space.hidden_limit.1 || lacks_files;
                     if has_failed && !is_limit_known && 2 * usage.demanded_bytes() < free_bytes {
                         space.hidden_limit = (used_bytes, now + HIDDEN_LIMIT_LIFETIME);
+                        space.hidden_limit_cause =
+                            space.refusal.or(Some(Shortage::UnreportedBytes));
                     }
                     let (limit_bytes, until) = space.hidden_limit;
                     let limit_bytes = if now < until { limit_bytes } else { u64::MAX / 2 };
                     usage.free_bytes = free_bytes.min(limit_bytes.saturating_sub(used_bytes));
+                    usage.withheld_bytes = free_bytes - usage.free_bytes;
                     usage.capacity_bytes = used_bytes + usage.free_bytes;
                 }
                 None if space.usage.is_none() => return None,

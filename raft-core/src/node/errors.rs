@@ -208,7 +208,9 @@ impl fmt::Display for ProposalRefusal {
                  `Config::entry_bytes_max`"
             ),
             ProposalRefusal::Busy => f.write_str(BUSY),
-            ProposalRefusal::NoSpace => f.write_str("the leader's disk is full; free some space"),
+            ProposalRefusal::NoSpace => {
+                f.write_str("the leader's disk is full; free some space or inodes")
+            }
             ProposalRefusal::Deadline => {
                 write!(f, "no leader accepted it in time; {CHECK_MAJORITY_ADVICE}")
             }

@@ -8,11 +8,15 @@
 //! the *fallback* (the older snapshot, and the log up to the newer one), and the *reserve*, a file of
 //! zeroes.
 //!
+//! A disk may also refuse new files while it has free space. The current segment is then the only room
+//! that the log has, and a part of it is kept for votes and restarts.
+//!
 //! [`DiskUsage`] has the arithmetic. The log writer measures and manages the files
 //! (`log_writer/space.rs`), the replica admits entries and starts snapshots (`replica/space.rs`),
 //! and they tell each other through a [`SpaceGauge`]. None of this happens on a disk that does not
 //! report its free space.
 
+pub(crate) mod shortage;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -21,6 +25,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::shortage::Shortage;
 pub use self::usage::DiskUsage;
 pub(crate) use self::usage::{Demand, FileSizes, PAGE_BYTES, lowest_priority};
 use crate::state_machine::SpacePriority;
@@ -37,6 +42,8 @@ pub struct SpaceGauge(Arc<Mutex<Readings>>);
 pub(crate) struct Readings {
     /// Set by the log writer.
     pub(crate) usage: Option<DiskUsage>,
+    /// Set by the log writer, even if the disk does not report its free space.
+    pub(crate) shortage: Option<Shortage>,
     /// Set by the replica.
     pub(crate) demand: Option<Demand>,
     members: BTreeMap<NodeId, (Time, DiskReport)>,

@@ -32,11 +32,21 @@ const FULL_MARGIN_UNITS: u64 = 5;
 const PROPOSAL_MARGIN_UNITS: u64 = 4;
 const APPEND_MARGIN_UNITS: u64 = 3;
 
+/// While the disk refuses new files, so many sixteenths of the current segment must be left: after an
+/// ordinary proposal, after a delete or an entry from the leader, and after an essential command.
+const PROPOSAL_KEPT_SIXTEENTHS: u64 = 4;
+const APPEND_KEPT_SIXTEENTHS: u64 = 2;
+const ESSENTIAL_KEPT_SIXTEENTHS: u64 = 1;
+
 /// One reading of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     pub(crate) capacity_bytes: u64,
     pub(crate) free_bytes: u64,
+    /// What the file system reports as free besides `free_bytes`, but does not give to this node.
+    pub(crate) withheld_bytes: u64,
+    /// Whether the next segment is missing because the disk refuses any new file.
+    pub(crate) refuses_files: bool,
     pub(crate) reserve_bytes: u64,
     /// The size of the writes that the disk has refused, and that wait.
     pub(crate) blocked_bytes: u64,
@@ -116,7 +126,7 @@ impl DiskUsage {
 
     /// The free space of the file system.
     pub fn free_bytes(&self) -> u64 {
-        self.free_bytes
+        self.free_bytes + self.withheld_bytes
     }
 
     /// The sizes of the newest snapshot, the log since it, the fallback, the reserve and the packs.
@@ -171,6 +181,14 @@ impl DiskUsage {
 
     /// Whether a leader has room for a command. `bytes` includes all entries that are not written yet.
     pub(crate) fn admits_proposal(&self, priority: SpacePriority, bytes: u64) -> bool {
+        let kept_sixteenths = match priority {
+            SpacePriority::Ordinary => PROPOSAL_KEPT_SIXTEENTHS,
+            SpacePriority::FreesLittle | SpacePriority::FreesSpace => APPEND_KEPT_SIXTEENTHS,
+            SpacePriority::Essential => ESSENTIAL_KEPT_SIXTEENTHS,
+        };
+        if self.overruns_last_segment(bytes, kept_sixteenths) {
+            return false;
+        }
         let unit_bytes = self.unit_bytes();
         let kept_bytes = match priority {
             // The bytes count twice: in the log, and in the next snapshot.
@@ -200,9 +218,17 @@ impl DiskUsage {
     /// Whether a follower has room for entries of any kind, as in `admits_proposal`. If no snapshot
     /// fits anyway, they may use some of the current segment: a delete could be behind them.
     pub(crate) fn admits_append(&self, bytes: u64) -> bool {
+        if self.overruns_last_segment(bytes, APPEND_KEPT_SIXTEENTHS) {
+            return false;
+        }
         2 * bytes + self.demand.unapplied_bytes < self.bytes_beyond_margin(APPEND_MARGIN_UNITS)
             || self.snapshot_room_bytes() < self.demand.state_bytes
                 && bytes + self.unit_bytes() / 2 <= self.files.current_room_bytes
+    }
+
+    fn overruns_last_segment(&self, bytes: u64, kept_sixteenths: u64) -> bool {
+        let kept_bytes = self.files.current_bytes * kept_sixteenths / 16;
+        self.refuses_files && self.files.current_room_bytes < bytes + PAGE_BYTES + kept_bytes
     }
 
     /// Whether there is room for more values from peers, beside the snapshot that names them.
@@ -264,6 +290,12 @@ impl DiskUsage {
             && needed_bytes + 2 * self.segment_bytes_max() < self.available_bytes()
     }
 
+    /// Whether the log is about to need the inodes of the files that only hold room.
+    fn needs_inode(&self) -> bool {
+        let is_half_full = 2 * self.files.current_room_bytes < self.files.current_bytes;
+        self.refuses_files && (is_half_full || self.blocked_bytes != 0)
+    }
+
     /// Whether the fallback is in the way, or out of proportion to the state.
     pub(crate) fn should_drop_fallback(&self) -> bool {
         let (files, unit_bytes) = (&self.files, self.unit_bytes());
@@ -284,6 +316,7 @@ impl DiskUsage {
             + RESERVE_BYTES_MIN;
         0 < files.fallback_bytes
             && (is_in_the_way
+                || self.needs_inode()
                 || fallback_bytes_max < files.fallback_bytes
                 || total_bytes_max < total_bytes)
     }
@@ -308,6 +341,7 @@ impl DiskUsage {
             || 0 < demanded_bytes && (!self.is_full || self.should_close_segment());
         if is_demand_urgent && room_bytes < self.reserve_bytes
             || self.is_full && self.free_bytes < self.blocked_bytes
+            || self.needs_inode()
             || !self.is_full && 2 * wanted_bytes < self.reserve_bytes
         {
             return 0;

@@ -13,8 +13,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use self::open_file::OpenFile;
-use super::error::{StorageError, is_unreadable};
+use super::error::{StorageError, is_no_space, is_unreadable};
 use super::format::PAGE;
+use crate::space::Shortage;
 use crate::values::lock;
 
 /// A large file is written, or truncated, in steps of this size, with a sync after each step.
@@ -81,6 +82,11 @@ pub trait Disk: Send + Sync + 'static {
     /// An id of the file system that holds a folder, and its free bytes.
     #[doc(hidden)]
     fn file_system(&self, _dir: &str) -> Option<(u64, u64)> {
+        None
+    }
+    /// How many more files the file system of a folder can hold, if it counts them.
+    #[doc(hidden)]
+    fn free_inodes(&self, _dir: &str) -> Option<u64> {
         None
     }
     /// The total size of the files in a folder, except those whose names end in `.damaged`.
@@ -152,12 +158,19 @@ impl dyn Disk + '_ {
 
     /// Returns a function for `map_err` that turns an I/O error into a [`StorageError`], which also
     /// names the failed operation (such as `open` or `write`) and the file or folder.
-    pub(super) fn error_mapper(
+    pub(crate) fn error_mapper(
         &self,
         op: &'static str,
         path: &str,
     ) -> impl FnOnce(io::Error) -> StorageError {
-        move |error| StorageError::io(self.display_path(path), op, error)
+        move |error| {
+            let (file, dir) =
+                (self.display_path(path), path.rsplit_once('/').unwrap_or_default().0);
+            match Shortage::of(self, dir, op, error.kind()) {
+                Some(shortage) => StorageError::NoSpace { file: shortage.annotate(&file) },
+                None => StorageError::io(file, op, error),
+            }
+        }
     }
 }
 
@@ -303,6 +316,17 @@ impl FileDisk {
         FileDisk { root: root.into(), read_only: true, opened: Arc::default() }
     }
 
+    /// Like [`FileDisk::open`], with an error that names the directory, and what the disk lacks.
+    pub(crate) fn open_or_explain(root: &Path) -> Result<FileDisk, StorageError> {
+        FileDisk::open(root).map_err(|error| {
+            let dir = root.display().to_string();
+            match Shortage::of(&FileDisk::read_only(root), "", "create", error.kind()) {
+                Some(shortage) => StorageError::NoSpace { file: shortage.annotate(&dir) },
+                None => StorageError::io(dir, "open", error),
+            }
+        })
+    }
+
     fn full_path(&self, path: &str) -> PathBuf {
         self.root.join(path)
     }
@@ -444,7 +468,7 @@ impl Disk for FileDisk {
         // process.
         if !self.read_only {
             match file.write_all_at(note.as_bytes(), 0) {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => file.set_len(0)?,
+                Err(error) if is_no_space(&error) => file.set_len(0)?,
                 written => written.and_then(|()| file.set_len(note.len() as u64))?,
             }
         }
@@ -480,6 +504,13 @@ impl Disk for FileDisk {
         // Some have no id.
         let id = if stats.f_fsid == 0 { stats.f_blocks } else { stats.f_fsid };
         Some((id, stats.f_bavail.saturating_mul(stats.f_frsize)))
+    }
+
+    fn free_inodes(&self, dir: &str) -> Option<u64> {
+        let path = std::path::absolute(self.full_path(dir)).ok()?;
+        let stats = path.ancestors().find_map(|it| rustix::fs::statvfs(it).ok())?;
+        // A file system without a fixed number of inodes, such as Btrfs, reports none at all.
+        (stats.f_files != 0).then_some(stats.f_favail)
     }
 
     fn used_bytes(&self, dir: &str) -> Option<u64> {

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::trust::DISTRUSTED_FILE;
+use crate::space::Shortage;
 use crate::types::{ClusterId, NodeId};
 
 /// Why a data directory cannot be opened, read or written.
@@ -96,7 +97,8 @@ pub enum StorageError {
     },
     /// The disk is full. Nothing acknowledged is lost; the operation can be retried later.
     NoSpace {
-        /// The file that could not grow.
+        /// The file that could not grow. If the disk lacks something other than free space, such as
+        /// inodes, the cause follows in parentheses.
         file: String,
     },
     /// The operating system reported an error.
@@ -118,11 +120,9 @@ impl StorageError {
     /// disk becomes [`StorageError::NoSpace`], and an unreadable sector is damage.
     pub fn io(file: impl Into<String>, op: &'static str, source: io::Error) -> StorageError {
         let file = file.into();
-        match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                StorageError::NoSpace { file }
-            }
-            _ if op == "read" && is_unreadable(&source) => StorageError::of_read(file, 0, source),
+        match op {
+            _ if is_no_space(&source) => StorageError::NoSpace { file },
+            "read" if is_unreadable(&source) => StorageError::of_read(file, 0, source),
             _ => StorageError::Io { file, op, source: Arc::new(source) },
         }
     }
@@ -153,6 +153,12 @@ impl StorageError {
     /// Whether bytes on the disk differ from what was written.
     pub fn is_damage(&self) -> bool {
         matches!(self, StorageError::Damage { .. })
+    }
+
+    /// What the disk lacks, if it is not free space.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        let StorageError::NoSpace { file } = self else { return None };
+        Shortage::split_off(file).map(|(_, shortage)| shortage)
     }
 
     /// The error text without the advice to the operator. Used for damage that does not stop the
@@ -237,9 +243,12 @@ impl fmt::Display for StorageError {
                 "{file} has format {found}, and this program knows formats up to {supported_max}. Start \
                  the newer program that wrote it; nothing was changed"
             ),
-            StorageError::NoSpace { file } => {
-                write!(f, "the disk is full: {file} could not grow. Free some disk space")
-            }
+            StorageError::NoSpace { file } => match Shortage::split_off(file) {
+                Some((file, why)) => {
+                    write!(f, "{file} could not be written, because {why}: {}", why.advice())
+                }
+                None => write!(f, "the disk is full: {file} could not grow. Free some disk space"),
+            },
             StorageError::Io { file, op, source } => write!(f, "could not {op} {file}: {source}"),
             StorageError::Poisoned => f.write_str(
                 "an earlier write or sync failed, so it is unknown what is durable; check the disk \
@@ -256,6 +265,11 @@ impl Error for StorageError {
             _ => None,
         }
     }
+}
+
+/// Whether the disk or a quota has no room for a write.
+pub(super) fn is_no_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether a read has failed because of the sectors that it asked for.

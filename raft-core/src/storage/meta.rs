@@ -305,7 +305,10 @@ pub fn is_encrypted(disk: &dyn Disk) -> Result<bool, StorageError> {
 /// Locks a data directory. The lock is held until the result is dropped.
 pub fn lock(disk: &dyn Disk) -> Result<Box<dyn Send + Sync>, StorageError> {
     let result = disk.lock(LOCK_FILE, &format!("{}\n", process::id()));
-    result.map_err(|error| lock_error(disk.display_path(LOCK_FILE), error))
+    result.map_err(|error| match super::error::is_no_space(&error) {
+        true => disk.error_mapper("create", LOCK_FILE)(error),
+        false => lock_error(disk.display_path(LOCK_FILE), error),
+    })
 }
 
 fn lock_error(file: String, error: io::Error) -> StorageError {

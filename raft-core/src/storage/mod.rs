@@ -16,7 +16,7 @@
 //! space     sizes of files, and the reserve  packs     the files of values
 //! scrub     finds damage in a running node   salvage   reads what is left of a damaged log
 //! trust     tells an old copy of the disk    rebuild   replaces a damaged log
-//! presence  notices deleted files
+//! presence  notices deleted files            shortage  what a disk with free bytes lacks
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -41,6 +41,7 @@ mod removal;
 pub(crate) mod salvage;
 mod scrub;
 mod segment;
+mod shortage;
 pub mod simulated_disk;
 #[doc(hidden)]
 pub mod snapshot;
@@ -75,7 +76,7 @@ use self::snapshot::{FileOwner, ReceiveError, SnapshotStore};
 pub(crate) use self::space::Reserve;
 #[doc(hidden)]
 pub use self::space::ReserveJob;
-use self::wal::{SegmentFactory, Wal};
+use self::wal::{SegmentFactory, TailRepair, Wal};
 use crate::integrity::FileId;
 use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
 use crate::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
@@ -237,12 +238,14 @@ impl Storage {
         options: StorageOptions,
     ) -> Result<(Storage, RecoveredState), StorageError> {
         trust::check(&*disk)?;
-        match Storage::open_as_it_is(disk.clone(), meta, &options) {
-            Err(StorageError::NoSpace { .. }) if disk.free_bytes().is_some() => {
-                if let Err(error) = space::make_room_for_start(&disk, file_owner(meta)) {
+        match Storage::open_as_it_is(disk.clone(), meta, &options, TailRepair::Copy) {
+            Err(StorageError::NoSpace { .. }) => {
+                if disk.free_bytes().is_some()
+                    && let Err(error) = space::make_room_for_start(&disk, file_owner(meta))
+                {
                     log::warn!("old files cannot be removed: {}", error.message_without_advice());
                 }
-                Storage::open_as_it_is(disk, meta, &options)
+                Storage::open_as_it_is(disk, meta, &options, TailRepair::CopyOrInPlace)
             }
             result => result,
         }
@@ -252,6 +255,7 @@ impl Storage {
         disk: Arc<dyn Disk>,
         meta: &Meta,
         options: &StorageOptions,
+        repair: TailRepair,
     ) -> Result<(Storage, RecoveredState), StorageError> {
         let owner = file_owner(meta);
         let factory = options.segment_factory(disk.clone(), owner);
@@ -262,7 +266,7 @@ impl Storage {
         let snapshots = SnapshotStore::open(disk, owner)?;
         snapshots.findings().begin_with(report);
         let mut state = examined_log.state.clone();
-        let wal = Wal::open(factory, examined_log)?;
+        let wal = Wal::open(factory, examined_log, repair)?;
         let marked_positions: Vec<LogPosition> =
             state.marked_snapshots.iter().map(|mark| mark.position).collect();
         snapshots.remove_unmarked(&marked_positions)?;

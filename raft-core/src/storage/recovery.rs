@@ -74,7 +74,7 @@ pub(super) enum UnprovenBatch {
     /// the same bytes to the same place again, and sync them.
     WithoutData { sequence: u64, offset: u64, bytes: Vec<u8> },
     /// The batch contains data, which may have been acknowledged. A crash during a rewrite in place
-    /// could damage that data, so `Wal::open` must copy the whole tail to a new file instead.
+    /// could damage that data, so `Wal::open` copies the whole tail to a new file if it can.
     WithData,
 }
 

@@ -102,14 +102,17 @@ pub(super) fn write_segment(
     let used_bytes = (PAGE + batches.len()) as u64;
     assert!(used_bytes <= header.length, "the batches must fit into the segment");
     disk.remove_if_exists(path).map_err(disk.error_mapper("create", path))?;
-    let create_and_fill = || -> io::Result<Box<dyn DiskFile>> {
-        let mut file = match disk.create(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                disk.create_dir(WAL_DIR).and_then(|()| disk.sync_dir(""))?;
-                disk.create(path)?
-            }
-            created => created?,
-        };
+    let created = match disk.create(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => disk
+            .create_dir(WAL_DIR)
+            .and_then(|()| disk.sync_dir(""))
+            .and_then(|()| disk.create(path)),
+        created => created,
+    };
+    // Unlike the temporary name, this one is the same in each attempt, so the failure is logged once.
+    let final_path = segment_path(header.sequence);
+    let mut file = created.map_err(disk.error_mapper("create", &final_path))?;
+    let fill_file = move || -> io::Result<Box<dyn DiskFile>> {
         file.bypass_cache();
         file.write_at(0, &header.encode())?;
         file.write_at(PAGE as u64, batches)?;
@@ -119,10 +122,10 @@ pub(super) fn write_segment(
         file.sync()?;
         Ok(file)
     };
-    create_and_fill().map_err(|error| {
+    fill_file().map_err(|error| {
         // If the file cannot be removed either, the next start removes it.
         let _ = disk.remove(path);
-        disk.error_mapper("create", path)(error)
+        disk.error_mapper("write", &final_path)(error)
     })
 }
 

@@ -12,7 +12,7 @@ use super::recovery::examine_log;
 use super::segment::{WAL_DIR, segment_path};
 use super::snapshot::{FileOwner, SNAPSHOT_DIR, SnapshotStore};
 use super::{FileRemover, RemovalJob, Storage, batch_bytes_max};
-use crate::space::{FileSizes, PAGE_BYTES};
+use crate::space::{FileSizes, PAGE_BYTES, Shortage};
 use crate::values::table::Table;
 use crate::write::Write;
 
@@ -128,6 +128,12 @@ impl Storage {
         let capacity_bytes = joint_capacity(systems, sizes, needs);
         let free_bytes = capacity_bytes.saturating_sub(used_bytes);
         Some((free_bytes, used_bytes.min(capacity_bytes).saturating_sub(header_bytes)))
+    }
+
+    /// What the file system of a folder reports to lack, besides free space.
+    pub(crate) fn measure_shortage(&self) -> Option<Shortage> {
+        let disk = self.wal.disk();
+        [WAL_DIR, SNAPSHOT_DIR, PACK_DIR].into_iter().find_map(|dir| Shortage::measure(&*disk, dir))
     }
 
     pub(crate) fn file_sizes(&self) -> FileSizes {

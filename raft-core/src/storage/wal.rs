@@ -3,7 +3,7 @@
 //! is a *state record* (the state of the log so far). A *close record* ends the segment.
 //!
 //! Recovery relies on two rules, which are enforced here: a batch is written only after the sync of
-//! the previous one has returned, and acknowledged bytes are never overwritten. Because of the
+//! the previous one has returned, and acknowledged bytes are never changed. Because of the
 //! first rule, a batch that recovery finds on the disk *proves* that the previous batch was synced.
 //! With that proof, recovery can tell damage to synced data from a write that a crash interrupted.
 //!
@@ -31,7 +31,7 @@ use super::segment::{
 };
 use super::snapshot::FileOwner;
 use crate::integrity::{FileId, LogEnd};
-use crate::space::FileSizes;
+use crate::space::{FileSizes, Shortage};
 use crate::types::{Index, LogPosition, split_mix};
 
 pub(super) struct SegmentFactory {
@@ -57,7 +57,7 @@ pub(super) struct Wal {
     write_offset: u64,
     last_batch: BatchHeader,
     /// `false` if the last batch contains data, and no later batch proves yet that it was synced.
-    /// A batch without data needs no proof, and neither does the last batch of a newly opened log.
+    /// A batch without data needs no proof.
     is_last_batch_proven: bool,
     /// The length of a batch at `write_offset` for which the disk was full, and of which a part may
     /// have been written. File systems that copy on write need room even to overwrite.
@@ -72,6 +72,23 @@ pub(super) struct Wal {
     /// A moving average of the size of a batch.
     mean_batch_bytes: u64,
     buffer: Vec<u8>,
+}
+
+/// How a start may make the end of the log durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TailRepair {
+    Copy,
+    /// In place, if the disk has no room for the copy.
+    CopyOrInPlace,
+}
+
+/// The file in which the log continues after a start.
+struct OpenTail {
+    file: Box<dyn DiskFile>,
+    header: SegmentHeader,
+    end_offset: u64,
+    /// The last batch, if it is not the one that recovery has found.
+    last_batch: Option<BatchHeader>,
 }
 
 /// How much memory the buffer keeps between batches.
@@ -161,7 +178,11 @@ impl Wal {
 
     /// Opens a log that recovery has examined and found undamaged. Makes sure that the end of the
     /// log is durable, and removes unfinished files.
-    pub fn open(mut factory: SegmentFactory, examined: ExaminedLog) -> Result<Wal, StorageError> {
+    pub fn open(
+        mut factory: SegmentFactory,
+        examined: ExaminedLog,
+        repair: TailRepair,
+    ) -> Result<Wal, StorageError> {
         let ExaminedLog {
             mut segments,
             preallocated_next,
@@ -188,42 +209,38 @@ impl Wal {
         // Sync the folder: the names of the segments are visible, but might not be durable yet.
         factory.sync_dir()?;
 
-        let mut end_offset = tail.end_offset;
-        let mut last_batch = examined.last_batch;
         // The tail is the last used segment. It is replaced by a synced copy in two cases: its last
         // batch has data that might not be durable, or it ends in a partly written (torn) batch.
         // Rewriting the data in place could damage data that was already acknowledged.
-        let file = if has_unproven_data || tail.has_torn_batch {
-            let (header, batches, last_reencoded_batch) = reencode_tail(&mut factory, &tail);
-            end_offset = PAGE as u64 + batches.len() as u64;
-            last_batch = last_reencoded_batch.unwrap_or(last_batch);
-            let info = segments.last_mut().expect("the tail is one of the segments");
-            info.header = header;
-            match factory.create_segment(&header, &batches) {
-                // Leave out the unused part, except for the page of the close record.
-                Err(StorageError::NoSpace { .. }) => {
-                    info.header.length = end_offset + PAGE as u64;
-                    factory.create_segment(&info.header, &batches)?
-                }
-                created => created?,
-            }
-        } else {
-            factory.open_segment(tail.header.sequence)?
+        let needs_repair = has_unproven_data || tail.has_torn_batch;
+        let copy = match needs_repair.then(|| copy_tail(&mut factory, &tail)).transpose() {
+            Err(StorageError::NoSpace { .. }) if repair == TailRepair::CopyOrInPlace => None,
+            copy => copy?,
         };
+        let is_repaired_in_place = needs_repair && copy.is_none();
+        let OpenTail { file, header, end_offset, last_batch } = match copy {
+            Some(copy) => copy,
+            None => OpenTail {
+                file: factory.open_segment(tail.header.sequence)?,
+                header: tail.header,
+                end_offset: tail.end_offset,
+                last_batch: None,
+            },
+        };
+        segments.last_mut().expect("the tail is one of the segments").header = header;
         let next_segment = match preallocated_next {
             Some(header) => {
                 Some(NewSegment::with_final_name(factory.open_segment(header.sequence)?, header))
             }
             None => None,
         };
-        let header = segments.last().expect("a log has at least one segment").header;
-        Ok(Wal {
+        let mut wal = Wal {
             factory,
             segments,
             file,
             checksum: SegmentChecksum::new(header.salt),
             write_offset: end_offset,
-            last_batch,
+            last_batch: last_batch.unwrap_or(examined.last_batch),
             is_last_batch_proven: true,
             torn_bytes: 0,
             next_segment,
@@ -231,7 +248,34 @@ impl Wal {
             job_count: 0,
             mean_batch_bytes: 0,
             buffer: Vec::new(),
-        })
+        };
+        if is_repaired_in_place {
+            wal.is_last_batch_proven = !has_unproven_data;
+            wal.repair_in_place(&tail, examined.state.positions.last())?;
+        }
+        Ok(wal)
+    }
+
+    /// Makes the end of the log durable without a new file. The last batch is written over itself, so
+    /// only a device that garbles a sector when it loses power during that write can damage it.
+    fn repair_in_place(
+        &mut self,
+        tail: &LoadedSegment,
+        last_entry: LogPosition,
+    ) -> Result<(), StorageError> {
+        let (batches, rest) = tail.bytes.split_at(tail.end_offset as usize);
+        if let Some(last_torn) = rest.iter().rposition(|byte| *byte != 0) {
+            // The torn batch shows that the one before it was synced.
+            self.torn_bytes = round_up_to_page(last_torn as u64 + 1);
+        } else if let Some((offset, _)) = tail.batches.last() {
+            let write_result = self.file.write_at(*offset, &batches[*offset as usize..]);
+            write_result.map_err(|error| self.write_error(error))?;
+            self.file.sync().map_err(|error| self.fatal_error("sync", error))?;
+        }
+        match self.append_empty_batch(last_entry) {
+            Err(StorageError::NoSpace { .. }) => Ok(()),
+            result => result,
+        }
     }
 
     /// Makes sure that a batch of `batch_bytes` fits into the current segment. Switches to the next
@@ -548,6 +592,24 @@ impl Wal {
 /// The length of a segment with room for its header, a batch of this length, and the close record.
 fn segment_length_for(batch_length: u64) -> u64 {
     PAGE as u64 + round_up_to_page(batch_length) + PAGE as u64
+}
+
+/// Replaces the tail by a synced copy. After `NoSpace`, the tail is unchanged.
+fn copy_tail(factory: &mut SegmentFactory, tail: &LoadedSegment) -> Result<OpenTail, StorageError> {
+    let (mut header, batches, last_batch) = reencode_tail(factory, tail);
+    let end_offset = PAGE as u64 + batches.len() as u64;
+    let file = match factory.create_segment(&header, &batches) {
+        // Leave out the unused part, except for the page of the close record. Where files are short,
+        // that part is the only room that the log has.
+        Err(error @ StorageError::NoSpace { .. })
+            if !error.shortage().is_some_and(Shortage::is_of_files) =>
+        {
+            header.length = end_offset + PAGE as u64;
+            factory.create_segment(&header, &batches)?
+        }
+        created => created?,
+    };
+    Ok(OpenTail { file, header, end_offset, last_batch })
 }
 
 /// Builds the content of a file that replaces the tail (the last used segment): the tail's valid

@@ -23,6 +23,7 @@ mod leader_priority;
 mod levels;
 mod member_cluster;
 mod meta_crash;
+mod no_inodes;
 mod node_cluster;
 mod node_examples;
 mod node_single;

@@ -347,6 +347,8 @@ described_enum! {
     LeftFilledDisk,
     /// a node started on a disk without free space
     StartedOnFullDisk,
+    /// a node started while another program had taken the inodes
+    StartedWithoutInodes,
     /// a follower had no room for the leader's entries or snapshot
     FollowerLackedRoom,
     /// a disk was so full that only large deletes were accepted

@@ -42,6 +42,9 @@ pub enum AddedFault {
         stays: Duration,
         /// Whether the program also takes what the node frees.
         keeps_filling: bool,
+        /// Whether it takes the inodes instead of the bytes.
+        #[serde(default)]
+        takes_inodes: bool,
     },
     /// A pack of values gets a flipped bit or some zeroes, or is cut short.
     RotPack { target: Target },

@@ -60,12 +60,14 @@ pub(super) fn add_space_limits(script: &mut Script) {
     });
     script.space.disk_bytes = disk_bytes.collect();
     script.space.quota_bytes = (rng.below(3) == 0).then(|| rng.log_uniform(64 << 10, 512 << 10));
+    let mut inode_rng = Rng::stream(plan.seed, "inodes", 0);
     for _ in 0..rng.log_uniform(0, 10) {
         let what = AddedFault::FillDisk {
             when: draw_moment(plan, &mut rng),
             lasts: plan.fault_phase,
             stays: rng.log_uniform_duration(Duration::from_secs(1), plan.fault_phase * 10),
             keeps_filling: rng.below(3) == 0,
+            takes_inodes: inode_rng.below(3) == 0,
         };
         let at = rng.uniform_duration(Duration::from_millis(1), plan.fault_phase);
         script.faults.push(Timed { at, what: what.into() });

@@ -19,6 +19,9 @@ use kv_service::admin::{AdminError, Class, LeaderProblem};
 use kv_service::internal::Fault;
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
+use raft_core::internal::{Shortage, shortage};
+
+const NO_SPACE: &str = "no-space";
 
 pub static JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub static PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
@@ -66,6 +69,7 @@ pub struct ProblemContext {
     pub leader_url: Option<String>,
     pub term: u64,
     pub revision: u64,
+    pub shortage: Option<Shortage>,
 }
 
 impl ProblemContext {
@@ -79,6 +83,7 @@ impl ProblemContext {
             leader_url: node.tls.leader_url(&status),
             term: status.core.term.0,
             revision: raft.store.revision(),
+            shortage: shortage(&raft.handle),
         }
     }
 }
@@ -181,7 +186,11 @@ impl Problem {
         self
     }
 
-    pub fn into_response(self, context: &ProblemContext, pretty: bool) -> Response {
+    pub fn into_response(mut self, context: &ProblemContext, pretty: bool) -> Response {
+        if let Some(why) = context.shortage.filter(|_| self.kind == NO_SPACE) {
+            self.detail =
+                format!("On {}, {why}: {}. Reads still work.", context.node_name, why.advice());
+        }
         let problem = ProblemJson {
             r#type: format!("urn:kv:{}", self.kind),
             title: self.title.to_owned(),
@@ -278,9 +287,10 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         ),
         Reason::NoSpace => Problem::new(
             StatusCode::INSUFFICIENT_STORAGE,
-            "no-space",
-            "the leader or too many followers have a full disk, or cannot write snapshots",
-            "Delete keys, large ones or many at once, or free some space. Reads still work.",
+            NO_SPACE,
+            "the leader or too many followers have no room on disk, or cannot write snapshots",
+            "Delete keys, large ones or many at once, or free some space. If a disk lacks inodes or \
+             is over a quota instead, GET /health on its node says so. Reads still work.",
         )
         .with_retry_after(5 * SECOND),
         Reason::Quota => Problem::new(

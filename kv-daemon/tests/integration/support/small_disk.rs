@@ -25,7 +25,7 @@ impl SmallDisk {
     fn try_mount(dir: &Path, megabytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(dir).expect("the mount point can be created");
         let script = format!(
-            "mount -t tmpfs -o size={megabytes}m none \"$0\" && echo && \
+            "mount -t tmpfs -o size={megabytes}m,nr_inodes=2000 none \"$0\" && echo && \
             while read size; do mount -o remount,size=$size none \"$0\"; done"
         );
         let mut unshare = Command::new("unshare");

@@ -262,6 +262,10 @@ impl Disk for EncryptedDisk {
         self.inner.file_system(dir)
     }
 
+    fn free_inodes(&self, dir: &str) -> Option<u64> {
+        self.inner.free_inodes(dir)
+    }
+
     fn used_bytes(&self, dir: &str) -> Option<u64> {
         self.inner.used_bytes(dir)
     }

@@ -143,6 +143,12 @@ impl Disk for SimulatedDisk {
         self.state().bytes_below_capacity()
     }
 
+    fn free_inodes(&self, _dir: &str) -> Option<u64> {
+        let state = self.state();
+        let (limit, is_reported) = state.inode_limit?;
+        is_reported.then(|| limit.saturating_sub(state.used_inodes()))
+    }
+
     fn used_bytes(&self, dir: &str) -> Option<u64> {
         Some(self.state().used_bytes(|path| {
             parent_dir(path) == dir && !path.ends_with(crate::storage::KEPT_SUFFIX)

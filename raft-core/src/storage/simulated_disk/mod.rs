@@ -222,6 +222,17 @@ impl SimulatedDisk {
         state.capacity_bytes = Some(state.used_bytes(|_| true).saturating_add(free_bytes));
     }
 
+    /// Lets another program take the free inodes. If it `keeps_taking`, removing a file frees none.
+    pub(crate) fn take_inodes(&self, keeps_taking: bool, is_reported: bool) {
+        let mut state = self.state();
+        state.inode_limit = Some((if keeps_taking { 0 } else { state.used_inodes() }, is_reported));
+    }
+
+    /// Ends the effect of [`SimulatedDisk::take_inodes`].
+    pub(crate) fn return_inodes(&self) {
+        self.state().inode_limit = None;
+    }
+
     /// Lets some files be created and grow even when the disk is full (see
     /// [`SimulatedDisk::set_free_bytes`]). `kind` selects these files:
     /// - `FileKind::Snapshot` exempts the snapshots.

@@ -40,6 +40,8 @@ pub(super) struct State {
     pub(super) free_bytes: Option<u64>,
     /// How many bytes all files may take together; `None`: no limit.
     pub(super) capacity_bytes: Option<u64>,
+    /// How many files the disk can hold, and whether it reports that; `None`: no limit.
+    pub(super) inode_limit: Option<(u64, bool)>,
     /// Lets some files grow even on a full disk. The disk tells only two groups of files apart:
     ///
     /// - `Some(FileKind::Snapshot)`: snapshots ignore the `free_bytes` limit.
@@ -108,6 +110,7 @@ impl State {
             planned_faults: Vec::new(),
             free_bytes: None,
             capacity_bytes: None,
+            inode_limit: None,
             exempt_kind: None,
             is_holding_syncs: false,
             has_direct_io: false,
@@ -162,7 +165,15 @@ impl State {
         if self.live.inode_by_path.contains_key(path) || self.live.dirs.contains(path) {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{path} exists")));
         }
+        if self.inode_limit.is_some_and(|(limit, _)| limit <= self.used_inodes()) {
+            return Err(disk_full_error());
+        }
         self.check_free_space(path)
+    }
+
+    /// Each name counts, as on tmpfs.
+    pub(super) fn used_inodes(&self) -> u64 {
+        self.live.inode_by_path.len() as u64
     }
 
     /// Counts and logs an operation like [`State::begin_op`], but ignores planned faults.

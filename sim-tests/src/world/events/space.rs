@@ -2,10 +2,11 @@
 //!
 //! After the faults, an operator deletes the large values, and the cluster has to find its way out:
 //! it must pass the final checks on the same disks. Other programs keep what they have taken, unless
-//! they took it while the node had no reserve.
+//! they took it while the node had no reserve, or took the inodes.
 
 use std::time::Duration;
 
+use raft_core::internal::{return_inodes, take_inodes};
 use raft_core::space::DiskReport;
 use raft_core::state_machine::SpacePriority;
 use raft_core::storage::disk::Disk;
@@ -26,30 +27,55 @@ pub(in crate::world) struct Filler {
     taken_bytes: u64,
     leaves_at: Time,
     keeps_filling: bool,
+    takes_inodes: bool,
     may_outlast_faults: bool,
 }
 
 impl<A: App> World<A> {
-    pub(super) fn fill_disk(&mut self, machine: Machine, stays: Duration, keeps_filling: bool) {
+    pub(super) fn fill_disk(
+        &mut self,
+        machine: Machine,
+        stays: Duration,
+        keeps_filling: bool,
+        takes_inodes: bool,
+    ) {
         let host = &mut self.hosts[machine];
         if host.filler.is_none() {
             let reserve =
                 host.disk.contents("wal/reserve.tmp").filter(|_| host.running().is_some());
-            let may_outlast_faults =
-                !keeps_filling && reserve.is_some_and(|it| RESERVE_BYTES <= it.len() as u64);
+            let may_outlast_faults = !keeps_filling
+                && !takes_inodes
+                && reserve.is_some_and(|it| RESERVE_BYTES <= it.len() as u64);
             let leaves_at = self.now + stays;
-            host.filler =
-                Some(Filler { taken_bytes: 0, leaves_at, keeps_filling, may_outlast_faults });
+            host.filler = Some(Filler {
+                taken_bytes: 0,
+                leaves_at,
+                keeps_filling,
+                takes_inodes,
+                may_outlast_faults,
+            });
             self.take_free_space(machine);
         }
     }
 
     fn take_free_space(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
-        if let Some((filler, free_bytes)) = host.filler.as_mut().zip(host.disk.free_bytes()) {
+        if let Some(filler) = host.filler.filter(|it| it.takes_inodes) {
+            // Not every file system counts its inodes.
+            take_inodes(&host.disk, filler.keeps_filling, self.plan.seed.is_multiple_of(2));
+        } else if let Some((filler, free_bytes)) = host.filler.as_mut().zip(host.disk.free_bytes())
+        {
             filler.taken_bytes += free_bytes;
             host.disk.resize(0);
         }
+    }
+
+    /// Whether a disk has room for everything that needs no new file.
+    pub(super) fn lacks_only_inodes(&self, machine: Machine) -> bool {
+        let host = &self.hosts[machine];
+        host.filler.is_some_and(|it| it.takes_inodes)
+            && !host.faults.is_disk_full
+            && host.disk.free_bytes() != Some(0)
     }
 
     fn add_free_space(&mut self, machine: Machine, bytes: u64) {
@@ -67,6 +93,9 @@ impl<A: App> World<A> {
             } else if filler.keeps_filling {
                 self.take_free_space(machine);
             }
+        }
+        if self.hosts[machine].filler.is_none() {
+            return_inodes(&self.hosts[machine].disk);
         }
         if self.hosts[machine].paused_until <= self.now {
             self.report_disk(machine);

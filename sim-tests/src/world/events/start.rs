@@ -26,6 +26,7 @@ use crate::checkers::invariants::quarantine::Quarantine;
 use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
+use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::{
     FormingProcess, Inbox, LogThread, Process, ProposedCluster, RunningNode, StartFlags,
@@ -120,8 +121,13 @@ impl<A: App> World<A> {
         if self.hosts[machine].has_first_program() {
             self.check_files_of_first_program(machine);
         }
+        let lacks_only_inodes = self.lacks_only_inodes(machine);
         let (storage, recovered) = match self.recover(machine, &dir) {
             Ok(opened) => opened,
+            Err(error @ StorageError::NoSpace { .. }) if lacks_only_inodes => {
+                return self
+                    .record_violation(Rule::I22, format!("{machine} cannot start: {error}"));
+            }
             Err(error) => return self.repair_or_exit(machine, dir, error),
         };
         let host = &mut self.hosts[machine];
@@ -183,6 +189,9 @@ impl<A: App> World<A> {
         }
         if had_no_space {
             self.marks.hit_added(AddedMark::StartedOnFullDisk);
+        }
+        if lacks_only_inodes {
+            self.marks.hit_added(AddedMark::StartedWithoutInodes);
         }
         let running = RunningNode {
             replica,

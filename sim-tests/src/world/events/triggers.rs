@@ -37,11 +37,17 @@ impl<A: App> World<A> {
                 AnyFault::Basic(Fault::DuringMove { step, role, effect, .. }) => {
                     (self.victim_during_move(machines_with_new_commands, step, role), effect)
                 }
-                AnyFault::Added(AddedFault::FillDisk { when, stays, keeps_filling, .. }) => {
+                AnyFault::Added(AddedFault::FillDisk {
+                    when,
+                    stays,
+                    keeps_filling,
+                    takes_inodes,
+                    ..
+                }) => {
                     if let Some(machine) = self.victim_of_filler(machines_with_new_commands, when) {
                         next_trigger -= 1;
                         self.take_trigger(next_trigger, machine);
-                        self.fill_disk(machine, stays, keeps_filling);
+                        self.fill_disk(machine, stays, keeps_filling, takes_inodes);
                     }
                     continue;
                 }
