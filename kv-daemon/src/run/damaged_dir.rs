@@ -20,12 +20,12 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_service::store::level::LEVEL_MAX;
+use raft_core::internal::is_volume;
 use raft_core::node::random_bits;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
@@ -298,21 +298,6 @@ fn can_be_renamed(path: &Path) -> bool {
         && rustix::fs::access(parent_of(path), rustix::fs::Access::WRITE_OK).is_ok()
         && !is_volume(path)
         && !FOLDERS.iter().any(|name| is_volume(&path.join(name)))
-}
-
-/// Whether `path` is a mount point, which cannot be renamed, or a link, which may lead to another disk.
-fn is_volume(path: &Path) -> bool {
-    let (Ok(own), Ok(parent)) = (fs::symlink_metadata(path), fs::metadata(parent_of(path))) else {
-        return false;
-    };
-    !own.is_dir() || own.dev() != parent.dev() || is_bind_mount(path)
-}
-
-/// A mount of the same file system has the device of its parent.
-fn is_bind_mount(path: &Path) -> bool {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let path = path.canonicalize().unwrap_or_default().to_string_lossy().replace(' ', r"\040");
-    mounts.lines().any(|line| line.split(' ').nth(4) == Some(&path))
 }
 
 fn replacement_path_of(path: &Path) -> PathBuf {

@@ -1,26 +1,17 @@
-//! Opens the data directory, and notices if it is moved or deleted.
+//! Opens the data directory.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
 
 use kv_service::store::level::LEVEL_MAX;
-use kv_service::store::shared::SharedStore;
-use raft_core::internal::is_deleted;
-use raft_core::node::{self as raft, Handle};
+use raft_core::node as raft;
 use raft_core::storage::Founding;
-use raft_core::storage::disk::Disk;
 use raft_core::storage::meta::{DataDir, Meta};
 
 use super::exit::{Exit, storage_error_exit};
-use super::{DamagedDir, StartupFiles, damaged_dir, run_blocking};
+use super::{DamagedDir, StartupFiles, damaged_dir};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::config::{Config, default_name};
 use crate::node::KvNode;
-use crate::node::ticks::next_tick;
-
-/// How often a running node checks that its data directory still exists.
-const DIR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tells the node the cluster of its directory, which it needs to answer while it reads the log.
 pub fn load_cluster(node: &KvNode, dir: &DataDir) -> Result<(), Exit> {
@@ -56,38 +47,6 @@ pub fn open_dir(
     };
     DataDir::open_up_to_level(disk, Some(&name), raft::random_bits(), LEVEL_MAX)
         .map_err(|error| storage_error_exit(&error))
-}
-
-/// Waits until somebody has moved or deleted the data directory, and returns the `Exit` for that case.
-/// The only voter does not exit after a deletion: it writes its files again.
-pub async fn wait_for_dir_loss(
-    disk: &Arc<dyn Disk>,
-    handle: &Handle<SharedStore>,
-) -> Result<Exit, Exit> {
-    loop {
-        next_tick(DIR_CHECK_INTERVAL).await;
-        let (files, has_others) =
-            (Arc::clone(disk), handle.status().core.membership.voters().len() != 1);
-        let (what, advice) =
-            match run_blocking(move || (files.is_moved(), has_others && is_deleted(&*files)))
-                .await?
-            {
-                (true, _) => (
-                    "moved or unmounted",
-                    "it has all data, so put it back, or name its new place with --data-dir",
-                ),
-                (_, true) => {
-                    ("deleted", "restart the node, and it will get the data from the other members")
-                }
-                _ => continue,
-            };
-        let dir = disk.display_path("");
-        let message = format!(
-            "the data directory {} was {what} while the node was running: {advice}",
-            dir.trim_end_matches('/')
-        );
-        return Ok(Exit { code: 15, message });
-    }
 }
 
 /// If sibling directories hold the data of other nodes, returns a hint with the flags that would

@@ -1,6 +1,7 @@
 //! Exit codes: which error ends the process with which code. `docs/configuration.md` lists them
 //! for operators.
 
+use raft_core::internal::is_wrong_place;
 use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;
 
@@ -56,6 +57,8 @@ pub(super) fn storage_error_exit(error: &StorageError) -> Exit {
         | StorageError::ShortSecret { .. } => 12,
         StorageError::Damage { .. } => DAMAGE_EXIT_CODE,
         StorageError::NewerFormat { .. } => 14,
+        // A service manager tries again, so the node starts once its volume is there.
+        StorageError::Io { .. } if is_wrong_place(error) => 15,
         StorageError::NoSpace { .. } | StorageError::Io { .. } | StorageError::Poisoned => 1,
     };
     Exit { code, message: error.to_string() }

@@ -12,7 +12,7 @@ use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
 
 use super::damaged_dir::open_kept_dir;
-use super::data_dir::{load_cluster, wait_for_dir_loss};
+use super::data_dir::load_cluster;
 use super::exit::{Exit, node_failure_exit, open_error_exit, storage_error_exit};
 use super::{DamagedDir, SharedRaftNode, repair, run_blocking};
 use crate::cluster::transport::levels::Program;
@@ -154,7 +154,6 @@ impl NodeTask {
         if let Some(failure) = &handle.status().failure {
             return Ok(node_failure_exit(failure));
         }
-        let watched_disk = Arc::clone(&disk);
         let failure = async {
             while let Some(event) = events.next().await {
                 if let NodeEvent::Failed(failure) = event {
@@ -174,7 +173,6 @@ impl NodeTask {
                 tokio::time::sleep(2 * compare::POLL_INTERVAL).await;
                 Ok(exit)
             }
-            exit = wait_for_dir_loss(&watched_disk, &handle) => exit,
         }
     }
 

@@ -12,6 +12,7 @@ use super::lock;
 use crate::consensus::event::RoleName;
 use crate::membership::Membership;
 use crate::storage::error::StorageError;
+use crate::storage::ownership::is_wrong_place;
 use crate::types::{LogPosition, NodeId, Term};
 
 /// How many events may wait for a listener. If more arrive, the oldest are dropped and counted.
@@ -76,7 +77,9 @@ pub enum NodeFailure {
 impl fmt::Display for NodeFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NodeFailure::Storage(error) if error.is_damage() => error.fmt(f),
+            NodeFailure::Storage(error) if error.is_damage() || is_wrong_place(error) => {
+                error.fmt(f)
+            }
             NodeFailure::Storage(error) => write!(f, "the disk failed: {error}"),
             NodeFailure::Restore(why) => {
                 write!(f, "the state could not be restored from its snapshot: {why}")

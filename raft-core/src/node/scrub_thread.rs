@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use super::events::NodeFailure;
 use super::handle::NodeShared;
 use super::{lock, worker};
 use crate::integrity::Acknowledged;
@@ -35,7 +36,11 @@ struct Unwritten {
 impl<S: StateMachine> NodeShared<S> {
     pub(crate) fn check_presence(&self) {
         let is_only_copy = lock(&self.status).core.membership.voters().len() == 1;
-        self.snapshots.get().inspect(|it| check_presence(it, &self.level_mark, is_only_copy));
+        if let Some(snapshots) = self.snapshots.get()
+            && let Err(error) = check_presence(snapshots, &self.level_mark, is_only_copy)
+        {
+            self.fail(NodeFailure::Storage(error));
+        }
     }
 }
 

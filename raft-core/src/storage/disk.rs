@@ -5,7 +5,9 @@
 //! simulated disk, which in a crash may lose anything that was not synced in this way.
 
 mod open_file;
+pub(crate) mod volume;
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -34,6 +36,9 @@ static ZEROES: [u8; 1 << 20] = [0; 1 << 20];
 
 /// See [`DiskFile::set_label`].
 type Label = [u8; 32];
+
+/// The device and the inode of a file or folder.
+pub(super) type FileIdentity = (u64, u64);
 
 /// A data directory.
 pub trait Disk: Send + Sync + 'static {
@@ -78,6 +83,16 @@ pub trait Disk: Send + Sync + 'static {
     #[doc(hidden)]
     fn is_moved(&self) -> bool {
         false
+    }
+    /// Tells a file or folder from another that has taken its path; `None` if there is none.
+    #[doc(hidden)]
+    fn identity(&self, path: &str) -> Option<FileIdentity> {
+        self.open(path).ok().map(|file| (0, file.inode().unwrap_or_default()))
+    }
+    /// Whether a folder is a mount point or a link; `None` if this disk never has any.
+    #[doc(hidden)]
+    fn is_volume(&self, _dir: &str) -> Option<bool> {
+        None
     }
     /// An id of the file system that holds a folder, and its free bytes.
     #[doc(hidden)]
@@ -299,6 +314,8 @@ pub struct FileDisk {
     read_only: bool,
     /// The directory that `root` led to when it was opened or last made.
     opened: Arc<Mutex<Option<File>>>,
+    /// The files that this disk has created and never linked, with their inodes.
+    unlinked_files: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
 impl FileDisk {
@@ -307,13 +324,14 @@ impl FileDisk {
         let root = root.into();
         create_dir_durably(&root)?;
         let opened = Arc::new(Mutex::new(File::open(&root).ok()));
-        Ok(FileDisk { root, read_only: false, opened })
+        Ok(FileDisk { root, read_only: false, opened, unlinked_files: Arc::default() })
     }
 
     /// Opens the directory `root` read-only: it can be read and locked, and every write
     /// fails. Also works if the file system is mounted read-only.
     pub fn read_only(root: impl Into<PathBuf>) -> FileDisk {
-        FileDisk { root: root.into(), read_only: true, opened: Arc::default() }
+        let (opened, unlinked_files) = Default::default();
+        FileDisk { root: root.into(), read_only: true, opened, unlinked_files }
     }
 
     /// Like [`FileDisk::open`], with an error that names the directory, and what the disk lacks.
@@ -372,8 +390,9 @@ impl Disk for FileDisk {
         self.check_writable()?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create_new(true).mode(FILE_MODE);
-        let file = options.open(self.full_path(path))?;
-        Ok(Box::new(OpenFile::new(file)))
+        let file = OpenFile::new(options.open(self.full_path(path))?);
+        lock(&self.unlinked_files).extend(file.inode().map(|inode| (path.to_owned(), inode)));
+        Ok(Box::new(file))
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
@@ -384,30 +403,45 @@ impl Disk for FileDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
-        fs::rename(self.full_path(from), self.full_path(to))
+        fs::rename(self.full_path(from), self.full_path(to))?;
+        let mut files = lock(&self.unlinked_files);
+        files.remove(to);
+        let inode = files.remove(from);
+        files.extend(inode.map(|inode| (to.to_owned(), inode)));
+        Ok(())
     }
 
     fn link(&self, from: &str, to: &str) -> io::Result<()> {
         self.check_writable()?;
-        fs::hard_link(self.full_path(from), self.full_path(to))
+        let inode = lock(&self.unlinked_files).remove(from);
+        fs::hard_link(self.full_path(from), self.full_path(to)).inspect_err(|error| {
+            // After another error, a file system of the network may have made the link all the same.
+            if error.kind() == io::ErrorKind::CrossesDevices {
+                lock(&self.unlinked_files).extend(inode.map(|inode| (from.to_owned(), inode)));
+            }
+        })
     }
 
     /// A large file is truncated step by step before it is removed: freeing hundreds of megabytes
     /// at once blocks a file system, and every sync on it, for tens of milliseconds. First the file
     /// is renamed to a temporary name, and the rename is synced. So after a crash, a partly
-    /// truncated file is not mistaken for a complete file. A file that has another name, such as a
-    /// segment that is also a pack, is not truncated.
+    /// truncated file is not mistaken for a complete file.
+    ///
+    /// That would destroy a file that has another name, and some file systems report one link for
+    /// every file. So a file is truncated only if this disk has created it and never linked it.
     fn remove(&self, path: &str) -> io::Result<()> {
         self.check_writable()?;
         let full_path = self.full_path(path);
-        let mut bytes_left = fs::symlink_metadata(&full_path)?.len();
-        if bytes_left <= BYTES_PER_SYNC {
+        let inode = lock(&self.unlinked_files).remove(path);
+        let metadata = fs::symlink_metadata(&full_path)?;
+        let mut bytes_left = metadata.len();
+        if bytes_left <= BYTES_PER_SYNC || inode != Some(metadata.ino()) {
             return fs::remove_file(full_path);
         }
+        let file = OpenOptions::new().write(true).open(&full_path)?;
         let temporary = self.full_path(&format!("{path}.tmp"));
         fs::rename(full_path, &temporary)?;
         self.sync_dir(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
-        let file = OpenOptions::new().write(true).open(&temporary)?;
         while BYTES_PER_SYNC < bytes_left && file.metadata()?.nlink() == 1 {
             bytes_left -= BYTES_PER_SYNC;
             file.set_len(bytes_left)?;
@@ -496,6 +530,14 @@ impl Disk for FileDisk {
         })
     }
 
+    fn identity(&self, path: &str) -> Option<FileIdentity> {
+        fs::metadata(self.full_path(path)).ok().map(|it| (it.dev(), it.ino()))
+    }
+
+    fn is_volume(&self, dir: &str) -> Option<bool> {
+        Some(volume::is_volume(&self.full_path(dir)))
+    }
+
     fn file_system(&self, dir: &str) -> Option<(u64, u64)> {
         let stats =
             rustix::fs::statvfs(self.full_path(dir)).or_else(|_| rustix::fs::statvfs(&self.root));
@@ -579,6 +621,28 @@ mod tests {
         disk.create("a").unwrap().write_at(2 * BYTES_PER_SYNC, &[7]).unwrap();
         disk.link("a", "b").and_then(|()| disk.remove("a")).unwrap();
         assert_eq!(disk.open("b").unwrap().len().unwrap(), 2 * BYTES_PER_SYNC + 1);
+    }
+
+    /// The count of links is 1 here, as it always is on sshfs. An open file stands for the other name.
+    #[test]
+    fn only_a_file_that_was_never_linked_is_truncated() {
+        let dir = tempfile::tempdir().unwrap();
+        let [disk, earlier_process] = [(); 2].map(|()| FileDisk::open(dir.path()).unwrap());
+        let create = |disk: &FileDisk, path| {
+            let mut file = disk.create("new").unwrap();
+            file.write_at(2 * BYTES_PER_SYNC, &[7])
+                .and_then(|()| disk.rename("new", path))
+                .unwrap();
+            file
+        };
+        let files =
+            [create(&disk, "plain"), create(&disk, "linked"), create(&earlier_process, "old")];
+        disk.link("linked", "link").unwrap();
+        for path in ["plain", "linked", "link", "old"] {
+            disk.remove(path).unwrap();
+        }
+        let is_whole = files.map(|it| it.len().unwrap() == 2 * BYTES_PER_SYNC + 1);
+        assert_eq!(is_whole, [false, true, true]);
     }
 
     #[test]

@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::disk::Disk;
 use super::error::StorageError;
-use super::meta::{self, LOCK_FILE, META_FILE, Meta, format_of_level};
+use super::meta::{LOCK_FILE, META_FILE, Meta, format_of_level};
+use super::ownership::OwnDisk;
 use super::salvage;
 use super::snapshot::SNAPSHOT_DIR;
 use crate::level::LevelReport;
 use crate::types::NodeId;
-use crate::values::lock;
 
 /// Reads and raises the prepared level of a [`DataDir`](super::meta::DataDir). Clones share it.
 #[derive(Clone)]
@@ -25,22 +25,19 @@ pub struct LevelMark(Arc<Shared>);
 struct Shared {
     node_id: NodeId,
     /// META as it is on the disk; `None` once the directory is closed.
-    stored: Mutex<Option<(Arc<dyn Disk>, Meta)>>,
+    stored: Mutex<Option<(Arc<OwnDisk>, Meta)>>,
     /// A copy of the level in `stored`, which can be read without waiting for the disk.
     prepared: AtomicU32,
     level_max: AtomicU32,
-    /// Held besides that of the directory, whose file was deleted.
-    new_lock: Mutex<Option<Box<dyn Send + Sync>>>,
 }
 
 impl LevelMark {
-    pub(super) fn new(disk: Arc<dyn Disk>, meta: Meta, level_max: u32) -> LevelMark {
+    pub(super) fn new(disk: Arc<OwnDisk>, meta: Meta, level_max: u32) -> LevelMark {
         LevelMark(Arc::new(Shared {
             node_id: meta.node_id,
             prepared: AtomicU32::new(meta.prepared_level()),
             level_max: AtomicU32::new(level_max),
             stored: Mutex::new(Some((disk, meta))),
-            new_lock: Mutex::default(),
         }))
     }
 
@@ -85,15 +82,16 @@ impl LevelMark {
         Ok(changed)
     }
 
-    /// Writes META again if it is damaged, missing or another one, and then returns the damage.
+    /// Writes META again if it is damaged, missing or outdated, and then returns the damage.
     pub(super) fn scrub(&self) -> Option<StorageError> {
         let stored = self.lock();
-        let (disk, meta) = stored.as_ref()?;
+        let (own_disk, meta) = stored.as_ref()?;
+        let disk: &dyn Disk = &**own_disk;
         let wrong = |found| {
             StorageError::damage(disk.display_path(META_FILE), 0, "this node's identity", found)
         };
         let found =
-            disk.prepare_scrub(META_FILE).and_then(|()| Meta::load_up_to_level(&**disk, u32::MAX));
+            disk.prepare_scrub(META_FILE).and_then(|()| Meta::load_up_to_level(disk, u32::MAX));
         let damage = match found {
             // An update that has failed may have stored its higher format.
             Ok(Some(found))
@@ -103,31 +101,36 @@ impl LevelMark {
             }
             Ok(Some(_)) => wrong("another one"),
             // A directory that is being deleted is left alone.
-            Ok(None) if salvage::segments(&**disk).ok()?.is_empty() => return None,
+            Ok(None) if salvage::segments(disk).ok()?.is_empty() => return None,
             Ok(None) => wrong("no such file"),
             Err(error) => Some(error).filter(StorageError::is_damage)?,
         };
-        meta.store(&**disk).ok().map(|()| damage)
+        own_disk.check().and_then(|()| meta.store(disk)).ok().map(|()| damage)
+    }
+
+    /// Calls `action`, unless the directory is closed. It stays open meanwhile.
+    pub(super) fn with_disk(
+        &self,
+        action: impl FnOnce(&OwnDisk) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        self.lock().as_ref().map_or(Ok(()), |(disk, _)| action(disk))
     }
 
     /// Makes the directory, LOCK, META and the folder of snapshots again if they are gone, and returns
     /// their names. Does nothing once the directory is closed.
     pub(super) fn remake_missing(&self) -> Result<Vec<&'static str>, StorageError> {
         let (stored, mut remade) = (self.lock(), Vec::new());
-        let Some((disk, meta)) = stored.as_ref() else { return Ok(remade) };
+        let Some((own_disk, meta)) = stored.as_ref() else { return Ok(remade) };
+        let disk: &dyn Disk = &**own_disk;
         let lacks_meta = disk.lacks(META_FILE);
         if lacks_meta {
             disk.create_dir("").map_err(disk.error_mapper("create", ""))?;
         }
-        // A disk whose locks need no file refuses, since this process has the lock.
-        if disk.lacks(LOCK_FILE)
-            && let Ok(new_lock) = meta::lock(&**disk)
-        {
-            *lock(&self.0.new_lock) = Some(new_lock);
+        if own_disk.remake_lock() {
             remade.push(LOCK_FILE);
         }
         if lacks_meta {
-            meta.store(&**disk)?;
+            meta.store(disk)?;
             remade.push(META_FILE);
         }
         if disk.list("").is_ok_and(|names| !names.iter().any(|it| it == SNAPSHOT_DIR)) {
@@ -139,11 +142,10 @@ impl LevelMark {
     }
 
     pub(super) fn close(&self) {
-        *self.lock() = None;
-        *lock(&self.0.new_lock) = None;
+        self.lock().take().inspect(|(disk, _)| disk.close());
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Arc<dyn Disk>, Meta)>> {
+    fn lock(&self) -> MutexGuard<'_, Option<(Arc<OwnDisk>, Meta)>> {
         self.0.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -30,6 +30,7 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::format::{u32_at, u64_at};
 use super::level_mark::LevelMark;
+use super::ownership::{self, OwnDisk};
 use super::packs::{self, PACK_DIR};
 use super::segment::{WAL_DIR, is_temporary};
 use super::snapshot::{self, SNAPSHOT_DIR};
@@ -52,13 +53,13 @@ pub const KEY_FILE: &str = "KEY";
 const MAGIC: &[u8; 8] = b"RAFTMETA";
 const HEADER_BYTES: usize = 40;
 const CRC_BYTES: usize = 4;
+const FILE_BYTES_MAX: usize = HEADER_BYTES + STORED_NAME_BYTES_MAX + CRC_BYTES;
 
 /// An open data directory, locked for this process until it is dropped.
 pub struct DataDir {
     disk: Arc<dyn Disk>,
     meta: Meta,
     level_mark: LevelMark,
-    _lock: Box<dyn Send + Sync>,
 }
 
 /// The identity of the node that owns a data directory.
@@ -83,7 +84,7 @@ impl DataDir {
     /// Fails if the directory is in use ([`StorageError::Locked`]), or if the stored node name is
     /// not `wanted_name` ([`StorageError::WrongName`]). Also fails if META is damaged, has a newer
     /// format, or is missing although a log or a snapshot exists. A new name is refused if it is
-    /// empty or too long.
+    /// empty or too long. So is a folder that belongs to another node, or whose volume is missing.
     pub fn open(
         disk: Arc<dyn Disk>,
         wanted_name: Option<&str>,
@@ -106,6 +107,7 @@ impl DataDir {
         let meta = match stored {
             Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
+                ownership::check_before_first_use(&*disk, wanted_name)?;
                 refuse_if_meta_is_lost(&*disk)?;
                 let name =
                     wanted_name.map_or_else(|| NodeId(new_node_id).to_string(), str::to_owned);
@@ -113,6 +115,8 @@ impl DataDir {
                 Meta::create(&name, new_node_id)
             }
         };
+        let own_disk = Arc::new(OwnDisk::open(disk, lock, &meta)?);
+        let disk: Arc<dyn Disk> = own_disk.clone();
         // Write META even if it exists, to be sure that it is durable. The previous process may
         // have died after it renamed the file but before it synced the directory. A power loss
         // could then still undo the rename, after this node has voted under that identity. Reading
@@ -124,8 +128,12 @@ impl DataDir {
             }
             result => result?,
         }
-        let level_mark = LevelMark::new(Arc::clone(&disk), meta.clone(), level_max);
-        Ok(DataDir { disk, meta, level_mark, _lock: lock })
+        // Before another new node can write to the same volume.
+        if meta.cluster.is_none() {
+            own_disk.claim_folders(true)?;
+        }
+        let level_mark = LevelMark::new(own_disk, meta.clone(), level_max);
+        Ok(DataDir { disk, meta, level_mark })
     }
 
     /// The disk that contains the directory.
@@ -162,7 +170,7 @@ impl DataDir {
 }
 
 impl Drop for DataDir {
-    /// Nothing may write META once the lock is released.
+    /// Releases the lock. Nothing may write META afterwards.
     fn drop(&mut self) {
         self.level_mark.close();
     }
@@ -192,7 +200,7 @@ impl Meta {
         if is_encrypted(disk)? {
             return Err(StorageError::Encrypted { file: disk.display_path(KEY_FILE) });
         }
-        let bytes = disk.read_small(META_FILE, HEADER_BYTES + STORED_NAME_BYTES_MAX + CRC_BYTES)?;
+        let bytes = disk.read_small(META_FILE, FILE_BYTES_MAX)?;
         let (file, format_max) = (disk.display_path(META_FILE), format_of_level(level_max));
         let meta = bytes.map(|bytes| Meta::decode(&bytes, &file, format_max)).transpose();
         // An encrypted file loses its length with its head page.
@@ -304,14 +312,25 @@ pub fn is_encrypted(disk: &dyn Disk) -> Result<bool, StorageError> {
 
 /// Locks a data directory. The lock is held until the result is dropped.
 pub fn lock(disk: &dyn Disk) -> Result<Box<dyn Send + Sync>, StorageError> {
-    let result = disk.lock(LOCK_FILE, &format!("{}\n", process::id()));
+    let result = disk.lock(LOCK_FILE, &lock_note());
     result.map_err(|error| match super::error::is_no_space(&error) {
         true => disk.error_mapper("create", LOCK_FILE)(error),
         false => lock_error(disk.display_path(LOCK_FILE), error),
     })
 }
 
-fn lock_error(file: String, error: io::Error) -> StorageError {
+/// What this process writes into the lock file.
+pub(super) fn lock_note() -> String {
+    format!("{}\n", process::id())
+}
+
+/// The id and the name in META, if that is intact.
+pub(super) fn stored_node(disk: &dyn Disk) -> Option<(NodeId, String)> {
+    let bytes = disk.read_small(META_FILE, FILE_BYTES_MAX).ok()??;
+    Meta::decode(&bytes, META_FILE, u32::MAX).ok().map(|meta| (meta.node_id, meta.name))
+}
+
+pub(super) fn lock_error(file: String, error: io::Error) -> StorageError {
     if error.kind() != io::ErrorKind::WouldBlock {
         return StorageError::io(file, "lock", error);
     }
@@ -356,15 +375,19 @@ pub(super) fn find_data_file(disk: &dyn Disk) -> Result<Option<String>, StorageE
     }
 }
 
+/// Whether a node gives its files such a name. A volume brings others along, such as `lost+found`.
+pub(super) fn is_data_file(name: &str) -> bool {
+    let is_log = name.strip_suffix(".log").is_some_and(|it| it.parse::<u64>().is_ok());
+    is_log || is_temporary(name) || snapshot::is_own_file(name) || packs::is_own_file(name)
+}
+
 fn find_log_or_snapshot(disk: &dyn Disk) -> Result<Option<String>, StorageError> {
-    // A mounted volume brings other names along, such as `lost+found`.
-    let is_ours = |name: &&String| {
-        let is_log = name.strip_suffix(".log").is_some_and(|it| it.parse::<u64>().is_ok());
-        is_log || is_temporary(name) || snapshot::is_own_file(name) || packs::is_own_file(name)
-    };
     for dir in [WAL_DIR, SNAPSHOT_DIR, PACK_DIR] {
-        if let Some(name) =
-            disk.list(dir).map_err(disk.error_mapper("list", dir))?.iter().find(is_ours)
+        if let Some(name) = disk
+            .list(dir)
+            .map_err(disk.error_mapper("list", dir))?
+            .iter()
+            .find(|it| is_data_file(it))
         {
             return Ok(Some(format!("{dir}/{name}")));
         }

@@ -17,6 +17,7 @@
 //! scrub     finds damage in a running node   salvage   reads what is left of a damaged log
 //! trust     tells an old copy of the disk    rebuild   replaces a damaged log
 //! presence  notices deleted files            shortage  what a disk with free bytes lacks
+//! ownership refuses to change the files of others
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -31,6 +32,7 @@ pub mod format;
 mod founding;
 mod level_mark;
 pub mod meta;
+pub(crate) mod ownership;
 #[doc(hidden)]
 pub mod packs;
 pub(crate) mod presence;

@@ -7,23 +7,31 @@ use super::disk::Disk;
 use super::error::StorageError;
 use super::format::PAGE;
 use super::meta::META_FILE;
+use super::ownership::{OwnDisk, refusal};
 use super::salvage;
 use super::segment::{open_segment, segment_path};
 use super::snapshot::{self, SnapshotStore};
 use crate::integrity::FileId;
 
 /// Whether somebody has deleted both the identity and the log.
-pub fn is_deleted(disk: &dyn Disk) -> bool {
+fn is_deleted(disk: &dyn Disk) -> bool {
     disk.lacks(META_FILE) && salvage::segments(disk).is_ok_and(|it| it.is_empty())
 }
 
-/// Checks all files. A directory that [is deleted](is_deleted) as a whole is made again only if
-/// `is_only_copy`: otherwise the node should end, and come back as a new one. One that was moved is
-/// whole where it is, and must stay so.
-pub fn check_presence(snapshots: &SnapshotStore, meta: &LevelMark, is_only_copy: bool) {
+/// Checks all files. After an error the node has to stop, because the directory is not its own any more.
+/// One that was deleted as a whole is made again only if `is_only_copy`: otherwise the node should come
+/// back as a new one.
+pub fn check_presence(
+    snapshots: &SnapshotStore,
+    meta: &LevelMark,
+    is_only_copy: bool,
+) -> Result<(), StorageError> {
     let (disk, findings) = (snapshots.disk(), snapshots.findings());
-    if disk.is_moved() || !is_only_copy && is_deleted(disk) {
-        return;
+    meta.with_disk(OwnDisk::check)?;
+    if !is_only_copy && is_deleted(disk) {
+        let why = "it was deleted while the node was running. Restart the node, and it will get the \
+                   data from the other members";
+        return Err(refusal(disk, "", why));
     }
     let remade = meta.remake_missing();
     findings
@@ -39,6 +47,11 @@ pub fn check_presence(snapshots: &SnapshotStore, meta: &LevelMark, is_only_copy:
         }
     }
     snapshots.packs().inspect(|packs| packs.report_missing());
+    let has_all_files = !findings.has_any()
+        && snapshots.packs().is_none_or(|packs| packs.store().table().wanted.is_empty());
+    let claimed = meta.with_disk(|disk| disk.claim_folders(has_all_files));
+    findings.note_attempt("mark its folders", claimed.err().map(|it| it.to_string()));
+    Ok(())
 }
 
 fn check_file(snapshots: &SnapshotStore, file: FileId) -> Result<(), StorageError> {

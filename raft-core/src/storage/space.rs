@@ -84,6 +84,8 @@ impl ReserveJob {
             return Ok(());
         }
         let mut file = self.disk.open(RESERVE_PATH).or_else(|_| self.disk.create(RESERVE_PATH))?;
+        // This fails if the folder is not the node's own.
+        self.disk.create_dir(WAL_DIR)?;
         let offset = file.len()?.min(self.old_bytes);
         if !file.try_allocate(self.bytes) {
             file.write_zeroes_in_steps(offset, self.bytes - offset, rest)?;

@@ -27,9 +27,9 @@ use self::cipher::Salt;
 use self::file::EncryptedFile;
 pub use self::file::{HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use self::key_file::KeyFile;
-use super::disk::{Disk, DiskFile};
+use super::disk::{Disk, DiskFile, FileIdentity};
 use super::error::StorageError;
-use super::meta::{self, KEY_FILE};
+use super::meta::{self, KEY_FILE, LOCK_FILE};
 use super::salvage;
 use crate::values::lock;
 
@@ -202,7 +202,7 @@ impl Disk for EncryptedDisk {
         if is_key_file(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        self.inner.open(path).map(|inner| self.wrap_file(inner))
+        self.inner.open(path).map(|it| if path == LOCK_FILE { it } else { self.wrap_file(it) })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -256,6 +256,14 @@ impl Disk for EncryptedDisk {
 
     fn is_moved(&self) -> bool {
         self.inner.is_moved()
+    }
+
+    fn identity(&self, path: &str) -> Option<FileIdentity> {
+        self.inner.identity(path)
+    }
+
+    fn is_volume(&self, dir: &str) -> Option<bool> {
+        self.inner.is_volume(dir)
     }
 
     fn file_system(&self, dir: &str) -> Option<(u64, u64)> {

@@ -6,6 +6,7 @@
 //! are kept for that, but no longer than the log in memory keeps them.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io::ErrorKind;
 use std::num::NonZeroU32;
 
 use bytes::Bytes;
@@ -37,6 +38,8 @@ pub(super) struct RecentSegments {
     segments: VecDeque<RecentSegment>,
     /// The segment of the last batch. No earlier one is written again, not even by a start.
     current_sequence: u64,
+    /// Whether the file system has refused a link, or made one that looks like another file.
+    is_refused: bool,
 }
 
 pub(crate) struct RecentSegment {
@@ -56,7 +59,11 @@ impl Packs {
         if !self.store.may_link() {
             return;
         }
-        let RecentSegments { segments, current_sequence } = &mut *lock(&self.recent);
+        let RecentSegments { segments, current_sequence, is_refused: false } =
+            &mut *lock(&self.recent)
+        else {
+            return;
+        };
         *current_sequence = file.sequence;
         let mut offset = offset + BATCH_HEADER_BYTES as u64;
         for record in records {
@@ -87,7 +94,7 @@ impl Packs {
 
     /// Takes the oldest closed segment with entries up to `index`.
     pub(crate) fn take_closed_segment(&self, index: u64) -> Option<RecentSegment> {
-        let RecentSegments { segments, current_sequence } = &mut *lock(&self.recent);
+        let RecentSegments { segments, current_sequence, .. } = &mut *lock(&self.recent);
         let oldest = segments.front()?;
         let is_closed = oldest.file.sequence < *current_sequence;
         (is_closed && oldest.commands[0].0 <= index).then(|| segments.pop_front())?
@@ -122,10 +129,22 @@ impl Packs {
                 // The log is written past the cache, which may have outdated zeroes.
                 it.forget_cached();
             }
-            _ => return Ok(()),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::StorageFull) => {
+                return Ok(());
+            }
+            refused => {
+                let why = refused
+                    .err()
+                    .map_or("it looks like another file".to_owned(), |it| it.to_string());
+                log::info!(
+                    "values are copied from now on, because a segment cannot be linked: {why}"
+                );
+                *lock(&self.recent) = RecentSegments { is_refused: true, ..Default::default() };
+                return Ok(());
+            }
         }
         let mut table = self.store.table();
-        // The remover may have seen only one name, and be shortening the file.
+        // The remover may have begun before the link was made, and be shortening the file.
         if file.sequence <= table.removed_sequence {
             drop(table);
             return Ok(());

@@ -123,10 +123,14 @@ impl Packs {
                     .map_err(self.disk.error_mapper("remove", &path))?;
             }
         }
+        self.forget(number);
+        Ok(())
+    }
+
+    fn forget(&self, number: u32) {
         let mut table = self.store.table();
         table.linked_segments.retain(|_, linked| linked.pack != number);
         table.counts.file_bytes -= table.packs.remove(&number).map_or(0, |pack| pack.file_bytes);
-        Ok(())
     }
 
     /// Makes the store read from this directory, and forget any that it has used before.
@@ -176,6 +180,19 @@ pub(super) fn segments_without_index(store: &ValueStore) -> Vec<String> {
     let table = store.table();
     let packs = table.packs.iter().filter(|(_, pack)| pack.is_link && pack.was_scanned);
     packs.map(|(number, _)| path_of(*number, LINK_SUFFIX)).collect()
+}
+
+/// Fails if the file with this name has the intact header of a pack that is foreign or too new.
+pub(super) fn check_owner(
+    disk: &dyn Disk,
+    owner: FileOwner,
+    name: &str,
+) -> Result<(), StorageError> {
+    let path = format!("{PACK_DIR}/{name}");
+    let header =
+        number_of(name).and_then(|_| disk.read_small(&path, format::HEADER_BYTES - 1).ok()?);
+    let header = header.filter(|it| it.len() == format::HEADER_BYTES).unwrap_or_default();
+    format::check_header(&header, owner, &disk.display_path(&path)).map(drop)
 }
 
 /// Whether this is the name of a pack, finished or not.

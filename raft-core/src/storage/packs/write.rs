@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{INDEX_SUFFIX, PACK_DIR, PACK_SUFFIX, Packs, format, path_of};
+use super::{INDEX_SUFFIX, PACK_DIR, PACK_SUFFIX, Packs, SUFFIXES, format, path_of};
 use crate::storage::disk::{BYTES_PER_SYNC, DiskFile};
 use crate::storage::error::StorageError;
 use crate::values::table::{Pack, packed_bytes};
@@ -32,6 +32,8 @@ pub(super) struct NewPack {
     ids: Vec<ValueId>,
     value_bytes: u64,
     is_published: bool,
+    /// Whether somebody has put a file at `path` meanwhile, which has to stay.
+    is_name_taken: bool,
 }
 
 impl Packer {
@@ -95,16 +97,26 @@ impl Packer {
     }
 }
 
+impl Packs {
+    /// Somebody may have put files back that were missing at the start, so the table is not enough.
+    fn unused_number(&self) -> u32 {
+        loop {
+            let mut table = self.store.table();
+            table.last_pack = table.last_pack.wrapping_add(1);
+            let (number, is_listed) = (table.last_pack, table.packs.contains_key(&table.last_pack));
+            drop(table);
+            let has_file = |suffix: &&str| self.disk.identity(&path_of(number, suffix)).is_some();
+            if !is_listed && !SUFFIXES.iter().any(has_file) {
+                return number;
+            }
+        }
+    }
+}
+
 impl NewPack {
     pub fn create(packs: &Packs, suffix: &str) -> Result<NewPack, StorageError> {
-        let (disk, mut table) = (&packs.disk, packs.store.table());
-        let mut number = table.last_pack.wrapping_add(1);
-        while table.packs.contains_key(&number) {
-            number = number.wrapping_add(1);
-        }
-        table.last_pack = number;
-        let is_first = table.packs.is_empty();
-        drop(table);
+        let (disk, number) = (&packs.disk, packs.unused_number());
+        let is_first = packs.store.table().packs.is_empty();
         let path = path_of(number, suffix) + ".tmp";
         let file = match (!is_first).then(|| disk.create(&path)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
@@ -131,6 +143,7 @@ impl NewPack {
             ids: Vec::new(),
             value_bytes: 0,
             is_published: false,
+            is_name_taken: false,
         })
     }
 
@@ -151,6 +164,10 @@ impl NewPack {
         self.flush()?;
         self.sync()?;
         let disk = &self.packs.disk;
+        self.is_name_taken = disk.identity(&self.path).is_some();
+        if self.is_name_taken {
+            return Err(self.error("rename", io::ErrorKind::AlreadyExists.into()));
+        }
         let renamed = disk.rename(&format!("{}.tmp", self.path), &self.path);
         renamed.map_err(|error| self.error("rename", error))?;
         disk.sync_dir(PACK_DIR).map_err(disk.error_mapper("sync", PACK_DIR))?;
@@ -181,6 +198,10 @@ impl NewPack {
 
 impl Drop for NewPack {
     fn drop(&mut self) {
+        if self.is_name_taken {
+            let _ = self.packs.disk.remove(&format!("{}.tmp", self.path));
+            return self.packs.forget(self.number);
+        }
         // If the removal fails, the pack is collected like any other without live values.
         if self.is_published || self.packs.remove(self.number).is_err() {
             self.packs.store.table().pack_mut(self.number).is_being_written = false;

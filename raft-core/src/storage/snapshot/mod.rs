@@ -177,6 +177,11 @@ impl SnapshotStore {
         Ok(())
     }
 
+    /// Reads the header of the file with this name, if that is a snapshot.
+    pub(super) fn check_owner(&self, name: &str) -> Result<(), StorageError> {
+        parse_file_name(name).map_or(Ok(()), |position| self.meta(position).map(drop))
+    }
+
     /// Reads and checks the whole file: every CRC, the number of pieces, the digest of the records,
     /// and the digest of the whole body.
     pub fn verify(&self, position: LogPosition) -> Result<SnapshotMeta, StorageError> {

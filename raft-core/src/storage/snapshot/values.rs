@@ -30,6 +30,12 @@ impl SnapshotStore {
                 Err(error) => return Err(error),
             }
         }
+        // The packs that are gone may come back, so new ones get numbers far from theirs.
+        let mut table = store.table();
+        if let Some(missing) = table.wanted.first().filter(|_| table.packs.is_empty()) {
+            table.last_pack = 1 << 30 | crc32fast::hash(missing.as_bytes()) >> 2;
+        }
+        drop(table);
         Ok(found)
     }
 

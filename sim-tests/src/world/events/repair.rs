@@ -154,14 +154,23 @@ impl<A: App> World<A> {
         })
     }
 
+    /// What a node does every second: it looks for deleted files, and stops unless the others are its own.
+    pub(super) fn check_files(&mut self, machine: Machine) {
+        let Some(running) = self.hosts[machine].running() else { return };
+        if let Err(error) = check_presence(&running.snapshot_store, running.dir.level_mark(), false)
+        {
+            self.fail_process(machine, Exit::from_storage_error(&error));
+        }
+    }
+
     pub(in crate::world) fn step_scrubber(&mut self, machine: Machine) {
+        self.check_files(machine);
         let host = &mut self.hosts[machine];
         let is_faultless = !host.is_disk_damaged
             && !host.must_repair
             && !host.disk.has_lost_file()
             && host.disk.has_reliable_packs();
         let Some(running) = host.running_mut() else { return };
-        check_presence(&running.snapshot_store, running.dir.level_mark(), false);
         let pause = running.scrubber.as_mut().expect("the step was scheduled").step();
         match running.snapshot_store.findings().report().latest {
             Some(what) if is_faultless => {

@@ -1,0 +1,287 @@
+//! Tells whether one of the folders of a data directory is the node's own.
+//!
+//! A plain folder is its directory's, unless it has the files of another node. A *volume* (a mount
+//! point or a link) can be missing or be another one, so it has a *mark*: the empty file
+//! `OWNER-<name>-<id>`, which the running node keeps locked. The identity is in the file's name, so it
+//! can be read without the node's secret, and cannot rot. An operator accepts a blank volume by
+//! creating the file `OWNER` on it.
+//!
+//! Only volumes have a mark. So the bare mount point has none, even if it once held the node's files.
+
+use std::sync::Arc;
+
+use super::{FOLDERS, Lock, refusal};
+use crate::storage::disk::{Disk, FileIdentity};
+use crate::storage::error::StorageError;
+use crate::storage::meta::{self, META_FILE, Meta};
+use crate::storage::packs::{self, PACK_DIR};
+use crate::storage::segment::{WAL_DIR, open_segment, sequence_of};
+use crate::storage::snapshot::{FileOwner, SnapshotStore};
+use crate::types::{ClusterId, NodeId};
+
+const MARK: &str = "OWNER";
+
+/// Which file was locked, and the lock.
+type LockedMark = (Option<FileIdentity>, Lock);
+
+pub(super) struct Folder {
+    pub name: &'static str,
+    node: NodeId,
+    mark_name: String,
+    identity: Option<FileIdentity>,
+    is_volume: bool,
+    /// What the file of volumes says, or is about to say.
+    was_volume: Option<bool>,
+    /// Whether a mark shows that the folder is the right one, even if files are missing.
+    is_marked: bool,
+    /// An empty plain folder is not recorded, so that a blank volume can take its place.
+    is_used: bool,
+    /// Whether the marks and the record are as they should be.
+    pub is_claimed: bool,
+    locked_mark: Option<LockedMark>,
+}
+
+/// The changes that claim a folder.
+pub(super) struct Claim {
+    folder: &'static str,
+    /// The name of the mark, if the folder is a volume.
+    mark_name: Option<String>,
+    is_locked: bool,
+}
+
+impl Folder {
+    /// Fails unless the folder is the node's own, or may become so.
+    pub fn open(
+        disk: &Arc<dyn Disk>,
+        name: &'static str,
+        meta: &Meta,
+        was_volume: Option<bool>,
+    ) -> Result<Folder, StorageError> {
+        let (identity, is_volume) = (disk.identity(name), disk.is_volume(name) == Some(true));
+        let names = disk.list(name).map_err(disk.error_mapper("list", name))?;
+        let mark_name = format!("{MARK}-{}-{:016x}", printable(&meta.name), meta.node_id.0);
+        let has_files = names.iter().any(|it| meta::is_data_file(it));
+        let is_marked = names.iter().any(|it| *it == mark_name || it == MARK);
+        let mut folder = Folder {
+            name,
+            node: meta.node_id,
+            mark_name,
+            identity,
+            is_volume,
+            was_volume,
+            is_marked,
+            is_used: has_files || is_marked,
+            is_claimed: false,
+            locked_mark: None,
+        };
+        folder.check_marks(&**disk, &names)?;
+        if !is_marked && was_volume.is_some_and(|was_volume| was_volume || is_volume && !has_files)
+        {
+            let (path, mark) = (disk.display_path(name), disk.display_path(&folder.path_of(MARK)));
+            let why = match was_volume == Some(true) {
+                true => format!("it is not this node's volume, which has the file {}. Mount that at {path}", folder.mark_name),
+                false => "it is a blank volume, which hides this node's files. Unmount it, or copy them onto it".to_owned(),
+            };
+            let advice =
+                format!("If the files are lost for good, accept what is there with: touch {mark}");
+            return Err(refusal(&**disk, name, &format!("{why}. Nothing was changed. {advice}")));
+        }
+        // Forming removes the files that it finds. In a member, recovery checks them.
+        if meta.cluster.is_none() || !is_marked && is_volume {
+            folder.check_files(disk)?;
+        }
+        for file in names.iter().filter(|it| owner_of(it).is_some()) {
+            let lock = lock_mark(&**disk, &folder.path_of(file))?;
+            if *file == folder.mark_name {
+                folder.locked_mark = Some(lock);
+            }
+        }
+        Ok(folder)
+    }
+
+    pub fn check_before_change(
+        &mut self,
+        disk: &Arc<dyn Disk>,
+        path: &str,
+    ) -> Result<(), StorageError> {
+        self.is_used |= path != self.name;
+        self.check(disk, false)
+    }
+
+    /// Fails if the path has come to lead to another folder than the node's own or a copy of it.
+    pub fn check(&mut self, disk: &Arc<dyn Disk>, is_thorough: bool) -> Result<(), StorageError> {
+        let identity = disk.identity(self.name);
+        if identity != self.identity {
+            self.check_replaced(disk, identity.is_none())?;
+            self.identity = identity;
+        }
+        if self.is_volume && (is_thorough || !self.has_locked_mark(&**disk)) {
+            self.check_marks(&**disk, &disk.list(self.name).unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
+    /// What has to be done to claim the folder, if it is due.
+    pub fn claim(&mut self, disk: &dyn Disk, has_all_files: bool) -> Option<Claim> {
+        let is_locked = self.is_volume && self.has_locked_mark(disk);
+        self.locked_mark.take_if(|_| !is_locked);
+        let is_due = match self.is_claimed {
+            true => self.is_volume && !is_locked,
+            false => self.is_marked || has_all_files && (self.is_volume || self.is_used),
+        };
+        let mark_name = || self.is_volume.then(|| self.mark_name.clone());
+        is_due.then(|| Claim { folder: self.name, mark_name: mark_name(), is_locked })
+    }
+
+    pub fn record(&mut self, new_mark: Option<LockedMark>) {
+        self.was_volume = Some(self.is_volume);
+        self.locked_mark = new_mark.or(self.locked_mark.take());
+    }
+
+    pub fn recorded_kind(&self) -> Option<(&'static str, bool)> {
+        Some((self.name, self.was_volume?))
+    }
+
+    pub fn unlock(&mut self) {
+        self.locked_mark = None;
+    }
+
+    fn check_replaced(&mut self, disk: &Arc<dyn Disk>, is_gone: bool) -> Result<(), StorageError> {
+        let is_volume = disk.is_volume(self.name) == Some(true);
+        if is_gone && !is_volume && disk.lacks(META_FILE) {
+            // A link was deleted with the whole directory.
+            (self.is_volume, self.is_claimed) = (false, false);
+            return Ok(());
+        }
+        // A file system may give the same folder another number.
+        let is_same_volume = is_volume && !disk.lacks(&self.path_of(&self.mark_name));
+        let why = match (self.is_volume, is_volume) {
+            (false, false) => return self.check_files(disk),
+            (true, _) if is_same_volume => return Ok(()),
+            (true, _) => {
+                "its volume was unmounted or exchanged while the node was running. Mount it, and start the node again"
+            }
+            (false, true) => {
+                "a volume was mounted there while the node was running. Mount volumes before the node starts"
+            }
+        };
+        Err(refusal(&**disk, self.name, why))
+    }
+
+    /// Fails if another node has marked the folder. A node that has lost its directory comes back with
+    /// its name and a new id, and may claim the volume of its former self if that has no files.
+    fn check_marks(&self, disk: &dyn Disk, names: &[String]) -> Result<(), StorageError> {
+        let own_name = owner_of(&self.mark_name).map(|(name, _)| name);
+        let is_former_self = |name| Some(name) == own_name && self.was_volume != Some(true);
+        names.iter().try_for_each(|file| match owner_of(file) {
+            Some((name, found)) if found != self.node && !is_former_self(name) => {
+                let file = disk.display_path(&self.path_of(file));
+                Err(StorageError::ForeignNode { file, expected: self.node, found })
+            }
+            _ => Ok(()),
+        })
+    }
+
+    /// Fails if a file has the intact header of another node, of whichever cluster.
+    fn check_files(&self, disk: &Arc<dyn Disk>) -> Result<(), StorageError> {
+        let first_refusal = |cluster| {
+            let owner = FileOwner { cluster, node: self.node };
+            let is_foreign = |error: &StorageError| {
+                matches!(
+                    error,
+                    StorageError::ForeignCluster { .. } | StorageError::ForeignNode { .. }
+                )
+            };
+            disk.list(self.name).unwrap_or_default().iter().find_map(|file| {
+                match self.name {
+                    WAL_DIR => open_segment(&**disk, owner, sequence_of(file)?).err(),
+                    PACK_DIR => packs::check_owner(&**disk, owner, file).err(),
+                    _ => SnapshotStore::open_read_only(Arc::clone(disk), owner)
+                        .check_owner(file)
+                        .err(),
+                }
+                .filter(is_foreign)
+            })
+        };
+        // A file names its cluster when it refuses another.
+        let refusal = match first_refusal(ClusterId(0)) {
+            Some(StorageError::ForeignCluster { found, .. }) => first_refusal(found),
+            other => other,
+        };
+        refusal.filter(|it| matches!(it, StorageError::ForeignNode { .. })).map_or(Ok(()), Err)
+    }
+
+    fn has_locked_mark(&self, disk: &dyn Disk) -> bool {
+        let found = || disk.identity(&self.path_of(&self.mark_name));
+        self.locked_mark.as_ref().is_some_and(|(locked, _)| locked.is_some() && *locked == found())
+    }
+
+    fn path_of(&self, file: &str) -> String {
+        format!("{}/{file}", self.name)
+    }
+}
+
+impl Claim {
+    /// Makes ours the only mark of a volume, durably. Returns its lock, if that is new.
+    pub fn mark_volume(&self, disk: &dyn Disk) -> Result<Option<LockedMark>, StorageError> {
+        let Some(name) = &self.mark_name else { return Ok(None) };
+        let path = format!("{}/{name}", self.folder);
+        if disk.lacks(&path) {
+            disk.create(&path).map_err(disk.error_mapper("create", &path))?;
+        }
+        disk.sync_dir(self.folder).map_err(disk.error_mapper("sync", self.folder))?;
+        self.remove_other_marks(disk)?;
+        (!self.is_locked).then(|| lock_mark(disk, &path)).transpose()
+    }
+
+    /// Removes the operator's mark, that of a former self, and ours if the folder is no volume.
+    pub fn remove_other_marks(&self, disk: &dyn Disk) -> Result<(), StorageError> {
+        let mut names = disk.list(self.folder).map_err(disk.error_mapper("list", self.folder))?;
+        names.retain(|it| {
+            (it == MARK || owner_of(it).is_some()) && Some(it) != self.mark_name.as_ref()
+        });
+        for path in names.iter().map(|name| format!("{}/{name}", self.folder)) {
+            let removed = disk.remove(&path).and_then(|()| disk.sync_dir(self.folder));
+            removed.map_err(disk.error_mapper("remove", &path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a directory without META has the volume of a node that runs, or has another name. The files
+/// on it would count as the remains of this node, and be set aside.
+pub(in crate::storage) fn check_before_first_use(
+    disk: &dyn Disk,
+    wanted_name: Option<&str>,
+) -> Result<(), StorageError> {
+    for folder in FOLDERS.into_iter().filter(|it| disk.is_volume(it) == Some(true)) {
+        for file in disk.list(folder).map_err(disk.error_mapper("list", folder))? {
+            let (Some((found, _)), path) = (owner_of(&file), format!("{folder}/{file}")) else {
+                continue;
+            };
+            if let Some(wanted) = wanted_name.filter(|it| printable(it) != found) {
+                let (file, expected) = (disk.display_path(&path), wanted.to_owned());
+                return Err(StorageError::WrongName { file, expected, found: found.to_owned() });
+            }
+            lock_mark(disk, &path)?;
+        }
+    }
+    Ok(())
+}
+
+fn lock_mark(disk: &dyn Disk, path: &str) -> Result<LockedMark, StorageError> {
+    let lock = disk.lock(path, "");
+    Ok((disk.identity(path), lock.map_err(|it| meta::lock_error(disk.display_path(path), it))?))
+}
+
+/// The name and the id in a mark; `None` for any other file.
+fn owner_of(file: &str) -> Option<(&str, NodeId)> {
+    let (name, id) = file.strip_prefix(MARK)?.strip_prefix('-')?.rsplit_once('-')?;
+    Some((name, NodeId(u64::from_str_radix(id, 16).ok().filter(|_| id.len() == 16)?)))
+}
+
+/// A node's name as a part of a file's name.
+fn printable(name: &str) -> String {
+    let is_kept = |it: char| it.is_ascii_alphanumeric() || "-.".contains(it);
+    name.chars().take(64).map(|it| if is_kept(it) { it } else { '_' }).collect()
+}
