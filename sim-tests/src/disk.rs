@@ -8,6 +8,8 @@
 //! On an encrypted disk, the processes encrypt their files before they write them. So crashes and
 //! damage affect the encrypted bytes.
 
+pub(crate) mod mounts;
+
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,6 +27,7 @@ pub use raft_core::storage::simulated_disk::{
 use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
 use raft_core::values::{ValueId, ValueMessage};
 
+use self::mounts::Mounts;
 use crate::plan::{DiskError, DiskLatency, WrongFileOrigin};
 use crate::rng::Rng;
 
@@ -32,6 +35,7 @@ use crate::rng::Rng;
 #[derive(Clone)]
 pub struct MachineDisk {
     disk: SimulatedDisk,
+    mounts: Mounts,
     extras: Arc<Mutex<DiskExtras>>,
 }
 
@@ -112,19 +116,26 @@ impl MachineDisk {
             let decode = |stored: &[u8]| decrypt_file(SECRET, stored);
             disk.set_file_encoding(FileEncoding { header_bytes: HEADER_PAGE_BYTES, decode });
         }
-        MachineDisk { disk, extras: Arc::new(Mutex::new(extras)) }
+        MachineDisk { disk, mounts: Mounts::default(), extras: Arc::new(Mutex::new(extras)) }
     }
 
     /// The handle through which a newly started process uses this disk; see
     /// [`SimulatedDisk::start_process`].
     pub fn new_process_handle(&self) -> Result<Arc<dyn Disk>, StorageError> {
-        self.handle_for_copy(&self.disk)
+        self.with_encryption(self.mounts.wrap(self.disk.start_process()))
     }
 
     /// Like [`MachineDisk::new_process_handle`], but opens `copy`, a copy of this disk's contents.
     /// The handle encrypts if this disk is encrypted.
     pub fn handle_for_copy(&self, copy: &SimulatedDisk) -> Result<Arc<dyn Disk>, StorageError> {
-        let raw_handle = copy.start_process();
+        self.with_encryption(copy.start_process())
+    }
+
+    pub(crate) fn mounts(&self) -> &Mounts {
+        &self.mounts
+    }
+
+    fn with_encryption(&self, raw_handle: Arc<dyn Disk>) -> Result<Arc<dyn Disk>, StorageError> {
         match self.new_salt() {
             Some(salt_seed) => {
                 Ok(Arc::new(EncryptedDisk::open_with_seed(raw_handle, SECRET, salt_seed)?))
@@ -422,7 +433,11 @@ impl MachineDisk {
 
     /// The paths of all packs, finished or not.
     pub(crate) fn pack_paths(&self) -> Vec<String> {
-        self.disk.paths().into_iter().filter(|path| path.starts_with(PACK_DIR)).collect()
+        self.disk
+            .paths()
+            .into_iter()
+            .filter(|it| it.starts_with(PACK_DIR) && !it.contains("OWNER"))
+            .collect()
     }
 
     /// The sorted paths of the files of this kind that can be replaced. Such a file is durable,

@@ -463,6 +463,12 @@ described_enum! {
     CaughtUpWithoutDeletedValue,
     /// a segment of the log became a pack
     SegmentBecamePack,
+    /// a start refused a late volume or another node's folder
+    WrongFolderRefused,
+    /// a node stopped because one of its folders was exchanged
+    WrongFolderNoticed,
+    /// a node stopped because a second process had its directory
+    SecondProcessNoticed,
 }
 
 /// A bit set of the marks that one or more runs have hit.

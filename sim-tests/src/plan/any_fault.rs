@@ -116,6 +116,8 @@ pub enum Drill {
     Locks,
     /// An operator reserves places for members.
     Reservations,
+    /// A member's folder or directory is another one for a while.
+    Folders,
 }
 
 /// One of the two entries that change the voters.

@@ -21,5 +21,8 @@ pub(super) fn add_app_drills(script: &mut Script) {
             add(script, at, AddedFault::Drill { drill });
         }
     }
+    if Rng::stream(script.plan.seed, "folders", 0).below(4) == 0 {
+        add(script, at + Duration::from_micros(100), AddedFault::Drill { drill: Drill::Folders });
+    }
     script.faults.sort_by_key(|fault| fault.at);
 }

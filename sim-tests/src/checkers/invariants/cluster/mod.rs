@@ -188,6 +188,12 @@ impl<A: App> ClusterRules<A> {
                 let result = match exit {
                     // An older program refuses a directory that is prepared for a higher level.
                     Exit::NewerFormat(_) if view.has_older_program(machine) => Ok(()),
+                    // Its path leads to files that are not its own.
+                    Exit::Storage(_) | Exit::Foreign(_)
+                        if view.disk(machine).mounts().has_cover() =>
+                    {
+                        Ok(())
+                    }
                     _ => self.check_exit(machine, exit, has_wrong_file),
                 };
                 // `Locked` means that a second process found the data directory locked and exited.

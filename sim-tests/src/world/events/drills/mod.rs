@@ -6,6 +6,7 @@
 //! The steps of a story run the event loop themselves. They return `None` once a rule is broken.
 
 mod comparison;
+mod folders;
 mod hung_state;
 mod last_copy;
 mod lost_value;
@@ -59,6 +60,7 @@ impl<A: App> World<A> {
                     Drill::LoneCopy => self.drill_lone_copy()?,
                     Drill::RecentCopy => self.drill_recent_copy()?,
                     Drill::SecondCluster => self.drill_second_cluster()?,
+                    Drill::Folders => self.drill_folders()?,
                     Drill::HungState => self.drill_hung_state()?,
                     Drill::Priority => self.drill_priority()?,
                     Drill::LastCopy => self.drill_last_copy()?,

@@ -1,0 +1,158 @@
+//! Where the paths of a machine lead. The node's own files always stay on its own disk, where the
+//! checkers find them. A *cover* hides one folder or the whole directory behind another disk, as a
+//! missing volume, a wrong one, or another node's directory at the same path would.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raft_core::storage::disk::{Disk, DiskFile};
+use raft_core::storage::meta::LOCK_FILE;
+use raft_core::storage::simulated_disk::SimulatedDisk;
+
+pub(crate) const FOLDERS: [&str; 3] = ["wal", "snap", "values"];
+
+#[derive(Clone, Default)]
+pub(crate) struct Mounts(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// The folders that are volumes; `None` if the disk does not tell.
+    volumes: Option<Vec<&'static str>>,
+    cover: Option<Cover>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Cover {
+    /// Empty for the whole directory.
+    pub folder: &'static str,
+    pub disk: SimulatedDisk,
+    pub is_volume: bool,
+}
+
+/// A disk as a process sees it through the mounts.
+struct MountedDisk {
+    own: Arc<dyn Disk>,
+    mounts: Mounts,
+}
+
+impl Mounts {
+    /// Call this while no process runs.
+    pub fn set_volumes(&self, folders: Vec<&'static str>) {
+        self.state().volumes = Some(folders);
+    }
+
+    pub fn set_cover(&self, cover: Option<Cover>) {
+        self.state().cover = cover;
+    }
+
+    pub fn has_cover(&self) -> bool {
+        self.state().cover.is_some()
+    }
+
+    pub fn wrap(&self, own: Arc<dyn Disk>) -> Arc<dyn Disk> {
+        Arc::new(MountedDisk { own, mounts: self.clone() })
+    }
+
+    fn cover_of(&self, path: &str) -> Option<Cover> {
+        let covers = |it: &&Cover| it.folder.is_empty() || it.folder == folder_of(path);
+        self.state().cover.as_ref().filter(covers).cloned()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl MountedDisk {
+    fn at<T>(&self, path: &str, action: impl FnOnce(&dyn Disk) -> T) -> T {
+        match self.mounts.cover_of(path) {
+            Some(cover) => action(&cover.disk),
+            None => action(&*self.own),
+        }
+    }
+}
+
+impl Disk for MountedDisk {
+    fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
+        let folder = folder_of(path);
+        self.at(path, |disk| {
+            // A mount point exists before the node makes its folder.
+            if self.is_volume(folder) == Some(true) {
+                disk.create_dir(folder).and_then(|()| disk.sync_dir(""))?;
+            }
+            disk.create(path)
+        })
+    }
+
+    fn open(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
+        self.at(path, |disk| disk.open(path))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.at(to, |disk| disk.rename(from, to))
+    }
+
+    fn link(&self, from: &str, to: &str) -> io::Result<()> {
+        let device = |path| self.identity(folder_of(path)).map(|(device, _)| device);
+        match device(from) == device(to) {
+            true => self.at(to, |disk| disk.link(from, to)),
+            false => Err(io::ErrorKind::CrossesDevices.into()),
+        }
+    }
+
+    fn remove(&self, path: &str) -> io::Result<()> {
+        self.at(path, |disk| disk.remove(path))
+    }
+
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        self.at(dir, |disk| disk.list(dir))
+    }
+
+    fn create_dir(&self, dir: &str) -> io::Result<()> {
+        self.at(dir, |disk| disk.create_dir(dir))
+    }
+
+    fn sync_dir(&self, dir: &str) -> io::Result<()> {
+        self.at(dir, |disk| disk.sync_dir(dir))
+    }
+
+    fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
+        self.at(path, |disk| disk.lock(path, note))
+    }
+
+    fn identity(&self, path: &str) -> Option<(u64, u64)> {
+        match self.is_volume(folder_of(path)) {
+            // The simulated disk keeps no file for a lock, and no number for a folder.
+            Some(is_volume) if path == LOCK_FILE || FOLDERS.contains(&path) => {
+                let is_covered = self.mounts.cover_of(path).is_some();
+                Some((if is_covered { 2 } else { u64::from(is_volume) }, 0))
+            }
+            _ => self.at(path, |disk| disk.identity(path)),
+        }
+    }
+
+    fn is_volume(&self, dir: &str) -> Option<bool> {
+        let is_own_volume = self.mounts.state().volumes.as_ref()?.contains(&dir);
+        Some(self.mounts.cover_of(dir).map_or(is_own_volume, |it| it.is_volume))
+    }
+
+    fn display_path(&self, path: &str) -> String {
+        self.own.display_path(path)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.own.free_bytes()
+    }
+
+    fn free_inodes(&self, dir: &str) -> Option<u64> {
+        self.own.free_inodes(dir)
+    }
+
+    fn used_bytes(&self, dir: &str) -> Option<u64> {
+        self.own.used_bytes(dir)
+    }
+}
+
+fn folder_of(path: &str) -> &str {
+    path.split_once('/').map_or(path, |(folder, _)| folder)
+}
