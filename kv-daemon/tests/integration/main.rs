@@ -81,6 +81,7 @@ mod no_space;
 mod old_copies;
 mod open_by_mistake;
 mod openapi;
+mod own_files;
 mod own_writes;
 #[cfg(target_os = "linux")]
 mod partial_partition;

@@ -39,6 +39,7 @@ pub mod http;
 pub mod kv;
 pub mod load;
 pub mod members;
+pub mod mounts;
 #[cfg(target_os = "linux")]
 pub mod name_server;
 pub mod one_node;
