@@ -9,8 +9,8 @@ use bytes::Bytes;
 use crate::message::Message;
 use crate::storage::error::StorageError;
 use crate::storage::packs::{Packer, Packs};
-use crate::storage::salvage;
 use crate::storage::snapshot::SnapshotStore;
+use crate::storage::{release_kept_files, salvage};
 use crate::types::LogPosition;
 use crate::values::table::packed_bytes;
 use crate::values::{ValueId, ValueMessage, lock};
@@ -40,6 +40,8 @@ pub(crate) enum Upkeep {
     Collect(Vec<u32>),
     /// Remove the snapshots before this one.
     DropFallback(LogPosition),
+    /// Take the last copies of values from the files that a repair has kept.
+    SearchKept,
     /// Pack the values that do not wait for a snapshot.
     PackDue,
     /// Move the live values out of these packs.
@@ -77,7 +79,7 @@ impl ValueJob {
             }
             Task::Reread { ids, searches_logs } => {
                 ids.iter().for_each(|id| store.reread(*id));
-                packs.search_scanned();
+                packs.search(*searches_logs);
                 if *searches_logs {
                     salvage::supply_values(snapshots.disk(), snapshots.owner(), store);
                     let search_other_log = store.sources().search_other_log.clone();
@@ -108,15 +110,21 @@ impl Upkeep {
             Upkeep::Collect(empty) => {
                 let retired = snapshots.retire(|_| false);
                 store.sweep();
-                let removed = mem::take(empty).into_iter().map(|number| packs.remove(number));
+                let removed = mem::take(empty).into_iter().map(|number| packs.collect(number));
                 return removed.fold(retired, Result::and).map(|()| false);
             }
             Upkeep::DropFallback(newest) => {
-                snapshots.verify(*newest)?;
+                snapshots.verify_on_device(*newest)?;
                 return snapshots.retire(|position| position.index < newest.index).map(|()| false);
             }
+            Upkeep::SearchKept => {
+                release_kept_files(snapshots.disk(), packs)?;
+                store.table().has_kept_segments = false;
+                return Ok(false);
+            }
             Upkeep::PackDue => {
-                let table = store.table();
+                let mut table = store.table();
+                table.note_unlisted_copies();
                 let (pack_bytes, mut bytes) = (table.pack_bytes(), 0);
                 let fits = |id: &ValueId| {
                     let has_room = bytes < pack_bytes;

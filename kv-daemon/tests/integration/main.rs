@@ -63,6 +63,7 @@ mod join_cluster;
 mod join_with_data;
 mod kill_all;
 mod kill_leader;
+mod last_copies;
 mod late_members;
 mod leader_priority;
 mod load_check;

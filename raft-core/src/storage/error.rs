@@ -150,6 +150,19 @@ impl StorageError {
         }
     }
 
+    /// Makes the error of a full disk say how much space is needed, and for what.
+    pub(super) fn needing(self, bytes: u64, purpose: &str) -> StorageError {
+        let StorageError::NoSpace { file } = &self else { return self };
+        // Bytes would not help against another shortage.
+        if Shortage::split_off(file).is_some() {
+            return self;
+        }
+        let kibibytes = bytes.div_ceil(4096) * 4 + 8;
+        StorageError::NoSpace {
+            file: format!("{file}, which needs {kibibytes} KiB for {purpose},"),
+        }
+    }
+
     /// Whether bytes on the disk differ from what was written.
     pub fn is_damage(&self) -> bool {
         matches!(self, StorageError::Damage { .. })

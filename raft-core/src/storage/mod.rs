@@ -65,7 +65,7 @@ use self::format::{BATCH_HEADER_BYTES, Mismatch, RECORD_HEADER_BYTES, Record, Re
 pub use self::founding::Founding;
 pub use self::level_mark::LevelMark;
 use self::meta::Meta;
-pub(crate) use self::rebuild::{KEPT_SUFFIX, rebuild_log, remove_leftovers};
+pub(crate) use self::rebuild::{KEPT_SUFFIX, rebuild_log, release_kept_files, remove_leftovers};
 use self::records::{LogRecord, LogState, SNAPSHOTS_KEPT, STATE_BYTES_MIN};
 use self::recovery::{ExaminedLog, choose_snapshot, examine_log};
 #[doc(hidden)]

@@ -2,17 +2,23 @@
 //!
 //! The new segment skips a sequence number. So after a crash the log still counts as damaged until
 //! the last old segment is gone, and the next repair finds everything in the new one.
+//!
+//! The old files are kept under other names, which takes no further space. They are removed for their
+//! room only when the snapshot and all its values were read, or when the node has searched them.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use super::disk::Disk;
 use super::error::StorageError;
 use super::format::PAGE;
+use super::packs::Packs;
 use super::records::{LogRecord, LogState};
 use super::segment::{WAL_DIR, is_temporary, segment_path};
 use super::snapshot::{self, SNAPSHOT_DIR, SnapshotStore};
 use super::wal::BatchEncoder;
 use super::{StorageOptions, apply_and_encode, packs, salvage};
+use crate::types::LogPosition;
 use crate::write::RecoveredState;
 
 /// Ends the names of the files that the last repair has replaced. Only lost values are read from them.
@@ -23,14 +29,12 @@ const FREE_PER_KEPT_BYTE: u64 = 8;
 
 const BATCH_BYTES: u64 = 256 << 10;
 
-/// Makes room for a repair: removes the reserve, unfinished files, and what an earlier one has kept.
+/// Makes room for a repair: removes the reserve and unfinished files.
 pub(crate) fn remove_leftovers(disk: &dyn Disk) -> Result<(), StorageError> {
     for dir in [WAL_DIR, SNAPSHOT_DIR] {
         disk.create_dir(dir).map_err(disk.error_mapper("create", dir))?;
         for name in disk.list(dir).map_err(disk.error_mapper("list", dir))? {
-            let is_unfinished =
-                is_temporary(&name) || snapshot::is_own_file(&name) && name.ends_with(".tmp");
-            if is_unfinished || name.trim_end_matches(".tmp").ends_with(KEPT_SUFFIX) {
+            if is_temporary(&name) || snapshot::is_own_file(&name) && name.ends_with(".tmp") {
                 let path = format!("{dir}/{name}");
                 disk.remove_if_exists(&path).map_err(disk.error_mapper("remove", &path))?;
             }
@@ -49,6 +53,15 @@ pub(crate) fn rebuild_log(
     log: RecoveredState,
 ) -> Result<(), StorageError> {
     remove_leftovers(&**disk)?;
+    // This reads all values, so it is done only if a file depends on it.
+    let is_whole = LazyCell::new(|| match log.log_start {
+        LogPosition::ORIGIN => Ok(true),
+        position => snapshots.is_whole(position),
+    });
+    let kept_earlier = kept_files(&**disk)?;
+    if !kept_earlier.is_empty() && (*is_whole).clone()? {
+        remove_kept(&**disk, kept_earlier)?;
+    }
     let old_segments = salvage::segments(&**disk)?;
     let mut factory = options.segment_factory(Arc::clone(disk), snapshots.owner());
     let mut header =
@@ -76,16 +89,16 @@ pub(crate) fn rebuild_log(
     encoder.add_next_batch(&[state.batch_state_record().encode()]);
     encoder.add_proof_batch();
     header.length = (encoder.batches.len() + 2 * PAGE) as u64;
-    factory.create_segment(&header, &encoder.batches)?;
+    let created = factory.create_segment(&header, &encoder.batches);
+    created.map_err(|error| error.needing(header.length, "the repaired log"))?;
 
     let old_bytes = [WAL_DIR, SNAPSHOT_DIR].into_iter().filter_map(|dir| disk.used_bytes(dir));
-    let has_room =
-        disk.free_bytes().is_none_or(|free| FREE_PER_KEPT_BYTE * old_bytes.sum::<u64>() <= free);
+    let keeps_files = has_room_to_keep(&**disk, old_bytes.sum()) || !(*is_whole).clone()?;
     let old_snapshots = snapshots.list()?.into_iter().filter(|it| *it != log.log_start);
     let old_files = (old_snapshots.map(|it| (SNAPSHOT_DIR, snapshot::path_of(it))))
         .chain(old_segments.into_iter().map(|it| (WAL_DIR, segment_path(it))));
     for (dir, path) in old_files {
-        let result = if has_room {
+        let result = if keeps_files {
             disk.rename(&path, &format!("{path}{KEPT_SUFFIX}"))
         } else {
             disk.remove(&path)
@@ -93,4 +106,36 @@ pub(crate) fn rebuild_log(
         result.and_then(|()| disk.sync_dir(dir)).map_err(disk.error_mapper("rename", &path))?;
     }
     Ok(())
+}
+
+/// Takes from the kept segments each value that has no other good copy, and then removes the kept
+/// files if the disk is short of room.
+pub(crate) fn release_kept_files(disk: &dyn Disk, packs: &Packs) -> Result<(), StorageError> {
+    for (sequence, path) in salvage::kept_segments(disk)? {
+        packs.rescue_from_segment(sequence, &path)?;
+    }
+    let kept = kept_files(disk)?;
+    let bytes = kept.iter().filter_map(|path| disk.open(path).and_then(|it| it.len()).ok()).sum();
+    if has_room_to_keep(disk, bytes) { Ok(()) } else { remove_kept(disk, kept) }
+}
+
+fn has_room_to_keep(disk: &dyn Disk, bytes: u64) -> bool {
+    disk.free_bytes().is_none_or(|free| FREE_PER_KEPT_BYTE * bytes <= free)
+}
+
+fn kept_files(disk: &dyn Disk) -> Result<Vec<String>, StorageError> {
+    let mut paths = Vec::new();
+    for dir in [WAL_DIR, SNAPSHOT_DIR] {
+        let names = disk.list(dir).map_err(disk.error_mapper("list", dir))?.into_iter();
+        let kept = names.filter(|name| name.trim_end_matches(".tmp").ends_with(KEPT_SUFFIX));
+        paths.extend(kept.map(|name| format!("{dir}/{name}")));
+    }
+    Ok(paths)
+}
+
+/// If a crash brings a file back, it is removed again.
+fn remove_kept(disk: &dyn Disk, paths: Vec<String>) -> Result<(), StorageError> {
+    paths
+        .iter()
+        .try_for_each(|it| disk.remove_if_exists(it).map_err(disk.error_mapper("remove", it)))
 }

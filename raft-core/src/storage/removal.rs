@@ -54,9 +54,15 @@ impl RemovalJob {
         {
             self.snapshots.verify_and_remember(only)?;
         }
+        let packs = self.snapshots.packs().filter(|_| !self.segment_paths.is_empty());
+        packs.inspect(|packs| packs.check_copies(self.kept_snapshots[0].index));
         while let Some(path) = self.segment_paths.first() {
-            let sequence = path.rsplit('/').next().and_then(sequence_of);
-            self.snapshots.packs().zip(sequence).inspect(|(packs, it)| packs.note_removal(*it));
+            if let Some((packs, sequence)) =
+                packs.zip(path.rsplit('/').next().and_then(sequence_of))
+            {
+                packs.rescue_from_segment(sequence, path)?;
+                packs.note_removal(sequence);
+            }
             // Remove one segment at a time and sync the folder after each, so that a crash leaves
             // no gap in the log.
             self.disk.remove_if_exists(path).map_err(self.disk.error_mapper("remove", path))?;

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::KEPT_SUFFIX;
 use super::disk::Disk;
 use super::error::StorageError;
@@ -21,7 +23,8 @@ use super::snapshot::{FileOwner, SnapshotStore};
 use crate::membership::Membership;
 use crate::types::{ClusterId, HardState, Index, LogPosition, NodeId, Payload, Term};
 use crate::values::table::PACK_BYTES_MAX;
-use crate::values::{ValueId, ValueStore};
+use crate::values::{VALUE_BYTES_MAX, ValueId, ValueStore};
+use crate::yielding::yield_if_due;
 
 /// A longer file is no segment.
 const SEGMENT_BYTES_MAX: u64 = 16 << 30;
@@ -43,6 +46,7 @@ pub(crate) struct Salvage {
     pub copies: Vec<EntryCopy>,
     /// For the entries whose payload is damaged.
     pub proofs: Vec<(LogPosition, PayloadProof)>,
+    damaged_payloads: Vec<Bytes>,
     /// That of the newest snapshot mark, in case the snapshot is lost.
     pub membership: Option<(LogPosition, Membership)>,
     hard_state: Option<HardState>,
@@ -88,10 +92,18 @@ fn header_of(disk: &dyn Disk, path: &str) -> Option<SegmentHeader> {
     SegmentHeader::decode(disk.read_small(path, PAGE - 1).ok()??.get(..PAGE)?).ok()
 }
 
+/// The segments that repairs have kept, each with its sequence.
+pub(super) fn kept_segments(disk: &dyn Disk) -> Result<Vec<(u64, String)>, StorageError> {
+    let names = disk.list(WAL_DIR).map_err(disk.error_mapper("list", WAL_DIR))?;
+    let kept = names.iter().filter_map(|name| {
+        Some((sequence_of(name.strip_suffix(KEPT_SUFFIX)?)?, format!("{WAL_DIR}/{name}")))
+    });
+    Ok(kept.collect())
+}
+
 /// Gives the store the values that it wants and the log still has, also in the files that a repair has
 /// kept, and in linked segments without an index.
 pub(crate) fn supply_values(disk: &dyn Disk, owner: FileOwner, store: &ValueStore) {
-    let Some(values_of) = store.sources().values_of_command.clone() else { return };
     let in_log = disk.list(WAL_DIR).unwrap_or_default().into_iter().filter_map(|name| {
         Some((sequence_of(name.trim_end_matches(KEPT_SUFFIX))?, format!("{WAL_DIR}/{name}")))
     });
@@ -100,17 +112,35 @@ pub(crate) fn supply_values(disk: &dyn Disk, owner: FileOwner, store: &ValueStor
     let linked = segments_without_index(store).into_iter().take_while(has_room);
     let linked = linked.map(|path| (header_of(disk, &path).map_or(0, |it| it.sequence), path));
     for (sequence, path) in in_log.chain(linked).take_while(|_| !store.table().wanted.is_empty()) {
-        let mut salvage = Salvage::default();
         // A running node may have removed the file meanwhile.
-        let _ = salvage.read_file(disk, owner, sequence, path);
-        for copy in salvage.copies {
-            let Some(Payload::Command(command)) = copy.payload else { continue };
-            for value in values_of(&command) {
-                let id = ValueId::of(&value);
-                store.table().supply(id, &value);
-            }
+        for (id, value) in values_in(disk, owner, store, sequence, &path).unwrap_or_default() {
+            store.table().supply(id, &value);
         }
     }
+}
+
+/// The values that the commands of a segment may have added to the store. Damaged commands count too,
+/// because an id is the hash of its value.
+pub(super) fn values_in(
+    disk: &dyn Disk,
+    owner: FileOwner,
+    store: &ValueStore,
+    sequence: u64,
+    path: &str,
+) -> Result<Vec<(ValueId, Bytes)>, StorageError> {
+    let Some(values_of) = store.sources().values_of_command.clone() else { return Ok(Vec::new()) };
+    let mut salvage = Salvage::default();
+    salvage.read_file(disk, owner, sequence, path.to_owned())?;
+    let commands = salvage.copies.into_iter().filter_map(|copy| match copy.payload {
+        Some(Payload::Command(command)) => Some(command),
+        _ => None,
+    });
+    let values = commands.chain(salvage.damaged_payloads).flat_map(|command| {
+        yield_if_due();
+        values_of(&command)
+    });
+    let values = values.filter(|value| value.len() <= VALUE_BYTES_MAX);
+    Ok(values.map(|value| (ValueId::of(&value), value)).collect())
 }
 
 impl Salvage {
@@ -252,6 +282,7 @@ impl Salvage {
                         let position = LogPosition::new(Index(record.index), Term(record.term));
                         self.proofs
                             .push((position, PayloadProof::of(checksum, sequence, batch, offset)));
+                        self.damaged_payloads.push(Bytes::copy_from_slice(record.payload));
                     }
                     offset += record.length() as usize;
                 }

@@ -120,6 +120,7 @@ pub(super) fn write_segment(
             file.write_zeroes_in_steps(used_bytes, header.length - used_bytes, rest)?;
         }
         file.sync()?;
+        read_back(&*file, batches)?;
         Ok(file)
     };
     fill_file().map_err(|error| {
@@ -127,6 +128,22 @@ pub(super) fn write_segment(
         let _ = disk.remove(path);
         disk.error_mapper("write", &final_path)(error)
     })
+}
+
+/// Checks the batches of a new segment, which is about to replace their other copy.
+fn read_back(file: &dyn DiskFile, batches: &[u8]) -> io::Result<()> {
+    const PART_BYTES: usize = 1 << 20;
+    let mut bytes = vec![0; batches.len().min(PART_BYTES)];
+    if !batches.is_empty() {
+        file.forget_cached();
+    }
+    for (offset, part) in (PAGE as u64..).step_by(PART_BYTES).zip(batches.chunks(PART_BYTES)) {
+        file.read_at(offset, &mut bytes[..part.len()])?;
+        if bytes[..part.len()] != *part {
+            return Err(io::Error::other("the disk returns other bytes than were written"));
+        }
+    }
+    Ok(())
 }
 
 /// Reads a whole segment. Checks that its header names `owner` (the expected cluster and node) and

@@ -228,6 +228,10 @@ pub(super) fn make_room_for_start(
     };
     let durable_marks = marks.iter().filter(|mark| !is_in_last_batch(mark.position.index.0));
     let Some(kept) = durable_marks.max_by_key(|mark| mark.position.index) else { return Ok(()) };
+    // The log may have the last copy of a value.
+    if !snapshots.is_whole(kept.position)? {
+        return Ok(());
+    }
     // The oldest segment that stays must begin with a durable state record.
     let removable_count =
         log.segments.len().saturating_sub(if tail.batches.len() < 2 { 2 } else { 1 });

@@ -201,10 +201,9 @@ impl Wal {
         let has_unproven_data = matches!(unproven_batch, UnprovenBatch::WithData);
         // The last batch might not be durable. If it has no data, it can be rewritten in place.
         if let UnprovenBatch::WithoutData { sequence, offset, bytes } = unproven_batch {
-            let mut file = factory.open_segment(sequence)?;
-            let rewrite_result = file.write_at(offset, &bytes).and_then(|()| file.sync());
-            rewrite_result
-                .map_err(|error| factory.fatal_error(&segment_path(sequence), "sync", error))?;
+            let (mut file, path) = (factory.open_segment(sequence)?, segment_path(sequence));
+            file.write_at(offset, &bytes).map_err(factory.disk.error_mapper("write", &path))?;
+            file.sync().map_err(|error| factory.fatal_error(&path, "sync", error))?;
         }
         // Sync the folder: the names of the segments are visible, but might not be durable yet.
         factory.sync_dir()?;

@@ -158,6 +158,8 @@ pub(crate) trait PackReader: Send + Sync {
     fn read(&self, id: ValueId, place: Place) -> Result<Bytes, String>;
     /// Closes the files of a pack that is being removed.
     fn close(&self, pack: u32);
+    /// Makes the next reads of a pack come from the device, and from the file that has its name now.
+    fn forget_cached(&self, pack: u32);
 }
 
 struct Holder {
@@ -232,9 +234,15 @@ impl ValueStore {
 
     /// Checks the copy of a value in this pack, unless it is dead.
     pub(crate) fn scrub(&self, id: ValueId, pack: u32) {
-        let entry = || self.table().entries.get(&id).copied();
-        let is_live = |it: Entry| !it.is_damaged && it.place.is_some_and(|it| it.pack == pack);
-        let is_damaged = entry().is_some_and(is_live) && self.load_from_disk(id, false).is_err();
+        let entry = self.table().entries.get(&id).copied();
+        if entry.is_some_and(|it| !it.is_damaged && it.place.is_some_and(|it| it.pack == pack)) {
+            self.check_copy(id);
+        }
+    }
+
+    /// Reads a value from its pack, unless it waits for one. If that fails, the cache may supply it.
+    pub(crate) fn check_copy(&self, id: ValueId) {
+        let is_damaged = self.load_from_disk(id, false).is_err();
         let cached = is_damaged.then(|| lock(&self.0.cache).get(id)).flatten();
         cached.inspect(|value| _ = self.table().supply(id, value));
     }

@@ -2,8 +2,8 @@
 //!
 //! A value is *live* while a reference holds it or a snapshot pins it. Then it is *durable* (in a
 //! pack), *unpacked* (in memory), or *wanted* (to be fetched from a peer). A value that dies leaves
-//! the table at once, and counts as new if it is added again. So a pack never regains live bytes,
-//! and one that has none can be removed without a race.
+//! the table at once, and counts as new if it is added again. So a pack regains live bytes only
+//! through the job that was to remove it, and one that has none can be removed without a race.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::num::NonZeroU32;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::pin::Pins;
 use super::{PackReader, ValueId, ValueStats};
 use crate::integrity::Findings;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, Index, NodeId};
 
 pub const PACK_BYTES_MAX: u64 = 32 << 20;
 
@@ -48,6 +48,12 @@ pub struct Table {
     pub linked_segments: BTreeMap<u64, LinkedSegment>,
     /// The last segment that the log has begun to remove.
     pub removed_sequence: u64,
+    /// The values that both a pack and the log have, except for those in the segments up to
+    /// `unlisted_sequence`.
+    pub copied: Vec<CopiedValues>,
+    pub unlisted_sequence: u64,
+    /// Whether a repair has kept segments that this process has not searched yet.
+    pub has_kept_segments: bool,
     pub last_pack: u32,
     pub pack_bytes_set: Option<u64>,
     /// The size of packs that suits the disk.
@@ -96,6 +102,13 @@ pub struct Pack {
 pub struct LinkedSegment {
     pub pack: u32,
     pub bytes: u64,
+}
+
+/// The values that a snapshot has copied from the segments up to `last_sequence`.
+pub struct CopiedValues {
+    pub snapshot: Index,
+    pub last_sequence: u64,
+    pub ids: Vec<ValueId>,
 }
 
 /// What a value takes in a pack: the head of its record, its bytes, and its id in the index.
@@ -192,6 +205,11 @@ impl Table {
 
     pub fn note_loss(&mut self, id: ValueId) {
         self.update(id, |entry| entry.is_lost |= entry.is_wanted());
+    }
+
+    /// Call this when packs may have got values of the log other than by a snapshot of this process.
+    pub fn note_unlisted_copies(&mut self) {
+        self.unlisted_sequence = self.findings.log_end().sequence;
     }
 
     pub fn pack_mut(&mut self, number: u32) -> &mut Pack {

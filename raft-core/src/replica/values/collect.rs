@@ -109,14 +109,16 @@ impl Values {
         // Until a small disk is measured, all its packs seem small, and their merge would fill it.
         let may_merge = usage.is_some()
             || *collector.unmeasured_since.get_or_insert(now) + MEASUREMENT_WAIT <= now;
+        let searches_kept = table.has_kept_segments && table.due.is_empty();
         let mut candidates = [
             has_garbage.then_some((Upkeep::Collect(empty), 0)),
             is_pack_due.then_some((Upkeep::PackDue, table.due_bytes.min(pack_bytes))),
+            searches_kept.then_some((Upkeep::SearchKept, 0)),
             drops_fallback.then_some((Upkeep::DropFallback(newest), 0)),
             next_merge(&table, is_short).filter(|_| may_merge),
         ];
         // A job that keeps failing must not hold up the others.
-        candidates.rotate_left(collector.failure_count % 4);
+        candidates.rotate_left(collector.failure_count % 5);
         drop(table);
         collector.demanded_bytes = 0;
         let fitting = candidates.into_iter().flatten().find(|(_, bytes)| {

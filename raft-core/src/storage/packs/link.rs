@@ -116,6 +116,10 @@ impl Packs {
             return Ok(());
         }
         drop(table);
+        // The values are about to leave the memory.
+        if !self.segment_has(file.sequence, &contents) {
+            return Ok(());
+        }
 
         let mut pack = NewPack::create(self, INDEX_SUFFIX)?;
         let path = path_of(pack.number, LINK_SUFFIX);

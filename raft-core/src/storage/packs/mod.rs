@@ -8,6 +8,7 @@
 mod format;
 mod link;
 mod read;
+mod rescue;
 mod write;
 
 use std::collections::BTreeSet;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -10,12 +11,14 @@ use super::format::{self, Contents, HEADER_BYTES, LINK_HEAD_BYTES, TRAILER_BYTES
 use super::{
     INDEX_SUFFIX, LINK_SUFFIX, PACK_SUFFIX, Packs, file_names, name_of, path_of, suffixes_of,
 };
+use crate::integrity::FileId;
 use crate::storage::disk::{Disk, DiskFile};
 use crate::storage::error::StorageError;
 use crate::storage::format::PAGE;
 use crate::storage::segment::segment_path;
 use crate::values::table::{LinkedSegment, PACK_BYTES_MAX, Pack, Place, packed_bytes};
 use crate::values::{PackReader, ValueId, lock};
+use crate::yielding::yield_if_due;
 
 /// How many files stay open between reads.
 const OPEN_FILES_MAX: usize = 32;
@@ -69,6 +72,11 @@ impl PackReader for OpenPacks {
     fn close(&self, pack: u32) {
         lock(&self.files).retain(|it| it.0 != pack);
     }
+
+    fn forget_cached(&self, pack: u32) {
+        self.close(pack);
+        let _ = self.disk.open(&self.path_of_values(pack)).map(|file| file.forget_cached());
+    }
 }
 
 impl Packs {
@@ -90,12 +98,7 @@ impl Packs {
             self.store.report(format!(
                 "{display_path} has a damaged index before byte {file_bytes}; it is rewritten"
             ));
-            let mut bytes = vec![0; file_bytes.min(FILE_BYTES_MAX) as usize];
-            for (number, page) in bytes.chunks_mut(PAGE).enumerate() {
-                // An unreadable page costs only the values in it.
-                let _ = file.read_at((number * PAGE) as u64, page);
-            }
-            format::scan(&bytes)
+            scan(&*file, file_bytes)
         });
         let needs_rewrite = was_scanned || !has_header;
         Ok((Pack { file_bytes, needs_rewrite, was_scanned, ..Pack::default() }, contents))
@@ -176,12 +179,50 @@ impl Packs {
         Some((copies.pop()?.1, is_intact))
     }
 
+    /// What a pack may have, whether or not the table points there.
+    pub(super) fn contents_to_search(&self, number: u32) -> Contents {
+        let scanned = || {
+            let file = self.disk.open(&path_of(number, PACK_SUFFIX)).ok()?;
+            Some(scan(&*file, file.len().ok()?))
+        };
+        self.read_again(number).map(|it| it.0).or_else(scanned).unwrap_or_default()
+    }
+
+    /// Whether a segment of the log still has these unpacked values at their offsets. Reports damage.
+    pub(super) fn segment_has(&self, sequence: u64, contents: &Contents) -> bool {
+        let (path, mut bytes) = (segment_path(sequence), Vec::new());
+        let Ok(file) = self.disk.open(&path) else { return false };
+        file.forget_cached();
+        let check = |(id, offset): &(ValueId, NonZeroU32)| {
+            yield_if_due();
+            let value = self.store.table().unpacked.get(id).cloned();
+            let (Some(value), offset) = (value, offset.get().into()) else { return Ok(()) };
+            bytes.resize(value.len(), 0);
+            let path = || self.disk.display_path(&path);
+            file.read_at(offset, &mut bytes)
+                .map_err(|error| StorageError::of_read(path(), offset, error))?;
+            match bytes == value {
+                true => Ok(()),
+                false => {
+                    Err(StorageError::damage(path(), offset, format!("value {id}"), "other bytes"))
+                }
+            }
+        };
+        let Err(error) = contents.iter().try_for_each(check) else { return true };
+        if error.is_damage() {
+            let findings = self.store.table().findings.clone();
+            findings.add(FileId::Segment(sequence), &error.message_without_advice());
+        }
+        false
+    }
+
     /// Looks for wanted values in the packs whose index was unreadable at the start, since that error
-    /// may have passed. What is found waits in memory, so one call takes no more than two packs hold.
-    pub(crate) fn search_scanned(&self) {
+    /// may have passed, or for older copies in all packs. What is found waits in memory, so one call
+    /// takes no more than two packs hold.
+    pub(crate) fn search(&self, searches_all: bool) {
         let table = self.store.table();
-        let scanned = table.packs.iter().filter(|(_, pack)| pack.was_scanned);
-        let (numbers, reader) = (Vec::from_iter(scanned.map(|it| *it.0)), table.reader.clone());
+        let packs = table.packs.iter().filter(|(_, pack)| searches_all || pack.was_scanned);
+        let (numbers, reader) = (Vec::from_iter(packs.map(|it| *it.0)), table.reader.clone());
         drop(table);
         for pack in numbers {
             for (id, offset) in self.read_again(pack).unwrap_or_default().0 {
@@ -259,6 +300,15 @@ fn read_index(file: &dyn DiskFile, file_bytes: u64) -> Option<Contents> {
     let read_end = |bytes: u64| read(file, file_bytes.checked_sub(bytes)?, bytes as usize).ok();
     let index_bytes = format::index_bytes(&read_end(TRAILER_BYTES as u64)?);
     format::decode_index(&read_end(index_bytes.min(FILE_BYTES_MAX))?, file_bytes)
+}
+
+fn scan(file: &dyn DiskFile, file_bytes: u64) -> Contents {
+    let mut bytes = vec![0; file_bytes.min(FILE_BYTES_MAX) as usize];
+    for (number, page) in bytes.chunks_mut(PAGE).enumerate() {
+        // An unreadable page costs only the values in it.
+        let _ = file.read_at((number * PAGE) as u64, page);
+    }
+    format::scan(&bytes)
 }
 
 fn read(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<Vec<u8>> {

@@ -42,12 +42,8 @@ impl Packer {
         Packer { packs: packs.clone(), source: source.clone(), ids: ids.into_iter(), current: None }
     }
 
-    /// Packs those of the values that are only in memory.
-    pub(crate) fn of_unpacked(packs: &Packs, ids: Vec<ValueId>) -> Packer {
-        let mut unpacked = Vec::new();
-        packs.store.for_each(ids, |table, id| {
-            unpacked.extend(table.unpacked.contains_key(&id).then_some(id));
-        });
+    /// Packs values that are in memory, except those of which a pack has a good copy.
+    pub(crate) fn of_unpacked(packs: &Packs, mut unpacked: Vec<ValueId>) -> Packer {
         unpacked.retain(|id| {
             yield_if_due();
             !packs.store.keep_packed_copy(*id)

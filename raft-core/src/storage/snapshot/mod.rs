@@ -127,6 +127,7 @@ impl SnapshotStore {
     /// Verifies the received snapshot `meta`, and makes it a durable snapshot file. If that fails,
     /// everything received is removed, and the leader has to send it again.
     pub fn finish_receive(&self, meta: &SnapshotMeta) -> Result<(), ReceiveError> {
+        self.packs().inspect(|packs| packs.store().table().note_unlisted_copies());
         let mut receiver = self.lock_receiver();
         match receiver.take_if(|receiving| receiving.meta() == meta) {
             Some(receiver) => receiver.finish(),
@@ -188,9 +189,15 @@ impl SnapshotStore {
         self.reader(position)?.verify()
     }
 
-    /// Like [`SnapshotStore::verify`], and notes a failure for [`SnapshotStore::was_found_damaged`].
+    /// Like [`SnapshotStore::verify`], but not from the cache. For a snapshot that is to be the only one.
+    pub(crate) fn verify_on_device(&self, position: LogPosition) -> Result<(), StorageError> {
+        let _ = self.disk().open(&path_of(position)).map(|file| file.forget_cached());
+        self.verify(position).map(drop)
+    }
+
+    /// Like [`SnapshotStore::verify_on_device`], and notes a failure for [`SnapshotStore::was_found_damaged`].
     pub(super) fn verify_and_remember(&self, position: LogPosition) -> Result<(), StorageError> {
-        let result = self.verify(position).map(drop);
+        let result = self.verify_on_device(position);
         *self.shared.damaged.lock().unwrap_or_else(PoisonError::into_inner) =
             result.is_err().then_some(position);
         result

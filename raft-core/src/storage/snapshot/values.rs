@@ -7,6 +7,7 @@ use super::{SnapshotReader, SnapshotStore, path_of};
 use crate::integrity::FileId;
 use crate::storage::error::StorageError;
 use crate::storage::packs::{self, Packs};
+use crate::storage::salvage;
 use crate::types::LogPosition;
 use crate::values::{ValueId, ValuePin, ValueStore, lock};
 
@@ -36,6 +37,12 @@ impl SnapshotStore {
             table.last_pack = 1 << 30 | crc32fast::hash(missing.as_bytes()) >> 2;
         }
         drop(table);
+        if !store.table().is_empty() {
+            let has_kept_segments = !salvage::kept_segments(self.disk())?.is_empty();
+            let mut table = store.table();
+            table.has_kept_segments = has_kept_segments;
+            table.note_unlisted_copies();
+        }
         Ok(found)
     }
 
@@ -45,6 +52,27 @@ impl SnapshotStore {
         let (packs, found) = Packs::open(Arc::clone(&self.shared.disk), self.owner(), store)?;
         assert!(self.shared.packs.set(packs).is_ok(), "the values are opened only once");
         Ok(found)
+    }
+
+    /// Whether a snapshot and each of its values can be read. For a directory whose node does not run.
+    pub(in crate::storage) fn is_whole(&self, position: LogPosition) -> Result<bool, StorageError> {
+        let mut ids = Vec::new();
+        let read = self.verify_on_device(position).and_then(|()| {
+            let mut reader = self.reader(position)?;
+            while let Some(more) = reader.next_value_ids()? {
+                ids.extend(ValueId::list(&more));
+            }
+            Ok(())
+        });
+        match read {
+            Err(error) if error.is_damage() => Ok(false),
+            Err(error) => Err(error),
+            Ok(()) if ids.is_empty() => Ok(true),
+            Ok(()) => {
+                let disk = Arc::clone(&self.shared.disk);
+                Ok(Packs::open(disk, self.owner(), &ValueStore::default())?.0.has_good_copies(ids))
+            }
+        }
     }
 
     pub(crate) fn packs(&self) -> Option<&Packs> {

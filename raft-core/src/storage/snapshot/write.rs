@@ -91,7 +91,8 @@ impl SnapshotWriter {
             if let Some(segment) = packs.take_closed_segment(self.meta.position.index.0) {
                 return packs.link(&segment).map(|()| true);
             }
-            self.packer = Some(Packer::of_unpacked(packs, std::mem::take(&mut self.ids)));
+            let ids = packs.note_copies(self.meta.position.index, std::mem::take(&mut self.ids));
+            self.packer = Some(Packer::of_unpacked(packs, ids));
         }
         self.packer.as_mut().map_or(Ok(false), Packer::step)
     }
