@@ -189,6 +189,16 @@ pub fn return_inodes(disk: &SimulatedDisk) {
     disk.return_inodes();
 }
 
+/// Makes a simulated disk need free space even to overwrite, as Btrfs does.
+pub fn enable_copy_on_write(disk: &SimulatedDisk) {
+    disk.enable_copy_on_write();
+}
+
+/// Whether such a disk has ever lacked the space for an overwrite.
+pub fn has_refused_overwrite(disk: &SimulatedDisk) -> bool {
+    disk.has_refused_overwrite()
+}
+
 /// Makes the reads of these pages of a simulated file fail with `EIO`, and of no others.
 pub fn set_unreadable_pages(
     disk: &SimulatedDisk,

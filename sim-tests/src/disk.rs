@@ -52,8 +52,9 @@ struct DiskExtras {
     /// The values that damage may have hit, until they are healed.
     rotted_values: BTreeSet<ValueId>,
     rotted_packs: BTreeSet<String>,
-    /// Damaged bytes of segments, by sequence. They also hit the packs that are, or will be, made of them.
-    rotted_segments: Vec<(u64, Range<u64>)>,
+    /// A value that the log has, so that no loss at a peer excuses its absence.
+    logged_value: Option<ValueId>,
+    has_rot_in_log: bool,
     had_read_error: bool,
     has_lost_file: bool,
     was_full: bool,
@@ -105,7 +106,8 @@ impl MachineDisk {
             salt_rng: is_encrypted.then(|| Rng::stream(seed, "salts", 0)),
             replaced_file: None,
             rotted_values: BTreeSet::new(),
-            rotted_segments: Vec::new(),
+            logged_value: None,
+            has_rot_in_log: false,
             had_read_error: false,
             has_lost_file: false,
             rotted_packs: BTreeSet::new(),
@@ -211,7 +213,7 @@ impl MachineDisk {
         self.extras().rotted_values.clear();
         self.extras().replaced_file = None;
         self.extras().rotted_packs.clear();
-        self.extras().rotted_segments.clear();
+        self.extras().has_rot_in_log = false;
         self.extras().has_lost_file = false;
     }
 
@@ -233,14 +235,13 @@ impl MachineDisk {
     /// damaged. Also returns `None` while a wrong file is on the disk, because
     /// [`MachineDisk::restore_file`] has to find that file unchanged.
     pub fn inject_rot(&self, rot: BitRot, kind: FileKind) -> Option<DamagedFile> {
-        if rot == BitRot::Misdirected {
-            // The write may have been meant for a pack.
-            self.pack_paths().iter().for_each(|path| self.note_rot_in_pack(path, 0..u64::MAX));
-            self.paths().iter().for_each(|path| self.note_rot_in_segment(path, 0..u64::MAX));
-        }
         if self.wrong_file().is_some() {
             return None;
         }
+        // A misdirected write also damages the file for which it was meant.
+        let logs = self.paths().into_iter().filter(|it| it.ends_with(".log"));
+        let linked = logs.filter(|it| rot == BitRot::Misdirected && self.link_of(it).is_some());
+        let linked = Vec::from_iter(linked.filter_map(|it| Some((self.disk.contents(&it)?, it))));
         let damaged = self.disk.damage_random_file(rot, kind)?;
         let DamagedFile { path, offset, .. } = &damaged;
         match rot {
@@ -250,6 +251,14 @@ impl MachineDisk {
             }
             BitRot::Truncated => self.note_rot_in_segment(path, *offset..u64::MAX),
             BitRot::Misdirected | BitRot::Deleted => {}
+        }
+        for (before, path) in linked {
+            let after = self.disk.contents(&path).unwrap_or_default();
+            let sectors =
+                (0..).step_by(SECTOR).zip(before.chunks(SECTOR).zip(after.chunks(SECTOR)));
+            for (start, _) in sectors.filter(|(_, (before, after))| before != after) {
+                self.note_rot_in_segment(&path, start..start + SECTOR as u64);
+            }
         }
         Some(damaged)
     }
@@ -283,39 +292,33 @@ impl MachineDisk {
         path.ends_with(".index") && !self.extras().rotted_packs.contains(path)
     }
 
-    /// Notes damage to these bytes, as they are stored, if the file is a segment of the log.
+    /// Notes damage to these bytes, as they are stored, if the file is a segment of the log. It excuses
+    /// values only if the segment is a pack already: otherwise the node has them elsewhere.
     pub(crate) fn note_rot_in_segment(&self, path: &str, bytes: Range<u64>) {
-        let name = path.strip_prefix("wal/").and_then(|it| it.strip_suffix(".log"));
-        let Some(sequence) = name.and_then(|it| it.parse().ok()) else { return };
+        self.extras().has_rot_in_log |= path.ends_with(".log");
         let bytes = match bytes.start.checked_sub(self.header_bytes()) {
             Some(start) => start..bytes.end - self.header_bytes(),
             None => 0..u64::MAX,
         };
-        self.extras().rotted_segments.push((sequence, bytes));
+        self.link_of(path).inspect(|link| self.note_rot_in_pack(link, bytes));
     }
 
-    /// Call this before [`MachineDisk::may_have_rotted`].
-    pub(crate) fn note_rot_in_linked_segments(&self) {
-        let rotted = self.extras().rotted_segments.clone();
-        if rotted.is_empty() {
-            return;
-        }
-        for path in self.pack_paths().iter().filter(|it| it.ends_with(".segment")) {
-            let Some(index) = self.intact_index(&path.replace(".segment", ".index")) else {
-                continue;
-            };
-            let hits =
-                rotted.iter().filter(|(sequence, _)| index[32..40] == sequence.to_le_bytes());
-            hits.for_each(|(_, bytes)| self.note_rot_in_pack(path, bytes.clone()));
-        }
+    pub(crate) fn has_rot_in_log(&self) -> bool {
+        self.extras().has_rot_in_log
+    }
+
+    /// The name that a segment has among the packs.
+    fn link_of(&self, path: &str) -> Option<String> {
+        let inode = |path: &str| self.disk.open(path).ok()?.inode();
+        let segment = inode(path)?;
+        self.pack_paths().into_iter().find(|it| inode(it) == Some(segment))
     }
 
     /// Whether damage to this value would damage the log too.
     pub(crate) fn shares_with_log(&self, id: ValueId) -> bool {
-        let inode = |path: &str| self.disk.open(path).ok()?.inode();
         let logs = self.paths().into_iter().filter(|it| it.ends_with(".log"));
-        let logs = Vec::from_iter(logs.map(|it| inode(&it)));
-        self.places_of(id).iter().any(|(path, _)| logs.contains(&inode(path)))
+        let links = Vec::from_iter(logs.filter_map(|it| self.link_of(&it)));
+        self.places_of(id).iter().any(|(path, _)| links.contains(path))
     }
 
     /// Call this before these bytes are damaged. Damage in the header or the index may hit any value.
@@ -411,20 +414,26 @@ impl MachineDisk {
     /// Whether no fault can have made the read of a value fail.
     pub(crate) fn has_reliable_packs(&self) -> bool {
         let extras = self.extras();
-        extras.rotted_values.is_empty()
-            && extras.rotted_packs.is_empty()
-            && !extras.had_read_error
-            && extras.rotted_segments.is_empty()
+        extras.rotted_values.is_empty() && extras.rotted_packs.is_empty() && !extras.had_read_error
     }
 
     /// A snapshot may come without the values that its sender cannot read.
     pub(crate) fn excuse_losses_of(&self, sender: &MachineDisk, request: &Bytes) {
         if let Ok(ValueMessage::Request(mut ids)) = ValueMessage::decode(request) {
-            sender.note_rot_in_linked_segments();
             let had_read_error = sender.extras().had_read_error;
             ids.retain(|id| had_read_error || sender.may_have_rotted(*id));
+            ids.retain(|id| self.extras().logged_value != Some(*id));
             self.extras().rotted_values.extend(ids);
         }
+    }
+
+    pub(crate) fn set_logged_value(&self, id: Option<ValueId>) {
+        self.extras().logged_value = id;
+    }
+
+    /// The value was written again, so earlier damage no longer excuses it.
+    pub(crate) fn end_excuse(&self, id: ValueId) {
+        self.extras().rotted_values.remove(&id);
     }
 
     pub(crate) fn may_have_rotted(&self, id: ValueId) -> bool {

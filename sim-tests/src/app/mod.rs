@@ -137,6 +137,11 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn requests_to_hide(_state: &Self::State, _id: ValueId) -> Vec<Self::Request> {
         Vec::new()
     }
+    /// A request that stores exactly these bytes, under a key that no client uses.
+    #[doc(hidden)]
+    fn request_to_store(_key: u64, _value: Bytes) -> Option<Self::Request> {
+        None
+    }
     /// Compares replicas, if the application does.
     #[doc(hidden)]
     fn comparer() -> Option<Box<dyn comparison::Comparer<Self>>> {

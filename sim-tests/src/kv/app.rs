@@ -80,6 +80,11 @@ impl App for Kv {
         ]
     }
 
+    fn request_to_store(key: u64, value: Bytes) -> Option<Request> {
+        let key = format!("stored/{key}").into();
+        Some(Request::Put { key, value, condition: Condition::default() })
+    }
+
     fn empty_state_up_to_level(level_max: u32) -> SharedStore {
         // As in the server, the store is emptied before a snapshot is restored.
         let store = SharedStore::up_to_level(level_max);

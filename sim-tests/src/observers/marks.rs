@@ -469,6 +469,16 @@ described_enum! {
     WrongFolderNoticed,
     /// a node stopped because a second process had its directory
     SecondProcessNoticed,
+    /// a full disk refused an overwrite
+    OverwriteRefused,
+    /// a log with the last copy of a value was repaired on a nearly full disk
+    RepairMetLastCopy,
+    /// a segment or a pack with the last copy of a value became obsolete
+    RemovalMetLastCopy,
+    /// a value rotted in a segment that was about to become a pack
+    LinkingMetRot,
+    /// a value was written again after its copy had rotted
+    RottenValueWrittenAgain,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -106,6 +106,8 @@ pub enum Drill {
     LastCopy,
     /// A member needs a snapshot, one of whose values its peers have lost.
     LostValue,
+    /// The only good copy of a value is one that the members are about to give up.
+    Removal,
     /// State machines hang.
     HungState,
     /// Some voters are preferred as the leader, during the faults too.

@@ -40,5 +40,8 @@ pub(super) fn add_damage(script: &mut Script) {
             add(script, end - Duration::from_millis(order), AddedFault::Drill { drill });
         }
     }
+    if script.values.is_some() && rng.coin() {
+        add(script, end - Duration::from_micros(1500), AddedFault::Drill { drill: Removal });
+    }
     script.faults.sort_by_key(|fault| fault.at);
 }

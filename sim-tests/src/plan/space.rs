@@ -15,6 +15,8 @@ pub struct SpaceSettings {
     pub disk_bytes: Vec<u64>,
     /// The application's limit for its state.
     pub quota_bytes: Option<u64>,
+    /// Whether the disks need free space even to overwrite.
+    pub copies_on_write: bool,
 }
 
 /// When another program fills a disk.
@@ -43,6 +45,7 @@ impl SpaceSettings {
 
 pub(super) fn add_space_limits(script: &mut Script) {
     let plan = &mut script.plan;
+    script.space.copies_on_write = Rng::stream(plan.seed, "copy on write", 0).below(3) == 0;
     let mut rng = Rng::stream(plan.seed, "space", 0);
     if rng.below(6) != 0 || !plan.recoverable || generate::SLOW_SYNC <= plan.disk.sync_min {
         return;

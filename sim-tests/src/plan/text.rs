@@ -76,7 +76,7 @@ impl FromStr for Plan {
     fn from_str(text: &str) -> Result<Plan, String> {
         let script: Script = text.parse()?;
         if script.levels != LevelSettings::default()
-            || script.space.is_limited()
+            || script.space != Default::default()
             || script.values.is_some()
             || script.faults.iter().any(|it| it.what.basic().is_none())
         {

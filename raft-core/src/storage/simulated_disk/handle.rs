@@ -286,6 +286,15 @@ impl OpenFile {
             write(state.file(self.inode), written_bytes);
             return Err(io::Error::other("input/output error: the rest of a write failed"));
         }
+        // The old sectors are free again afterwards, so an overwrite uses nothing up.
+        let overwritten_bytes = end.min(state.file(self.inode).live.len).saturating_sub(offset);
+        if state.copies_on_write && state.room_for(&path) < overwritten_bytes {
+            let sector_count = (offset + state.room_for(&path)) / SECTOR_BYTES as u64;
+            let written_bytes = (sector_count * SECTOR_BYTES as u64).saturating_sub(offset);
+            write(state.file(self.inode), written_bytes);
+            state.has_refused_overwrite = true;
+            return Err(disk_full_error());
+        }
         let growth_bytes =
             if len == 0 { 0 } else { end.saturating_sub(state.file(self.inode).live.len) };
         let unwritten_bytes = state.use_free_bytes(&path, growth_bytes);

@@ -296,6 +296,14 @@ impl SimulatedDisk {
         self.state().has_direct_io = true;
     }
 
+    pub(crate) fn enable_copy_on_write(&self) {
+        self.state().copies_on_write = true;
+    }
+
+    pub(crate) fn has_refused_overwrite(&self) -> bool {
+        self.state().has_refused_overwrite
+    }
+
     pub(crate) fn set_unreadable_pages(&self, path: &str, pages: impl IntoIterator<Item = u64>) {
         self.state().live_file(path).unreadable_pages = pages.into_iter().collect();
     }

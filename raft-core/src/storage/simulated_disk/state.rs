@@ -54,6 +54,9 @@ pub(super) struct State {
     pub(super) held_syncs: Vec<Arc<str>>,
     /// Whether `bypass_cache` and `try_allocate` work.
     pub(super) has_direct_io: bool,
+    /// Whether an overwrite needs free space, as on Btrfs, and whether one has failed for that reason.
+    pub(super) copies_on_write: bool,
+    pub(super) has_refused_overwrite: bool,
     pub(super) file_encoding: FileEncoding,
     pub(super) rngs: RandomStreams,
     /// How many operations that change the disk were started.
@@ -114,6 +117,8 @@ impl State {
             exempt_kind: None,
             is_holding_syncs: false,
             has_direct_io: false,
+            copies_on_write: false,
+            has_refused_overwrite: false,
             held_syncs: Vec::new(),
             file_encoding: FileEncoding::default(),
             rngs: RandomStreams { crash: stream(0), fault: stream(1), rot: stream(2) },
@@ -250,14 +255,19 @@ impl State {
         if bytes == 0 {
             return 0;
         }
-        let mut fitting_bytes = bytes.min(self.bytes_below_capacity().unwrap_or(bytes));
+        let fitting_bytes = bytes.min(self.room_for(path));
         if !self.is_exempt_from_limit(path)
             && let Some(free_bytes) = &mut self.free_bytes
         {
-            fitting_bytes = fitting_bytes.min(*free_bytes);
             *free_bytes -= fitting_bytes;
         }
         bytes - fitting_bytes
+    }
+
+    /// How many free bytes this file may take.
+    pub(super) fn room_for(&self, path: &str) -> u64 {
+        let free_bytes = self.free_bytes.filter(|_| !self.is_exempt_from_limit(path));
+        [free_bytes, self.bytes_below_capacity()].into_iter().flatten().fold(u64::MAX, u64::min)
     }
 
     pub(super) fn bytes_below_capacity(&self) -> Option<u64> {

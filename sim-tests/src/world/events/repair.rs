@@ -169,6 +169,7 @@ impl<A: App> World<A> {
         let is_faultless = !host.is_disk_damaged
             && !host.must_repair
             && !host.disk.has_lost_file()
+            && !host.disk.has_rot_in_log()
             && host.disk.has_reliable_packs();
         let Some(running) = host.running_mut() else { return };
         let pause = running.scrubber.as_mut().expect("the step was scheduled").step();

@@ -8,13 +8,13 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
-use raft_core::internal::ReplicaDriver;
+use raft_core::internal::{ReplicaDriver, has_refused_overwrite};
 use raft_core::replica::Input;
 use raft_core::storage::disk::Disk;
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::CoverageMark;
+use crate::observers::marks::{AddedMark, CoverageMark};
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
@@ -115,6 +115,9 @@ impl<A: App> World<A> {
         let log_has_room = !host.faults.is_log_full()
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
+        if has_refused_overwrite(&host.disk) {
+            self.marks.hit_added(AddedMark::OverwriteRefused);
+        }
         let Some(running) = host.running_mut() else { return };
         let has_writes = !writes.is_empty();
         let result = match running.log_writer.run_due_writes(local_time, writes, false) {

@@ -144,7 +144,7 @@ impl<A: App> World<A> {
     }
 
     /// If the power failed now, every snapshot would have its values, also with a bad bit in each index.
-    fn check_kept_snapshots(&self, machine: Machine, rule: Rule) -> CheckResult {
+    pub(super) fn check_kept_snapshots(&self, machine: Machine, rule: Rule) -> CheckResult {
         let host = &self.hosts[machine];
         let Some(running) = host.running() else { return Ok(()) };
         let (owner, store) =
@@ -179,7 +179,6 @@ impl<A: App> World<A> {
         store: &ValueStore,
         ids: BTreeSet<ValueId>,
     ) -> Option<ValueId> {
-        self.hosts[machine].disk.note_rot_in_linked_segments();
         let mut ids = ids.into_iter().filter(|id| !self.hosts[machine].disk.may_have_rotted(*id));
         ids.find(|id| (0..READ_ATTEMPTS).all(|_| store.read_once(*id).is_err()))
     }
@@ -198,7 +197,6 @@ impl<A: App> World<A> {
         let store = state.value_store().expect("the run has values");
         let ids = BTreeSet::from_iter(state.snapshot().value_ids());
         let is_intact = |id: &ValueId| store.read_once(*id).is_ok_and(|it| ValueId::of(&it) == *id);
-        host.disk.note_rot_in_linked_segments();
         let rotted = ids.iter().filter(|id| host.disk.may_have_rotted(**id));
         let damaged_count = rotted.filter(|id| !is_intact(id)).count() as u64;
         ensure(damaged_count + store.stats().damaged == 0, Rule::I16, || {

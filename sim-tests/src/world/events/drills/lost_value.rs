@@ -95,34 +95,44 @@ impl<A: App> World<A> {
         let requests = A::requests_to_hide(self.state_on(machines[0]), id);
         let mut is_hidden = true;
         for request in requests {
-            let (response, answer) = (self.ask_for_response(machines[0], request), OnceCell::new());
-            self.expect("a request ends", |_| {
-                response.take().is_some_and(|it| answer.set(it).is_ok())
-            })?;
-            let answer = answer.into_inner().flatten();
-            is_hidden &= answer.is_some_and(|it| A::classify(&it) == AnswerKind::Answered);
+            is_hidden &= self.succeeds(machines[0], request)?;
         }
         self.take_snapshots(machines).map(|()| is_hidden)
     }
 
-    fn rot_value(&self, machine: Machine, id: ValueId) {
+    pub(super) fn succeeds(&mut self, via: Machine, request: A::Request) -> Option<bool> {
+        let (response, answer) = (self.ask_for_response(via, request), OnceCell::new());
+        self.expect("a request ends", |_| {
+            response.take().is_some_and(|it| answer.set(it).is_ok())
+        })?;
+        let answer = answer.into_inner().flatten();
+        Some(answer.is_some_and(|it| A::classify(&it) == AnswerKind::Answered))
+    }
+
+    pub(super) fn rot_value(&self, machine: Machine, id: ValueId) {
         let disk = &self.hosts[machine].disk;
-        for (path, offset) in disk.places_of(id) {
+        for (path, last) in disk.places_of(id) {
+            let offset = last - id.length() as u64 / 2;
             disk.note_rot_in_pack(&path, offset..offset + 1);
             disk.flip_bit(&path, 8 * (disk.header_bytes() + offset));
         }
     }
 
     /// The read makes the node notice damage.
-    fn lacks_value(&self, machine: Machine, id: ValueId) -> bool {
+    pub(super) fn lacks_value(&self, machine: Machine, id: ValueId) -> bool {
         let store = self.state_on(machine).value_store().expect("the run has values");
         store.read_once(id).is_err() && self.value_ids(machine).contains(&id)
     }
 
     pub(super) fn has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
+        self.place_in_log(machine, value).is_some()
+    }
+
+    pub(super) fn place_in_log(&self, machine: Machine, value: &[u8]) -> Option<(String, u64)> {
         let disk = &self.hosts[machine].disk;
-        let logs = disk.paths().into_iter().filter(|it| it.ends_with(".log"));
-        logs.filter_map(|it| disk.contents(&it))
-            .any(|it| it.windows(value.len()).any(|it| it == value))
+        disk.paths().into_iter().filter(|it| it.ends_with(".log")).find_map(|path| {
+            let offset = disk.contents(&path)?.windows(value.len()).position(|it| it == value)?;
+            Some((path, offset as u64))
+        })
     }
 }

@@ -13,6 +13,7 @@ mod lost_value;
 mod old_copy;
 mod priority;
 mod recovery;
+mod removal;
 mod second_cluster;
 #[cfg_attr(not(feature = "kv"), expect(dead_code, reason = "only the service has such drills"))]
 pub(super) mod testbed;
@@ -65,6 +66,7 @@ impl<A: App> World<A> {
                     Drill::Priority => self.drill_priority()?,
                     Drill::LastCopy => self.drill_last_copy()?,
                     Drill::LostValue => self.drill_lost_value()?,
+                    Drill::Removal => self.drill_removal()?,
                     Drill::Locks | Drill::Reservations => self.drill_application(drill)?,
                     // The replicas stay different.
                     Drill::Comparison => return self.drill_comparison(),
