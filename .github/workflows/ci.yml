@@ -54,6 +54,11 @@ jobs:
           path: |
             /usr/local/cargo/registry
             target
+      - name: Let the tests limit the memory of a process
+        run: |
+          mkdir /sys/fs/cgroup/job
+          xargs -rn1 </sys/fs/cgroup/cgroup.procs >/sys/fs/cgroup/job/cgroup.procs || true
+          echo +memory >/sys/fs/cgroup/cgroup.subtree_control
       - run: .ci/run
 
   build:

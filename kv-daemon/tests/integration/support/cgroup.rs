@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A group below that of the test, so that the test's own limits still apply. Drop it after its
-/// process has ended.
+/// A group below that of the test, so that the test's own limits still apply. With cgroup v2 it is
+/// beside it, because a group with processes cannot limit its children. Drop it after its process has ended.
 pub struct MemoryLimit(Option<PathBuf>);
 
 impl MemoryLimit {
@@ -22,7 +22,9 @@ impl MemoryLimit {
                 _ => return None,
             };
             let own = PathBuf::from(format!("{root}{own}"));
-            let dir = own.join(file).exists().then(|| own.join(&name))?;
+            let parent = if file == "memory.max" { own.parent()? } else { &own };
+            let dir = (own.join(file).exists() && parent.starts_with(root))
+                .then(|| parent.join(&name))?;
             fs::create_dir(&dir).ok()?;
             let (file, limit) = (dir.join(file), MemoryLimit(Some(dir)));
             fs::write(file, bytes.to_string()).ok().map(|()| limit)
