@@ -61,6 +61,8 @@ pub struct DamagedDir {
     dir_opener: DataDirOpener,
     /// The error to exit with if no cluster can supply the data again.
     damage_error: Exit,
+    /// The device and the inode of the file that is locked.
+    lock_file: Option<(u64, u64)>,
     _lock: Box<dyn Send + Sync>,
 }
 
@@ -84,7 +86,8 @@ impl DamagedDir {
             );
             return Err(Exit { message, ..damage_error });
         }
-        Ok(DamagedDir { path: path.to_owned(), dir_opener, damage_error, _lock: lock })
+        let lock_file = FileDisk::read_only(path).identity(LOCK_FILE);
+        Ok(DamagedDir { path: path.to_owned(), dir_opener, damage_error, lock_file, _lock: lock })
     }
 
     /// The directory of the new node.
@@ -139,6 +142,16 @@ impl DamagedDir {
     /// Called when the cluster has admitted the new node. Sets the damaged directory aside, and
     /// moves the new node's directory, `new_dir`, into its place.
     pub fn replace(self, new_dir: DataDir) -> Result<DataDir, Exit> {
+        let lock_file = FileDisk::read_only(&self.path).identity(LOCK_FILE);
+        if lock_file.is_some() && lock_file != self.lock_file {
+            let (path, new_path) = (self.path.display(), self.replacement_path());
+            let message = format!(
+                "another process has taken {path}, so this node changes nothing there. Its own data \
+                 is in {}: move that elsewhere, and name it with --data-dir",
+                new_path.display()
+            );
+            return Err(Exit { code: 15, message });
+        }
         let name = new_dir.meta().name.clone();
         // Release the lock on `new_dir`. The lock is taken again under the new path.
         drop(new_dir);

@@ -128,6 +128,8 @@ fn a_blank_volume_does_not_pass_for_a_plain_folder() {
     mounts.run("mount -t tmpfs none copy/values");
     assert_stops(&mut cluster, 0, "a volume was mounted there");
     assert_refuses(cluster.node_setup_mut(0), 15, "it is a blank volume");
+    mounts.run("umount copy/values && mount --bind v0 copy/values");
+    assert_refuses(cluster.node_setup_mut(0), 15, "it is a former volume");
     mounts.run("umount copy/values && mkdir v && mount -t tmpfs none v && cp copy/values/* v");
     mounts.run("mount --bind v copy/values");
     restart(&mut cluster, 0);
@@ -142,7 +144,7 @@ fn an_emptied_volume_heals_and_a_blank_one_is_accepted_in_one_step() {
         let count =
             |part: &str| names.iter().filter(|it| it.to_string_lossy().contains(part)).count();
         count("OWNER") == 1
-            && count("OWNER-node2-") == 1
+            && count("OWNER-values-node2-") == 1
             && 0 < count(".pack")
             && cluster.health(1).is_some_and(|it| it.http_status == 200)
     };
@@ -191,8 +193,8 @@ fn a_volume_serves_one_node_only() {
         ..Setup::new(&mounts.root, "other", cluster.sandbox.reserve_port())
     };
     let before = read_all(&mounts.root.join("v0"));
-    assert_refuses(&new, 12, "OWNER-node1-");
-    assert_refuses(&Setup { name: "node1".to_owned(), ..new.clone() }, 11, "OWNER-node1-");
+    assert_refuses(&new, 12, "OWNER-values-node1-");
+    assert_refuses(&Setup { name: "node1".to_owned(), ..new.clone() }, 11, "OWNER-values-node1-");
 
     // The other node has started before the volume was there.
     mounts.run("umount new/values");
@@ -201,8 +203,21 @@ fn a_volume_serves_one_node_only() {
     other.terminate();
     cluster.stop(0);
     mounts.run("mount --bind v0 new/values");
-    assert_refuses(&new, 12, "OWNER-node1-");
+    assert_refuses(&new, 12, "OWNER-values-node1-");
     assert!(read_all(&mounts.root.join("v0")) == before, "the volume was changed");
+}
+
+#[test]
+fn two_volumes_of_a_node_are_not_taken_for_each_other() {
+    let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
+    cluster.stop(0);
+    mounts.run("mkdir s && mount -t tmpfs none s && cp n0/snap/* s && mount --bind s n0/snap");
+    restart(&mut cluster, 0);
+    let record = || fs::read_to_string(mounts.root.join("n0/VOLUMES")).unwrap();
+    wait_until("the new volume is recorded", || record().contains("snap volume"));
+    cluster.stop(0);
+    mounts.run("mount --bind s n0/values && mount --bind v0 n0/snap");
+    assert_refuses(cluster.node_setup_mut(0), 15, "it is not this node's volume");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use self::open_file::OpenFile;
 use super::error::{StorageError, is_no_space, is_unreadable};
@@ -316,6 +316,7 @@ pub struct FileDisk {
     opened: Arc<Mutex<Option<File>>>,
     /// The files that this disk has created and never linked, with their inodes.
     unlinked_files: Arc<Mutex<BTreeMap<String, u64>>>,
+    locked_root: Arc<Mutex<Weak<LockedFile>>>,
 }
 
 impl FileDisk {
@@ -324,14 +325,14 @@ impl FileDisk {
         let root = root.into();
         create_dir_durably(&root)?;
         let opened = Arc::new(Mutex::new(File::open(&root).ok()));
-        Ok(FileDisk { root, read_only: false, opened, unlinked_files: Arc::default() })
+        Ok(FileDisk { read_only: false, opened, ..FileDisk::read_only(root) })
     }
 
     /// Opens the directory `root` read-only: it can be read and locked, and every write
     /// fails. Also works if the file system is mounted read-only.
     pub fn read_only(root: impl Into<PathBuf>) -> FileDisk {
-        let (opened, unlinked_files) = Default::default();
-        FileDisk { root: root.into(), read_only: true, opened, unlinked_files }
+        let (opened, unlinked_files, locked_root) = Default::default();
+        FileDisk { root: root.into(), read_only: true, opened, unlinked_files, locked_root }
     }
 
     /// Like [`FileDisk::open`], with an error that names the directory, and what the disk lacks.
@@ -359,6 +360,27 @@ impl FileDisk {
         }
     }
 
+    /// Locks the directory itself, which keeps other nodes out even if somebody deletes the lock file.
+    /// `None` if the file system cannot do that.
+    fn lock_root(&self, lock_path: &str) -> io::Result<Option<Arc<LockedFile>>> {
+        let (root, mut locked) = (File::open(&self.root)?, lock(&self.locked_root));
+        let inode_of = |file: &File| file.metadata().map(|it| (it.dev(), it.ino())).ok();
+        if let Some(held) = locked.upgrade().filter(|it| inode_of(&it.0) == inode_of(&root)) {
+            return Ok(Some(held));
+        }
+        match root.try_lock() {
+            Ok(()) => {
+                let held = Arc::new(LockedFile(root));
+                *locked = Arc::downgrade(&held);
+                Ok(Some(held))
+            }
+            Err(TryLockError::WouldBlock) => {
+                Err(held_error(File::open(self.full_path(lock_path)).ok()))
+            }
+            Err(TryLockError::Error(_)) => Ok(None),
+        }
+    }
+
     /// Opens the lock file, and says whether it is writable. Returns `None` if this disk is read-only
     /// and the file does not exist, in which case no process is using the directory.
     fn open_lock_file(&self, path: &str) -> io::Result<Option<(File, bool)>> {
@@ -377,6 +399,7 @@ impl FileDisk {
 
 /// Closing the file would not release its lock while another thread starts a process, which holds a
 /// copy of every descriptor for a moment.
+#[derive(Debug)]
 struct LockedFile(File);
 
 impl Drop for LockedFile {
@@ -483,19 +506,16 @@ impl Disk for FileDisk {
     }
 
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
-        let Some((mut file, is_writable)) = self.open_lock_file(path)? else {
+        let is_for_root = !self.read_only && !path.contains('/');
+        let locked_root = is_for_root.then(|| self.lock_root(path)).transpose()?;
+        let Some((file, is_writable)) = self.open_lock_file(path)? else {
             return Ok(Box::new(()));
         };
         // NFS grants an exclusive lock only on a file that is open for writing. A shared one keeps a
         // node out just as well.
         match if is_writable { file.try_lock() } else { file.try_lock_shared() } {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let mut holder_note = Vec::new();
-                file.by_ref().take(NOTE_BYTES_MAX).read_to_end(&mut holder_note)?;
-                let holder = String::from_utf8_lossy(&holder_note).trim().to_owned();
-                return Err(io::Error::new(io::ErrorKind::WouldBlock, holder));
-            }
+            Err(TryLockError::WouldBlock) => return Err(held_error(Some(file))),
             Err(TryLockError::Error(error)) => return Err(error),
         }
         // The note is only for people: the lock itself is held by the kernel, and ends with the
@@ -506,7 +526,8 @@ impl Disk for FileDisk {
                 written => written.and_then(|()| file.set_len(note.len() as u64))?,
             }
         }
-        Ok(Box::new(LockedFile(file)))
+        // The directory is released first, since others wait for the file.
+        Ok(Box::new((locked_root, LockedFile(file))))
     }
 
     fn display_path(&self, path: &str) -> String {
@@ -566,6 +587,13 @@ impl Disk for FileDisk {
 
 /// The maximum number of bytes to read from the note in a lock file.
 const NOTE_BYTES_MAX: u64 = 256;
+
+/// The error for a lock that is held. Its text is the note in the lock file.
+fn held_error(lock_file: Option<File>) -> io::Error {
+    let mut note = Vec::new();
+    let _ = lock_file.map(|file| file.take(NOTE_BYTES_MAX).read_to_end(&mut note));
+    io::Error::new(io::ErrorKind::WouldBlock, String::from_utf8_lossy(&note).trim().to_owned())
+}
 
 /// Creates a directory and its missing parents, so that their names survive a crash.
 fn create_dir_durably(dir: &Path) -> io::Result<()> {
@@ -657,6 +685,18 @@ mod tests {
         let _second = disk.lock("LOCK", "pid 45\n").unwrap();
         let error = disk.lock("LOCK", "").err().unwrap();
         assert_eq!(error.to_string(), "pid 45");
+    }
+
+    #[test]
+    fn a_deleted_lock_file_lets_only_its_holder_lock_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let [disk, other] = [(); 2].map(|()| FileDisk::open(dir.path()).unwrap());
+        let first = disk.lock("LOCK", "pid 1").unwrap();
+        disk.remove("LOCK").unwrap();
+        assert_eq!(other.lock("LOCK", "pid 2").err().unwrap().kind(), io::ErrorKind::WouldBlock);
+        assert!(disk.list("").unwrap().is_empty());
+        drop((first, disk.lock("LOCK", "pid 1").unwrap()));
+        other.lock("LOCK", "pid 2").unwrap();
     }
 
     #[test]

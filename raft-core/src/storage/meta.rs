@@ -102,12 +102,15 @@ impl DataDir {
         level_max: u32,
     ) -> Result<DataDir, StorageError> {
         let lock = lock(&*disk)?;
-        let stored = Meta::load_up_to_level(&*disk, level_max)?;
+        let stored = Meta::load_up_to_level(&*disk, level_max);
+        if stored.as_ref().map_or_else(StorageError::is_damage, Option::is_none) {
+            ownership::check_before_first_use(&*disk, wanted_name)?;
+        }
+        let stored = stored?;
         let is_stored = stored.is_some();
         let meta = match stored {
             Some(meta) => meta.check_name(&*disk, wanted_name)?,
             None => {
-                ownership::check_before_first_use(&*disk, wanted_name)?;
                 refuse_if_meta_is_lost(&*disk)?;
                 let name =
                     wanted_name.map_or_else(|| NodeId(new_node_id).to_string(), str::to_owned);

@@ -2,7 +2,7 @@
 //!
 //! A plain folder is its directory's, unless it has the files of another node. A *volume* (a mount
 //! point or a link) can be missing or be another one, so it has a *mark*: the empty file
-//! `OWNER-<name>-<id>`, which the running node keeps locked. The identity is in the file's name, so it
+//! `OWNER-<folder>-<name>-<id>`, which the running node keeps locked. The identity is in the file's name, so it
 //! can be read without the node's secret, and cannot rot. An operator accepts a blank volume by
 //! creating the file `OWNER` on it.
 //!
@@ -44,8 +44,9 @@ pub(super) struct Folder {
 /// The changes that claim a folder.
 pub(super) struct Claim {
     folder: &'static str,
-    /// The name of the mark, if the folder is a volume.
-    mark_name: Option<String>,
+    node: NodeId,
+    mark_name: String,
+    is_volume: bool,
     is_locked: bool,
 }
 
@@ -59,9 +60,11 @@ impl Folder {
     ) -> Result<Folder, StorageError> {
         let (identity, is_volume) = (disk.identity(name), disk.is_volume(name) == Some(true));
         let names = disk.list(name).map_err(disk.error_mapper("list", name))?;
-        let mark_name = format!("{MARK}-{}-{:016x}", printable(&meta.name), meta.node_id.0);
+        let mark_name = format!("{MARK}-{name}-{}-{:016x}", printable(&meta.name), meta.node_id.0);
         let has_files = names.iter().any(|it| meta::is_data_file(it));
-        let is_marked = names.iter().any(|it| *it == mark_name || it == MARK);
+        let (has_mark, is_accepted) =
+            (names.contains(&mark_name), names.iter().any(|it| it == MARK));
+        let is_marked = has_mark || is_accepted;
         let mut folder = Folder {
             name,
             node: meta.node_id,
@@ -75,27 +78,34 @@ impl Folder {
             locked_mark: None,
         };
         folder.check_marks(&**disk, &names)?;
-        if !is_marked && was_volume.is_some_and(|was_volume| was_volume || is_volume && !has_files)
-        {
-            let (path, mark) = (disk.display_path(name), disk.display_path(&folder.path_of(MARK)));
-            let why = match was_volume == Some(true) {
-                true => format!("it is not this node's volume, which has the file {}. Mount that at {path}", folder.mark_name),
-                false => "it is a blank volume, which hides this node's files. Unmount it, or copy them onto it".to_owned(),
-            };
+        let objection = match was_volume {
+            Some(true) if !has_mark => Some(format!(
+                "it is not this node's volume, which has the file {}. Mount that here",
+                folder.mark_name
+            )),
+            Some(false) if is_volume && has_mark => {
+                Some("it is a former volume, whose files are outdated. Unmount it".to_owned())
+            }
+            Some(false) if is_volume && !has_files => Some(
+                "it is a blank volume, where the node had a plain folder. Unmount it, or copy that folder's files onto it".to_owned(),
+            ),
+            _ => None,
+        };
+        if let Some(why) = objection.filter(|_| !is_accepted) {
+            let mark = disk.display_path(&folder.path_of(MARK));
             let advice =
-                format!("If the files are lost for good, accept what is there with: touch {mark}");
+                format!("If no other files are left, accept it as it is with: touch {mark}");
             return Err(refusal(&**disk, name, &format!("{why}. Nothing was changed. {advice}")));
         }
         // Forming removes the files that it finds. In a member, recovery checks them.
         if meta.cluster.is_none() || !is_marked && is_volume {
             folder.check_files(disk)?;
         }
-        for file in names.iter().filter(|it| owner_of(it).is_some()) {
-            let lock = lock_mark(&**disk, &folder.path_of(file))?;
-            if *file == folder.mark_name {
-                folder.locked_mark = Some(lock);
-            }
+        for file in names.iter().filter(|it| is_mark_of_other(it, meta.node_id)) {
+            lock_mark(&**disk, &folder.path_of(file))?;
         }
+        let lock = has_mark.then(|| lock_mark(&**disk, &folder.path_of(&folder.mark_name)));
+        folder.locked_mark = lock.transpose()?;
         Ok(folder)
     }
 
@@ -129,8 +139,13 @@ impl Folder {
             true => self.is_volume && !is_locked,
             false => self.is_marked || has_all_files && (self.is_volume || self.is_used),
         };
-        let mark_name = || self.is_volume.then(|| self.mark_name.clone());
-        is_due.then(|| Claim { folder: self.name, mark_name: mark_name(), is_locked })
+        if !is_due {
+            return None;
+        }
+        // A marked volume in place of a plain folder counts as a former one, so that record goes first.
+        self.was_volume.take_if(|was_volume| self.is_volume && !*was_volume);
+        let Folder { name: folder, node, is_volume, .. } = *self;
+        Some(Claim { folder, node, mark_name: self.mark_name.clone(), is_volume, is_locked })
     }
 
     pub fn record(&mut self, new_mark: Option<LockedMark>) {
@@ -224,8 +239,10 @@ impl Folder {
 impl Claim {
     /// Makes ours the only mark of a volume, durably. Returns its lock, if that is new.
     pub fn mark_volume(&self, disk: &dyn Disk) -> Result<Option<LockedMark>, StorageError> {
-        let Some(name) = &self.mark_name else { return Ok(None) };
-        let path = format!("{}/{name}", self.folder);
+        if !self.is_volume {
+            return Ok(None);
+        }
+        let path = format!("{}/{}", self.folder, self.mark_name);
         if disk.lacks(&path) {
             disk.create(&path).map_err(disk.error_mapper("create", &path))?;
         }
@@ -238,7 +255,9 @@ impl Claim {
     pub fn remove_other_marks(&self, disk: &dyn Disk) -> Result<(), StorageError> {
         let mut names = disk.list(self.folder).map_err(disk.error_mapper("list", self.folder))?;
         names.retain(|it| {
-            (it == MARK || owner_of(it).is_some()) && Some(it) != self.mark_name.as_ref()
+            it == MARK
+                || is_mark_of_other(it, self.node)
+                || *it == self.mark_name && !self.is_volume
         });
         for path in names.iter().map(|name| format!("{}/{name}", self.folder)) {
             let removed = disk.remove(&path).and_then(|()| disk.sync_dir(self.folder));
@@ -248,7 +267,7 @@ impl Claim {
     }
 }
 
-/// Fails if a directory without META has the volume of a node that runs, or has another name. The files
+/// Fails if a directory without an intact META has the volume of a node that runs, or has another name. The files
 /// on it would count as the remains of this node, and be set aside.
 pub(in crate::storage) fn check_before_first_use(
     disk: &dyn Disk,
@@ -276,8 +295,13 @@ fn lock_mark(disk: &dyn Disk, path: &str) -> Result<LockedMark, StorageError> {
 
 /// The name and the id in a mark; `None` for any other file.
 fn owner_of(file: &str) -> Option<(&str, NodeId)> {
-    let (name, id) = file.strip_prefix(MARK)?.strip_prefix('-')?.rsplit_once('-')?;
+    let (name, id) =
+        file.strip_prefix(MARK)?.strip_prefix('-')?.split_once('-')?.1.rsplit_once('-')?;
     Some((name, NodeId(u64::from_str_radix(id, 16).ok().filter(|_| id.len() == 16)?)))
+}
+
+fn is_mark_of_other(file: &str, node: NodeId) -> bool {
+    owner_of(file).is_some_and(|(_, owner)| owner != node)
 }
 
 /// A node's name as a part of a file's name.

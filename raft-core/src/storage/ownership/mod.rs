@@ -92,16 +92,15 @@ impl OwnDisk {
             Some((number, it.claim(&*self.inner, has_all_files)?))
         };
         let claims = Vec::from_iter(state().folders.iter_mut().enumerate().filter_map(due));
-        // In this order, a crash leaves no folder that is recorded as a volume and has no mark.
+        // In this order, a crash leaves no mark that contradicts the record.
+        if !claims.is_empty() {
+            self.store_volumes()?;
+        }
         for (number, claim) in &claims {
             let new_mark = claim.mark_volume(self)?;
             state().folders[*number].record(new_mark);
         }
-        let kinds = Vec::from_iter(state().folders.iter().filter_map(Folder::recorded_kind));
-        let volumes = volumes_file::encode(self.node, &kinds);
-        let is_changed = volumes != state().stored_volumes;
-        volumes_file::store_if_due(self, &volumes, is_changed)?;
-        state().stored_volumes = volumes;
+        self.store_volumes()?;
         for (number, claim) in &claims {
             claim.remove_other_marks(self)?;
             state().folders[*number].is_claimed = true;
@@ -114,6 +113,17 @@ impl OwnDisk {
         let mut state = lock(&self.state);
         state.folders.iter_mut().for_each(Folder::unlock);
         state.lock = None;
+    }
+
+    fn store_volumes(&self) -> Result<(), StorageError> {
+        let state = lock(&self.state);
+        let kinds = Vec::from_iter(state.folders.iter().filter_map(Folder::recorded_kind));
+        let volumes = volumes_file::encode(self.node, &kinds);
+        let is_changed = volumes != state.stored_volumes;
+        drop(state);
+        volumes_file::store_if_due(self, &volumes, is_changed)?;
+        lock(&self.state).stored_volumes = volumes;
+        Ok(())
     }
 
     fn check_before_change(&self, path: &str) -> io::Result<()> {

@@ -34,7 +34,7 @@ pub(super) fn store_if_due(
     text: &str,
     is_changed: bool,
 ) -> Result<(), StorageError> {
-    match !text.is_empty() && (is_changed || disk.identity(FILE).is_none()) {
+    match is_changed || !text.is_empty() && disk.identity(FILE).is_none() {
         true => disk.replace_atomically(FILE, text.as_bytes()),
         false => Ok(()),
     }

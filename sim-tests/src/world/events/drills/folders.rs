@@ -29,9 +29,14 @@ impl<A: App> World<A> {
         let disk = self.hosts[machine].disk.clone();
         let used = Vec::from_iter(FOLDERS.into_iter().filter(|it| has_files(&disk, it)));
         let (folder, is_volume) = (*self.rng.pick(&used), self.rng.below(4) != 0);
-        let former_mark = format!("{folder}/OWNER-{}-{OTHER_ID:016x}", node_name(machine));
+        let former_mark = format!("{folder}/OWNER-{folder}-{}-{OTHER_ID:016x}", node_name(machine));
 
+        // It may have run on plain folders before the operator has moved one onto a volume.
+        if self.rng.coin() {
+            self.use_plain_folders(machine)?;
+        }
         self.kill(&[machine]);
+        let is_volume = is_volume && has_files(&disk, folder);
         disk.mounts().set_volumes(Vec::from_iter(is_volume.then_some(folder)));
         if is_volume && self.rng.coin() {
             disk.put_file(&former_mark, b"");
@@ -45,7 +50,8 @@ impl<A: App> World<A> {
         self.check_files(machine);
         let record = String::from_utf8(disk.contents(VOLUMES_FILE).unwrap_or_default());
         // A node that lacks a value marks nothing.
-        if record.is_ok_and(|it| it.contains(folder)) {
+        let line = format!("{folder} {}", if is_volume { "volume" } else { "folder" });
+        if record.is_ok_and(|it| it.contains(&line)) {
             self.delete_marks(machine, folder, is_volume)?;
             for _ in 0..2 {
                 self.cover_path(machine, folder, is_volume)?;
@@ -60,8 +66,12 @@ impl<A: App> World<A> {
         }
 
         // The directory is copied whole onto one disk.
+        self.use_plain_folders(machine)
+    }
+
+    fn use_plain_folders(&mut self, machine: Machine) -> Option<()> {
         self.kill(&[machine]);
-        disk.mounts().set_volumes(Vec::new());
+        self.hosts[machine].disk.mounts().set_volumes(Vec::new());
         self.restart(machine)?;
         self.check_files(machine);
         Some(())
@@ -148,7 +158,7 @@ impl<A: App> World<A> {
         )
     }
 
-    /// The bare mount point, a blank volume, or the folder of another node with or without its mark.
+    /// The bare mount point, a blank or former volume, or the folder of another node with or without its mark.
     fn wrong_folder(&mut self, machine: Machine, folder: &'static str, is_volume: bool) -> Cover {
         let own = &self.hosts[machine].disk;
         let others = self.members().into_iter().filter(|it| *it != machine);
@@ -156,12 +166,22 @@ impl<A: App> World<A> {
             .map(|it| &self.hosts[it].disk)
             .find(|it| it.header_bytes() == own.header_bytes() && has_files(it, folder))
             .map(|it| it.image_with_all_changes());
+        let own_mark = format!(
+            "{folder}/OWNER-{folder}-{}-{:016x}",
+            node_name(machine),
+            self.hosts[machine].id.0
+        );
         let blank = SimulatedDisk::default();
         blank.create_dir(folder).expect("the disk is new");
         let (disk, is_volume) = match (self.rng.below(4), other) {
             (0, Some(other)) => (other, is_volume),
             (1, _) => {
-                blank.put_file(&format!("{folder}/OWNER-other-{OTHER_ID:016x}"), b"");
+                blank.put_file(&format!("{folder}/OWNER-{folder}-other-{OTHER_ID:016x}"), b"");
+                (blank, true)
+            }
+            (2, _) if !is_volume && self.rng.coin() => {
+                // A volume that the node has once had.
+                blank.put_file(&own_mark, b"");
                 (blank, true)
             }
             (2, _) => (blank, true),
