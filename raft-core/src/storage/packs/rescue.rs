@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
-use super::{PACK_DIR, Packer, Packs};
+use super::{PACK_DIR, Packer, Packs, SUFFIXES, path_of};
 use crate::storage::error::StorageError;
 use crate::storage::salvage;
 use crate::types::Index;
@@ -83,6 +83,14 @@ impl Packs {
     /// Removes a pack without live values, unless it turns out to have the last good copy of one. The
     /// value then moves back, which is no race, because only this job removes finished packs.
     pub(crate) fn collect(&self, pack: u32) -> Result<(), StorageError> {
+        // A file that cannot be opened for now would seem to have nothing.
+        for path in SUFFIXES.map(|suffix| path_of(pack, suffix)) {
+            if let Some(error) =
+                self.disk.open(&path).err().filter(|it| it.kind() != ErrorKind::NotFound)
+            {
+                return Err(self.disk.error_mapper("open", &path)(error));
+            }
+        }
         let offsets = BTreeMap::from_iter(self.contents_to_search(pack));
         let reader = self.store.table().reader.clone().expect("the packs are open");
         for id in self.without_good_copy(offsets.keys().copied().collect()) {
