@@ -48,14 +48,13 @@ impl<A: App> World<A> {
         self.restart(machine)?;
         self.settle()?;
         self.check_files(machine);
-        let record = String::from_utf8(disk.contents(VOLUMES_FILE).unwrap_or_default());
-        // A node that lacks a value marks nothing.
-        let line = format!("{folder} {}", if is_volume { "volume" } else { "folder" });
-        if record.is_ok_and(|it| it.contains(&line)) {
+        // A node that lacks files marks nothing, and neither does it record an empty plain folder.
+        let running = self.hosts[machine].running().expect("the members have settled");
+        let is_whole = !running.is_fetching() && !running.snapshot_store.findings().has_any();
+        if is_whole && (is_volume || has_files(&disk, folder)) {
+            self.cover_path(machine, folder, is_volume)?;
             self.delete_marks(machine, folder, is_volume)?;
-            for _ in 0..2 {
-                self.cover_path(machine, folder, is_volume)?;
-            }
+            self.cover_path(machine, folder, is_volume)?;
             if is_volume && self.rng.coin() && self.is_damage_allowed(machine) {
                 self.invariants.note_damage(machine);
                 self.join_anew(machine);
