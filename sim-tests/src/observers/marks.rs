@@ -347,8 +347,6 @@ described_enum! {
     LeftFilledDisk,
     /// a node started on a disk without free space
     StartedOnFullDisk,
-    /// a node started while another program had taken the inodes
-    StartedWithoutInodes,
     /// a follower had no room for the leader's entries or snapshot
     FollowerLackedRoom,
     /// a disk was so full that only large deletes were accepted
@@ -479,6 +477,8 @@ described_enum! {
     LinkingMetRot,
     /// a value was written again after its copy had rotted
     RottenValueWrittenAgain,
+    /// a node started while another program had taken the inodes
+    StartedWithoutInodes,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -41,6 +41,10 @@ pub(super) enum Answer {
 /// A change of the members that has passed a leader's checks, and waits for a drill.
 pub(crate) struct HeldChange {
     pub(crate) leader: ProcessId,
+    #[cfg_attr(
+        not(feature = "kv"),
+        expect(dead_code, reason = "only the service's drills read it")
+    )]
     pub(crate) request: ChangeRequest,
     pub(crate) change: MembershipChange,
     pub(super) report: LevelReport,
