@@ -124,6 +124,8 @@ pub mod decisions {
     pub mod the_destination_drives_a_move {}
     #[doc = include_str!("decisions/a-segment-becomes-a-pack.md")]
     pub mod a_segment_becomes_a_pack {}
+    #[doc = include_str!("decisions/only-volumes-are-marked.md")]
+    pub mod only_volumes_are_marked {}
     #[doc = include_str!("decisions/a-backup-pauses-all-clusters.md")]
     pub mod a_backup_pauses_all_clusters {}
     #[doc = include_str!("decisions/the-operator-raises-the-level.md")]
