@@ -312,11 +312,8 @@ fn the_scrubber_finds_a_segment_that_is_replaced_by_another_valid_one() {
 
 #[test]
 fn the_scrubber_writes_meta_again_if_it_is_unreadable_missing_or_replaced() {
-    let damages: [fn(&SimulatedDisk); 4] = [
+    let damages: [fn(&SimulatedDisk); 3] = [
         |disk| set_unreadable_pages(disk, META_FILE, [0]),
-        |disk| {
-            Meta { node_id: NodeId(8), ..meta() }.store(&*open_node_disk(disk).unwrap()).unwrap()
-        },
         |disk| Meta { cluster: None, ..meta() }.store(&*open_node_disk(disk).unwrap()).unwrap(),
         |disk| disk.remove(META_FILE).unwrap(),
     ];
@@ -328,6 +325,19 @@ fn the_scrubber_writes_meta_again_if_it_is_unreadable_missing_or_replaced() {
             assert!(scrub(&storage, &dir).is_some_and(|it| it.contains(META_FILE)), "{number}");
             assert_eq!(Meta::load(&**dir.disk()).unwrap(), Some(meta()));
         }
+    });
+}
+
+#[test]
+fn a_directory_with_the_identity_of_another_node_is_not_changed() {
+    in_both_encodings(|_| {
+        let (disk, storage, _) = node_with_snapshot(1);
+        let dir = DataDir::open(open_node_disk(&disk).unwrap(), None, 0).unwrap();
+        let other = Meta { node_id: NodeId(8), ..meta() };
+        other.store(&*open_node_disk(&disk).unwrap()).unwrap();
+        scrub(&storage, &dir);
+        assert_eq!(Meta::load(&**dir.disk()).unwrap(), Some(other));
+        assert!(dir.disk().create("new").is_err());
     });
 }
 
