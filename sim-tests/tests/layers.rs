@@ -279,7 +279,8 @@ fn forbidden_names_do_not_appear() {
 #[test]
 fn only_the_real_disk_opens_files() {
     for file in rust_files(&workspace_root().join("raft-core/src")) {
-        let is_real_disk = file.ends_with("storage/disk.rs") || file.ends_with("disk/open_file.rs");
+        let real_disk = ["storage/disk.rs", "disk/open_file.rs", "disk/volume.rs"];
+        let is_real_disk = real_disk.iter().any(|it| file.ends_with(it));
         assert!(
             is_real_disk || !has_word(&names_in_file(&file), "std::fs"),
             "{}: std::fs",
