@@ -19,11 +19,13 @@ struct State {
     /// The folders that are volumes; `None` if the disk does not tell.
     volumes: Option<Vec<&'static str>>,
     cover: Option<Cover>,
+    /// Whether the file that the process has locked is no longer at its path.
+    has_lost_lock_file: bool,
 }
 
 #[derive(Clone)]
 pub(crate) struct Cover {
-    /// Empty for the whole directory.
+    /// Empty for the whole directory. If `disk` is empty too, the directory has been moved away.
     pub folder: &'static str,
     pub disk: SimulatedDisk,
     pub is_volume: bool,
@@ -43,6 +45,14 @@ impl Mounts {
 
     pub fn set_cover(&self, cover: Option<Cover>) {
         self.state().cover = cover;
+    }
+
+    pub fn lose_lock_file(&self) {
+        self.state().has_lost_lock_file = true;
+    }
+
+    pub fn has_lost_lock_file(&self) -> bool {
+        self.state().has_lost_lock_file
     }
 
     pub fn has_cover(&self) -> bool {
@@ -117,11 +127,19 @@ impl Disk for MountedDisk {
     }
 
     fn lock(&self, path: &str, note: &str) -> io::Result<Box<dyn Send + Sync>> {
+        if path == LOCK_FILE && std::mem::take(&mut self.mounts.state().has_lost_lock_file) {
+            return Ok(Box::new(()));
+        }
         self.at(path, |disk| disk.lock(path, note))
+    }
+
+    fn is_moved(&self) -> bool {
+        self.mounts.cover_of(LOCK_FILE).is_some_and(|it| it.disk.paths().is_empty())
     }
 
     fn identity(&self, path: &str) -> Option<(u64, u64)> {
         match self.is_volume(folder_of(path)) {
+            _ if path == LOCK_FILE && self.mounts.has_lost_lock_file() => None,
             // The simulated disk keeps no file for a lock, and no number for a folder.
             Some(is_volume) if path == LOCK_FILE || FOLDERS.contains(&path) => {
                 let is_covered = self.mounts.cover_of(path).is_some();

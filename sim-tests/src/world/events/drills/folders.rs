@@ -1,5 +1,5 @@
 //! A member's paths lead elsewhere for a while: its volume is late, is taken away or is another node's,
-//! or a second process has its directory. It has to stop and to change nothing there. Afterwards it
+//! or its directory is moved, or taken by a second process. It has to stop and to change nothing there. Afterwards it
 //! runs on its own files again.
 
 use std::collections::BTreeMap;
@@ -41,6 +41,9 @@ impl<A: App> World<A> {
         if is_volume && self.rng.coin() {
             disk.put_file(&former_mark, b"");
         }
+        if self.rng.below(4) == 0 {
+            disk.put_file(VOLUMES_FILE, &[0xff; 2000]);
+        }
         // The power fails while the node marks its folders.
         self.restart(machine)?;
         disk.stop_after_ops(Some(self.rng.below(12)));
@@ -54,6 +57,7 @@ impl<A: App> World<A> {
         if is_whole && (is_volume || has_files(&disk, folder)) {
             self.cover_path(machine, folder, is_volume)?;
             self.delete_marks(machine, folder, is_volume)?;
+            self.lose_lock_file(machine)?;
             self.cover_path(machine, folder, is_volume)?;
             if is_volume && self.rng.coin() && self.is_damage_allowed(machine) {
                 self.invariants.note_damage(machine);
@@ -98,6 +102,20 @@ impl<A: App> World<A> {
         })
     }
 
+    /// The lock file is deleted, or replaced by a copy. The node takes the lock again, and goes on.
+    fn lose_lock_file(&mut self, machine: Machine) -> Option<()> {
+        self.settle()?;
+        let disk = self.hosts[machine].disk.clone();
+        if self.rng.coin() {
+            disk.put_file(LOCK_FILE, b"");
+        }
+        disk.mounts().lose_lock_file();
+        self.check_files(machine);
+        let is_right = self.raft_on(machine).is_some() && !disk.mounts().has_lost_lock_file();
+        let _ = disk.start_process().remove(LOCK_FILE);
+        self.require(is_right, Rule::I14, || format!("{machine} has not taken its lock again"))
+    }
+
     fn cover_path(
         &mut self,
         machine: Machine,
@@ -106,9 +124,13 @@ impl<A: App> World<A> {
     ) -> Option<()> {
         self.settle()?;
         let disk = self.hosts[machine].disk.clone();
-        let (cover, _second_process) = match self.rng.below(3) {
-            0 => self.second_process(machine),
-            _ => (self.wrong_folder(machine, folder, is_volume), Box::new(()) as Box<dyn Send>),
+        let no_process = Box::new(()) as Box<dyn Send>;
+        let (cover, _second_process) = match self.rng.below(12) {
+            0..4 => self.second_process(machine),
+            4 => {
+                (Cover { folder: "", disk: SimulatedDisk::default(), is_volume: false }, no_process)
+            }
+            _ => (self.wrong_folder(machine, folder, is_volume), no_process),
         };
         let is_at_start = !cover.folder.is_empty() && self.rng.coin();
         let mark = match (cover.folder, is_at_start) {
