@@ -19,7 +19,8 @@
 //!
 //! While slots are planned to move, `slot_targets` has the target (the planned owner) of each slot,
 //! in the same form as `slot_owners`, and `slots_planned` says how many slots the plan moves in
-//! total. `pace` (how fast slots move) is left out if it is the default ([`Pace`]).
+//! total. `pace` (how fast slots move) is left out if it is the default ([`Pace`]), and
+//! `pinned_slots` if no slot is [pinned](ShardMap::pin).
 //!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
@@ -263,6 +264,9 @@ struct MapJson {
     slots_planned: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pace: Option<Pace>,
+    /// The slots that plans leave with their targets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pinned_slots: Option<Vec<Slot>>,
 }
 
 #[cfg(feature = "schema")]
@@ -326,6 +330,7 @@ impl ShardMap {
                 .then(|| encode_indexes(&self.slot_targets)),
             slots_planned: (self.planned_slot_count != 0).then_some(self.planned_slot_count),
             pace: (self.pace != Pace::default()).then_some(self.pace),
+            pinned_slots: Some(self.pinned_slots()).filter(|it| !it.is_empty()),
         };
         serde_json::to_string(&json).expect("strings and numbers always serialize")
     }
@@ -350,7 +355,7 @@ impl ShardMap {
         };
         let listed_slot_counts: Vec<Option<usize>> =
             parsed.members.iter().map(|member| member.slots).collect();
-        let map = ShardMap {
+        let mut map = ShardMap {
             name: parsed.name,
             epoch,
             slot_bits,
@@ -362,8 +367,10 @@ impl ShardMap {
             slot_targets,
             planned_slot_count: parsed.slots_planned.unwrap_or(0),
             pace: parsed.pace.unwrap_or_default(),
+            pins: Default::default(),
         };
         map.validate()?;
+        map.set_pinned_slots(&parsed.pinned_slots.unwrap_or_default());
         for ((member, listed), owned) in
             map.members.iter().zip(listed_slot_counts).zip(map.slot_counts())
         {
@@ -412,8 +419,8 @@ impl ShardMap {
     /// its targets are used. If the text lists only members, the targets are chosen so that the
     /// fewest slots move.
     ///
-    /// A missing `ttl_s`, `seed`, `slot_bits` or `pace` keeps its current value. A missing epoch
-    /// counts as 1, so a text without an epoch is refused if this map's epoch is above 1.
+    /// A missing `ttl_s`, `seed`, `slot_bits`, `pace` or `pinned_slots` keeps its current value. A missing
+    /// epoch counts as 1, so a text without an epoch is refused if this map's epoch is above 1.
     pub fn update_from_json(&self, bytes: &[u8]) -> Result<ShardMap, ShardMapError> {
         let bytes = &*with_current_fields(bytes);
         let parsed = parse_map_json(bytes)?;
@@ -445,6 +452,7 @@ impl ShardMap {
         }
         updated.epoch = epoch;
         updated.validate()?;
+        parsed.pinned_slots.inspect(|slots| updated.set_pinned_slots(slots));
         Ok(updated)
     }
 }

@@ -12,6 +12,7 @@
 //! A copy of the map may be outdated, so it is only a hint: each cluster decides for itself which
 //! slots it serves ([`crate::ownership`]). [`crate::json`] reads and writes the map as JSON.
 
+mod pins;
 mod targets;
 
 use std::collections::BTreeMap;
@@ -239,6 +240,8 @@ pub struct ShardMap {
     pub(crate) planned_slot_count: u32,
     /// Whether the moves of slots are paused, and how fast they may copy data.
     pub(crate) pace: Pace,
+    /// The slots that plans leave alone, each with its target.
+    pub(crate) pins: BTreeMap<Slot, ClusterName>,
 }
 
 impl ShardMap {
@@ -274,6 +277,7 @@ impl ShardMap {
             slot_owners,
             planned_slot_count: 0,
             pace: Pace::default(),
+            pins: BTreeMap::new(),
         };
         map.validate()?;
         Ok(map)
@@ -370,8 +374,8 @@ impl ShardMap {
         let (members, owners_before) = self.members_after(change)?;
         let current_owners: Vec<Option<u16>> =
             owners_before.iter().map(|owner| Some(*owner)).collect();
-        let owners_after = assign_slots(self.slot_bits, &current_owners, &contenders(&members))
-            .ok_or(PlanError::NoActiveMember)?;
+        let owners_after =
+            self.assign_targets(current_owners, &members).ok_or(PlanError::NoActiveMember)?;
         let moves = moves_between(&members, &owners_before, &owners_after);
         let is_epoch_exhausted = |slot: &Slot| self.slot_epochs[usize::from(slot.0)] == u32::MAX;
         if self.epoch.0 == u64::MAX || moves.iter().flat_map(|it| &it.slots).any(is_epoch_exhausted)

@@ -6,11 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    ClusterName, Member, MemberState, ShardMap, contenders, moves_between, validate_members,
-};
+use super::{ClusterName, Member, MemberState, ShardMap, moves_between, validate_members};
 use crate::json::ShardMapError;
-use crate::plan::{Move, Plan, PlanError, assign_slots};
+use crate::plan::{Move, Plan, PlanError};
 use crate::slots::Slot;
 
 /// How fast slots move.
@@ -171,7 +169,7 @@ impl ShardMap {
             owners.map(|(from, to)| if *from == lost_index { *to } else { *from }).collect();
         let surviving_owners: Vec<Option<u16>> =
             owners.iter().map(|it| (*it != lost_index).then_some(*it)).collect();
-        let targets = assign_slots(self.slot_bits, &surviving_owners, &contenders(&members));
+        let targets = self.assign_targets(surviving_owners.clone(), &members);
         let targets = targets.ok_or(PlanError::NoActiveMember)?;
         let renumber = |member_index: u16| {
             if lost_index < member_index { member_index - 1 } else { member_index }
@@ -212,10 +210,8 @@ impl ShardMap {
         // Targets must stay members too: a target might already serve a slot whose move is not
         // published yet.
         self.slot_targets.iter().try_for_each(|target| renumber(target).map(drop))?;
-        let targets_with_fewest_moves = || {
-            let owners: Vec<Option<u16>> = owners.iter().copied().map(Some).collect();
-            assign_slots(self.slot_bits, &owners, &contenders(&members))
-        };
+        let targets_with_fewest_moves =
+            || self.assign_targets(owners.iter().copied().map(Some).collect(), &members);
         let targets = requested_targets
             .or_else(targets_with_fewest_moves)
             .ok_or(ShardMapError::NoActiveMember)?;
@@ -224,18 +220,19 @@ impl ShardMap {
         Ok(())
     }
 
-    fn set_targets(&mut self, targets: Vec<u16>) {
+    pub(super) fn set_targets(&mut self, targets: Vec<u16>) {
         self.slot_targets = targets;
+        self.drop_outdated_pins();
         self.planned_slot_count = self.slots_to_move() as u32;
     }
 
-    fn index_of(&self, id: &ClusterName) -> Option<u16> {
+    pub(super) fn index_of(&self, id: &ClusterName) -> Option<u16> {
         self.members.iter().position(|member| member.id == *id).map(|index| index as u16)
     }
 
     /// Increments the epoch. At `u64::MAX` the epoch stays the same. Clusters then refuse the
     /// changed map, because a change needs a higher epoch.
-    fn increment_epoch(&mut self) {
+    pub(super) fn increment_epoch(&mut self) {
         self.epoch.0 = self.epoch.0.saturating_add(1);
     }
 }

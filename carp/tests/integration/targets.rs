@@ -145,3 +145,22 @@ fn targets_and_pace_are_part_of_the_json_and_are_checked() {
     assert_eq!(error_for_targets(format!("Aw{}=", "A".repeat(41))), unknown_owner);
     assert_eq!(ShardMap::from_json(map.to_json().as_bytes()), Ok(map));
 }
+
+#[test]
+fn a_pinned_slot_stays_until_its_member_drains() {
+    let (mut map, b) = (map_while_adding_c(), to_cluster_name("b"));
+    let slot = map.slot(b"{big}");
+    map.pin(b"{big}/1", &b).unwrap();
+    let epoch = map.epoch();
+    map.pin(b"{big}/2", &b).unwrap();
+    assert_eq!((map.epoch(), map.pinned_slots()), (epoch, vec![slot]));
+    assert_eq!(ShardMap::from_json(map.to_json().as_bytes()).as_ref(), Ok(&map));
+
+    map.apply_plan_at_once(&map.plan(Change::Weight(to_cluster_name("a"), 1000)).unwrap()).unwrap();
+    map.forget_member(&to_cluster_name("c")).unwrap();
+    assert_eq!((&map.owner(slot).unwrap().id, map.slot_counts()[1]), (&b, 1));
+
+    map.start_plan(&map.plan(Change::Drain(b.clone())).unwrap()).unwrap();
+    assert_eq!((map.pinned_slots(), map.target(slot).unwrap().id.as_str()), (vec![], "a"));
+    assert_eq!(map.pin(b"{big}", &b), Err(PlanError::NoActiveMember));
+}
