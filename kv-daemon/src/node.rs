@@ -247,6 +247,7 @@ impl KvNode {
     /// node, so this function must be called inside the async runtime.
     pub fn set_raft(self: &Arc<KvNode>, raft: RunningRaft) {
         let events = raft.handle.events();
+        self.sharding.remote_clusters.set_store(raft.store.clone());
         let pins = Arc::clone(raft.store.pins());
         let (watches, pinned_bytes_max) = (Arc::clone(&self.watches), self.shares.pinned);
         raft.store.set_listener(move |notice| {

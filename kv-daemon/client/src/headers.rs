@@ -33,6 +33,9 @@ pub static TIME_LEFT: HeaderName = HeaderName::from_static("kv-time-left-ms");
 pub static EPOCH: HeaderName = HeaderName::from_static("carp-epoch");
 /// The name of the shard map from which the sender has the address.
 pub static SHARD_MAP: HeaderName = HeaderName::from_static("kv-shard-map");
+/// In a request: the id of the store whose map that is. With the map, and between clusters: the id of
+/// the store that answers.
+pub static STORE_ID: HeaderName = HeaderName::from_static("kv-store-id");
 /// In the request for a backup: a number that all files of one set share.
 pub static BACKUP_SET: HeaderName = HeaderName::from_static("kv-backup-set");
 /// On a backup: the index of the pause during which it was taken.

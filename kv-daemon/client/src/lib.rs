@@ -68,6 +68,7 @@ mod cluster_ids;
 mod compat;
 #[doc(hidden)]
 pub mod connect;
+mod detour;
 mod discovery;
 mod download;
 mod error;
@@ -124,7 +125,7 @@ pub use members::NewLeader;
 pub use pool::{ExchangeError, HttpRequest, HttpResponse};
 pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
-pub use watch::{WatchOptions, Watcher};
+pub use watch::{WatchOptions, WatchPosition, Watcher};
 
 // What the signatures of this crate name, so that a program needs no other dependency for them.
 #[doc(no_inline)]
@@ -334,8 +335,8 @@ impl Client {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::grpc::coalesced::Coalesced;
-    pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases};
+    pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
     pub use crate::keys::oldest_revision;
-    pub use crate::shard_map::{blocking_leases, plan_with_map};
+    pub use crate::shard_map::{MoveTagRequest, blocking_leases, plan_with_map};
     pub use crate::trust::Trust;
 }

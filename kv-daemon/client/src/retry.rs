@@ -11,8 +11,9 @@ use hyper::body::Incoming;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
 
 use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
+use crate::detour::Detour;
 use crate::error::Error;
-use crate::headers::{EPOCH, IDEMPOTENCY_KEY};
+use crate::headers::{EPOCH, IDEMPOTENCY_KEY, STORE_ID};
 use crate::health::Round;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{MapFetch, Route};
@@ -103,10 +104,10 @@ impl Client {
         let (mut has_idempotency_key, mut may_be_applied) =
             (request.headers.contains_key(&IDEMPOTENCY_KEY), false);
         // A server that is down must not hide that the others refuse the handshake.
-        let mut tls_error = None;
+        let (mut tls_error, mut detour) = (None, Detour::default());
         loop {
             let route = match key {
-                Some(key) => routes.route(key),
+                Some(key) => detour.route(routes, key),
                 None if lease.is_some() => Route { servers: routes.home_servers(), epoch: None },
                 None => Route { servers: routes.all_servers(), epoch: None },
             };
@@ -139,6 +140,7 @@ impl Client {
             {
                 deadline = Instant::now() + self.settings().timeout;
             }
+            detour.on_result(&result);
             let next_step = classify(request_kind, result);
             let is_outcome_unknown = matches!(next_step, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_outcome_unknown;
@@ -150,6 +152,7 @@ impl Client {
             let (retry_after, error) = match next_step {
                 NextStep::Return(reply) => {
                     self.on_served(server);
+                    detour.on_served();
                     return Ok(reply);
                 }
                 NextStep::Fail(error) if is_outcome_unknown && has_idempotency_key => (None, error),
@@ -195,10 +198,14 @@ impl Client {
             if matches!(&error, Error::Unavailable(why) if why.starts_with(tls_errors::PREFIX)) {
                 tls_error = Some(add_server_url(server, error.clone()));
             }
-            let is_round_over = round.is_complete(servers);
+            let (is_round_over, error_of_owner) =
+                (round.is_complete(servers), detour.error_of_owner());
             if is_round_over {
                 self.on_round_failed(servers);
                 check_cluster().map_err(to_final_error)?;
+                if detour.on_round_failed(routes, &route, add_server_url(server, error.clone())) {
+                    round = Round::default();
+                }
             }
             let is_busy = matches!(&error, Error::NotApplied(problem) if problem.status == 429);
             let mut wait = Duration::ZERO;
@@ -209,7 +216,8 @@ impl Client {
             if deadline <= Instant::now() + wait {
                 let tls_error =
                     tls_error.filter(|_| !may_be_applied && matches!(error, Error::Unavailable(_)));
-                return Err(tls_error.unwrap_or_else(|| to_final_error(error)));
+                let error_of_owner = error_of_owner.filter(|_| !may_be_applied);
+                return Err(tls_error.or(error_of_owner).unwrap_or_else(|| to_final_error(error)));
             }
             tokio::time::sleep(wait).await;
             // No server of the cluster that owns the key could answer: perhaps another cluster owns
@@ -361,7 +369,10 @@ impl Client {
             match reply.status.as_u16() {
                 200 => {
                     match ShardMap::from_json(&reply.body).and_then(|map| routes.update_map(map)) {
-                        Ok(()) => return Ok(()),
+                        Ok(()) => {
+                            routes.note_store_id(reply.headers.get(&STORE_ID));
+                            return Ok(());
+                        }
                         Err(ShardMapError::OlderEpoch { .. }) => has_seen_outdated_map = true,
                         Err(error) => {
                             log::warn!("{server} sent a shard map that cannot be used: {error}");
@@ -373,6 +384,9 @@ impl Client {
                 }
                 304 if routes.has_seen_newer_epoch() => has_seen_outdated_map = true,
                 304 => {
+                    // Only the epochs were compared, which says nothing about a server from the map.
+                    let is_given = self.settings().servers.contains(server);
+                    routes.note_store_id(reply.headers.get(&STORE_ID).filter(|_| is_given));
                     routes.on_not_modified();
                     return Ok(());
                 }

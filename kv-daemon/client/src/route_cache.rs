@@ -6,10 +6,11 @@
 //! request itself.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
+use hyper::header::HeaderValue;
 
 use crate::cluster_ids::Peers;
 use crate::error::Error;
@@ -23,17 +24,23 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// individual slots from redirects.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
+/// How long the given servers forward the requests for a cluster that only they can reach.
+const BYPASS_TIME: Duration = Duration::from_secs(10);
+
 /// The servers to try for a request, for example the servers of one cluster.
 #[derive(Debug)]
 pub(super) struct Servers {
     list: Vec<ServerUrl>,
+    /// When their cluster last served a request that could not reach them directly.
+    bypassed_at: Mutex<Option<Instant>>,
 }
 
 impl Servers {
     /// These servers, without duplicates.
     fn new(servers: impl IntoIterator<Item = ServerUrl>) -> Servers {
         let mut seen = HashSet::new();
-        Servers { list: servers.into_iter().filter(|it| seen.insert(it.clone())).collect() }
+        let list = servers.into_iter().filter(|it| seen.insert(it.clone())).collect();
+        Servers { list, bypassed_at: Mutex::default() }
     }
 
     /// The servers at these URLs; `None` if no URL can be used.
@@ -49,6 +56,16 @@ impl Servers {
 
     pub(super) fn list(&self) -> &[ServerUrl] {
         &self.list
+    }
+
+    pub(super) fn is_bypassed(&self) -> bool {
+        let bypassed_at = self.bypassed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        bypassed_at.is_some_and(|it| it.elapsed() < BYPASS_TIME)
+    }
+
+    pub(super) fn set_bypassed(&self, is_bypassed: bool) {
+        *self.bypassed_at.lock().unwrap_or_else(PoisonError::into_inner) =
+            is_bypassed.then(Instant::now);
     }
 }
 
@@ -94,6 +111,8 @@ struct CacheState {
     /// Why the map that a server has sent cannot be read. Set only while there is no `router`.
     unreadable_map: Option<Error>,
     router: Option<Router>,
+    /// The id of the store, as the first server that had one has sent it with the map.
+    store_id: Option<HeaderValue>,
     /// The servers of each cluster that a request has been routed to so far.
     servers_by_cluster: HashMap<ClusterName, Arc<Servers>>,
     /// The servers the client was given, then the other members of their cluster.
@@ -254,8 +273,17 @@ impl RouteCache {
         is_new
     }
 
-    pub(super) fn map_name(&self) -> Option<hyper::header::HeaderValue> {
+    pub(super) fn map_name(&self) -> Option<HeaderValue> {
         self.read().router.as_ref()?.shard_map().name().parse().ok()
+    }
+
+    pub(super) fn store_id(&self) -> Option<HeaderValue> {
+        self.read().store_id.clone()
+    }
+
+    pub(super) fn note_store_id(&self, id: Option<&HeaderValue>) {
+        let mut cached = self.write();
+        cached.store_id = cached.store_id.take().or(id.cloned());
     }
 
     /// The value of `If-None-Match` for a request for the map.

@@ -49,7 +49,29 @@ pub struct InstalledMap {
     pub changed: bool,
 }
 
+/// The body of `POST /carp/moves`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct MoveTagRequest {
+    /// The tag, with or without its braces, or any key that has it.
+    pub tag: String,
+    /// The cluster that gets its slot.
+    pub to: ClusterName,
+}
+
 impl Client {
+    /// Moves the slot of a tag to the cluster `to`, where later changes of the map leave it. Returns once the
+    /// new map is committed.
+    ///
+    /// # Errors
+    /// As [`Client::set_shard_map`].
+    pub async fn move_tag(&self, tag: &str, to: &ClusterName) -> Result<InstalledMap, Error> {
+        let body = MoveTagRequest { tag: tag.to_owned(), to: to.clone() };
+        let request = json_request(Method::POST, "/carp/moves", &body);
+        parse_json(&self.request(None, RequestKind::Write, request).await?)
+    }
+
     /// A dry run: returns the slot moves that `change` would cause, without making the change.
     ///
     /// # Errors

@@ -98,6 +98,15 @@ pub(crate) fn destination(
     }
 }
 
+/// Whether this cluster has the keys of a request, even if they are frozen.
+pub(crate) fn is_served_here(ownership: &Ownership, request: &Request) -> bool {
+    let arrival = Arrival { client_epoch: None, is_forwarded: false, is_move_wait_over: true };
+    matches!(
+        destination(ownership, request, arrival),
+        Destination::ThisCluster | Destination::Moving
+    )
+}
+
 /// The key that decides where to serve a transaction; `None` if this cluster serves all its keys
 /// now. The error says why no cluster can serve it.
 fn transaction_routing_key(

@@ -4,9 +4,6 @@
 use bytes::Bytes;
 use raft_core::space::DiskUsage;
 
-pub use crate::admin::map_attempts::{
-    is_report_behind, may_start_over, needs_current_map, refuse_new_member,
-};
 pub use crate::admin::roster::Roster;
 pub use crate::admin::token_gate::TokenGate;
 use crate::backup::set::MANIFEST_START;
@@ -14,8 +11,8 @@ use crate::backup::{BackupEncoder, MAGIC};
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
 pub use crate::fault::{Fault, ResultOf};
 pub use crate::sharding::scatter::{
-    ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, page_of,
-    pause_before_restart,
+    ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner, page_of,
+    page_of_owner, pause_before_restart,
 };
 use crate::store::Store;
 pub use crate::store::comparison::Comparison;
@@ -23,6 +20,7 @@ pub use crate::store::entry::Entry;
 use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
 pub use crate::store::moves::leases::leases_blocking;
+pub use crate::store::moves::preview::planned_loads;
 use crate::store::shared::SharedStore;
 pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
@@ -60,6 +58,16 @@ pub fn parse_lease_id(text: &str) -> Result<u64, String> {
 /// For a simulation whose cluster has, or will have, another layout than the standard one.
 pub fn expect_layout(store: &SharedStore, layout: Layout) {
     layout.explain_log_to(store.values());
+}
+
+/// The life of the shard map, and who belongs to a store.
+pub mod sharding {
+    pub use crate::admin::map_changer::*;
+    pub use crate::sharding::gate::*;
+    pub use crate::sharding::lease_ids::*;
+    pub use crate::sharding::map_sync::*;
+    pub use crate::sharding::steps::*;
+    pub use crate::store::store_id::StoreId;
 }
 
 /// The queue of a lock or an election.

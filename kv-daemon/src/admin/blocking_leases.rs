@@ -1,4 +1,5 @@
-//! Finds the leases, in all clusters, that would keep slots from moving as a shard map plans it.
+//! Finds the leases, in all clusters, that would keep slots from moving as a shard map plans it, and
+//! counts the keys that would move.
 
 use std::time::Duration;
 
@@ -7,11 +8,12 @@ use carp::ShardMap;
 use futures_util::future::join_all;
 use hyper::Method;
 use kv_client::headers::FORWARDED;
-use kv_client::internal::{BlockingLease, BlockingLeases};
+use kv_client::internal::{BlockingLease, BlockingLeases, MovingKeys};
 use kv_client::pool::HttpRequest;
 use kv_service::admin::AdminError;
 use kv_service::admin::map_change::explain_map_error;
-use kv_service::internal::leases_blocking;
+use kv_service::internal::{leases_blocking, planned_loads};
+use kv_service::store::SlotLoad;
 
 use super::map_change::first_map;
 use super::{Admin, compute};
@@ -29,8 +31,18 @@ pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, A
     let mut call = HttpRequest::new(Method::POST, "/carp/leases");
     call.body = map_json.clone();
     call.headers.insert(&FORWARDED, 1.into());
-    let search = move || ShardMap::from_json(&map_json).map(|map| leases_blocking(&store, &map));
-    let own = compute(search).await?.map_err(explain_map_error)?;
+    let search = move || {
+        ShardMap::from_json(&map_json)
+            .map(|map| (leases_blocking(&store, &map), planned_loads(&store, &map)))
+    };
+    let (own, loads) = compute(search).await?.map_err(explain_map_error)?;
+    let moving = loads.into_iter().map(|(to, SlotLoad { keys, bytes })| MovingKeys {
+        from: cluster.clone(),
+        to,
+        keys,
+        bytes,
+    });
+    let moving = Some(moving.collect());
     let describe = |(id, key): &(u64, Bytes)| BlockingLease {
         cluster: cluster.clone(),
         id: *id,
@@ -38,7 +50,7 @@ pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, A
     };
     let leases = Vec::from_iter(own.iter().take(LISTED_LEASES_MAX).map(describe));
     let mut found =
-        BlockingLeases { more: own.len() - leases.len(), leases, unchecked: Vec::new() };
+        BlockingLeases { more: own.len() - leases.len(), leases, unchecked: Vec::new(), moving };
 
     // The URLs come from the map in force, never from the request.
     let others =
@@ -49,11 +61,16 @@ pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, A
     let replies = join_all(Vec::from_iter(asks)).await;
     for (other, reply) in others.into_iter().zip(replies) {
         match reply.and_then(|it| serde_json::from_slice::<BlockingLeases>(&it.body).ok()) {
-            Some(BlockingLeases { leases, more, .. }) => {
+            Some(BlockingLeases { leases, more, moving, .. }) => {
+                found.moving =
+                    found.moving.zip(moving).map(|(ours, theirs)| [ours, theirs].concat());
                 found.leases.extend(leases);
                 found.more = found.more.saturating_add(more);
             }
-            None => found.unchecked.push(other.id.clone()),
+            None => {
+                found.unchecked.push(other.id.clone());
+                found.moving = None;
+            }
         }
     }
     Ok(found)

@@ -7,8 +7,10 @@ pub mod digest;
 mod forward;
 pub mod join;
 pub mod map_change;
+pub mod map_steps;
 pub mod members;
 pub mod own_urls;
+pub mod settings;
 pub mod shard_map;
 pub mod upgrade;
 

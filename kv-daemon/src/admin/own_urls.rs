@@ -8,8 +8,9 @@ use carp::{Epoch, Member};
 use futures_util::future::join_all;
 use kv_client::ServerUrl;
 use kv_service::call::ForwardResult;
+use kv_service::internal::sharding::Location;
 use kv_service::request::{Answer, Failure, Reason};
-use kv_service::sharding::own_urls::{Target, after_change};
+use kv_service::sharding::own_urls::Target;
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 
 use crate::cluster::discovery::fetch_hello;
@@ -17,18 +18,12 @@ use crate::node::{KvNode, RunningRaft};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The URLs that `own`, this cluster's entry in a map, should have. `targets` are those of its
-/// present URLs.
-pub fn wanted_urls(
-    node: &KvNode,
-    raft: &RunningRaft,
-    own: &Member,
-    targets: Vec<Target>,
-) -> Vec<String> {
+/// Where the URLs of `own`, this cluster's entry in a map, lead, and which nodes they leave out.
+pub async fn locate(node: &KvNode, raft: &RunningRaft, own: &Member) -> Location {
     let is_unlisted = |address: &String| !own.urls.iter().any(|url| names(url, address));
     let unlisted = node_addresses(raft).into_iter().filter(is_unlisted);
-    let listed = Vec::from_iter(own.urls.iter().cloned().zip(targets));
-    after_change(&listed, unlisted.map(|address| node.tls.url(&address)).collect())
+    let unlisted_nodes = unlisted.map(|address| node.tls.url(&address)).collect();
+    Location { unlisted_nodes, targets: find_targets(node, raft, own).await }
 }
 
 /// Where each URL of `own` leads.

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, Ownership, ShardMap, ShardMapError};
+use futures_util::future::join_all;
 use kv_client::json::map_changes::{MapChanged, Plan};
 use kv_client::json::map_reports::{CheckedCluster, MapCheck};
 use kv_client::json::shard_map::{
@@ -14,18 +15,20 @@ use kv_service::admin::map_change::{
     MapChange, explain_map_error, map_refused_failure, newest_map_of,
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
+use kv_service::internal::sharding::{Intent, REPORT_TIMEOUT, check_access};
 use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::sharding::Report;
 use twox_hash::XxHash64;
 
 use super::map_change::{change_map, first_map};
+use super::map_steps::survey;
 use super::{Admin, compute};
 use crate::node::{KvNode, RequestOrigin, clusters};
 use crate::sharding::acceptance::check_with_other_clusters;
 
 /// Returns once the change is in the map, without waiting for the slots to move.
-pub async fn change(admin: Admin<'_>, change: MapChange) -> Result<MapChanged, AdminError> {
-    change_map(admin.node, admin.raft, change, admin.deadline).await.map_err(explain)
+pub async fn change(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, AdminError> {
+    change_map(admin.node, admin.raft, intent, admin.deadline).await.map_err(explain)
 }
 
 /// Adopts the map in `file` as the first one, or changes the current map to it.
@@ -33,10 +36,15 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     let has_map = admin.raft.store.ownership().is_some();
     let (cluster, json, map) = read_map(admin, file).await?;
     if has_map {
-        return change(admin, MapChange::Replace(json)).await;
+        return change(admin, Intent::Change(MapChange::Replace(json))).await;
     }
     let remote = &admin.node.sharding.remote_clusters;
     check_with_other_clusters(remote, &cluster, &map).await.map_err(map_refused_failure)?;
+    let surveys =
+        map.members().iter().map(|it| survey(admin.node, it, Epoch(u64::MAX), REPORT_TIMEOUT));
+    let findings = join_all(Vec::from_iter(surveys)).await;
+    check_access(map.members().iter().zip(&findings).map(|(member, it)| (&member.id, it.access)))
+        .map_err(|why| explain(map_refused_failure(why)))?;
     let slots_left = Some(map.slots_to_move());
     let request = Request::SetMap { cluster, map_json: map.to_json().into() };
     match admin.node.serve_request(request, admin.deadline, RequestOrigin::default()).await {

@@ -7,8 +7,9 @@ use warp::http::{HeaderMap, HeaderValue};
 
 use crate::node::KvNode;
 use kv_client::headers::{
-    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
+    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, STORE_ID, cluster_id_value, parse_cluster_id,
 };
+use kv_service::internal::sharding::{Sender, StoreId};
 
 /// Why a request is not for this node.
 pub enum Refusal {
@@ -39,21 +40,21 @@ pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), Refusa
     }
 }
 
-/// Refuses a request whose sender has this address from another shard map. The error names both.
-pub fn check_map_name(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
-    static WARNING: Once = Once::new();
-    let Some((_, theirs)) = headers.iter().find(|(name, _)| **name == SHARD_MAP) else {
-        return Ok(());
+/// What a request says about the store from whose map it has this address.
+pub fn sender(headers: &HeaderMap) -> Sender<'_> {
+    let text = |wanted| {
+        headers.iter().find(|(name, _)| *name == wanted).map(|it| it.1.to_str().unwrap_or("?"))
     };
-    let ownership = node.raft().and_then(|raft| raft.store.ownership());
-    let Some(ours) = ownership.filter(|it| theirs != it.shard_map().name()) else { return Ok(()) };
-    let why = format!(
-        "A request is meant for the shard map {theirs:?}, but this cluster has {:?}. Restored \
-         clusters work together only with files of one set, and the same --restore-urls.",
-        ours.shard_map().name()
-    );
-    WARNING.call_once(|| log::warn!("{why}"));
-    Err(why)
+    Sender { map_name: text(&SHARD_MAP), store_id: text(&STORE_ID).and_then(StoreId::parse) }
+}
+
+/// Refuses a request that is meant for another store. The error names both.
+pub fn check_store(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
+    static WARNING: Once = Once::new();
+    let sender = sender(headers);
+    let is_named = sender.map_name.is_some() || sender.store_id.is_some();
+    let Some(raft) = node.raft().filter(|_| is_named) else { return Ok(()) };
+    sender.check(&raft.store).inspect_err(|why| WARNING.call_once(|| log::warn!("{why}")))
 }
 
 /// Names this cluster in a response. A client that did not know the id also gets the name in the

@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use carp::{Epoch, Member};
+use carp::{ClusterName, Epoch, Member};
 use futures_util::future::join_all;
+use raft_core::state_machine::StateMachine;
 use raft_core::types::ClusterId;
 
 use crate::node::{KvNode, RequestOrigin};
+use crate::sharding::remote::RemoteAnswer;
 use kv_service::call::ForwardResult;
+use kv_service::internal::sharding::{Absence, Finding, REPORT_TIMEOUT, StoreId};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
-
-/// How long to wait for a node's status report on its cluster.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sends a request to one node of a cluster. After a failure, the next request goes to another
 /// node, because the node that failed may be cut off from its cluster.
@@ -39,25 +39,67 @@ pub async fn send_request(
 }
 
 /// Asks the nodes of a cluster for a status report, until one answers. The report includes the
-/// cluster's map if that map's epoch (version number) is higher than `known_epoch`. Returns `None`
-/// if the cluster has no map. The error is a human-readable reason.
-pub async fn fetch_report(
+/// cluster's map if that map's epoch (version number) is higher than `known_epoch`.
+pub async fn survey(
     node: &KvNode,
     member: &Member,
     known_epoch: Epoch,
-) -> Result<Option<Report>, String> {
-    for _ in 0..member.urls.len().max(1) {
-        let request = ShardRequest::Report { known_epoch }.into();
-        let answer = send_request(node, member, request, Instant::now() + REPORT_TIMEOUT).await;
-        let Ok(Answer::Shard(ShardAnswer::Report(report))) = answer else { continue };
-        return match report {
-            Some(report) if report.cluster != member.id => {
-                Err(format!("its URL belongs to cluster {}", report.cluster))
-            }
-            report => Ok(report.map(|report| *report)),
+    timeout: Duration,
+) -> Finding {
+    let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
+    let request: Request = ShardRequest::Report { known_epoch }.into();
+    let no_answer = || format!("each of its nodes is unreachable or has no leader; tried {urls:?}");
+    if let Some(raft) = node.raft().filter(|_| node.cluster_name().as_ref() == Some(id)) {
+        let answer =
+            node.serve_request(request, Instant::now() + timeout, RequestOrigin::default());
+        let report = answer.await.ok().and_then(|it| report_of(id, it));
+        return Finding {
+            report: report.unwrap_or_else(|| Err(Absence::Slow(no_answer()))),
+            store_id: StoreId::of(&raft.store),
+            level: raft.store.cluster_level().into(),
+            access: Some(node.client_access()),
         };
     }
-    Err(format!("each of its nodes is unreachable or has no leader; tried {:?}", member.urls))
+    let mut absence = Absence::Down(no_answer());
+    for _ in urls {
+        let deadline = Instant::now() + timeout;
+        let RemoteAnswer { result, store_id, level, access, has_met_stranger, .. } =
+            remote.forward(id, urls, &request, deadline, deadline, 1).await;
+        match result {
+            ForwardResult::Answered(result) => {
+                let report = result.ok().and_then(|it| report_of(id, it));
+                // Each node of a cluster without a map should learn that it is asked.
+                if !matches!(report, Some(Ok(Some(_)))) {
+                    remote.prefer_next_node(id);
+                }
+                match report {
+                    Some(Err(stranger)) => return Finding::absent(stranger),
+                    Some(report) => {
+                        return Finding { report, store_id, level: level.unwrap_or(0), access };
+                    }
+                    None => {}
+                }
+            }
+            ForwardResult::NothingSent if has_met_stranger => {
+                let why = "its URL belongs to a cluster of another store";
+                return Finding::absent(Absence::Stranger(why.to_owned()));
+            }
+            ForwardResult::NothingSent if Instant::now() < deadline => break,
+            ForwardResult::NothingSent | ForwardResult::Unanswered => {}
+        }
+        absence = Absence::Slow(no_answer());
+    }
+    Finding::absent(absence)
+}
+
+fn report_of(id: &ClusterName, answer: Answer) -> Option<Result<Option<Report>, Absence>> {
+    let Answer::Shard(ShardAnswer::Report(report)) = answer else { return None };
+    Some(match report {
+        Some(report) if report.cluster != *id => {
+            Err(Absence::Stranger(format!("its URL belongs to cluster {}", report.cluster)))
+        }
+        report => Ok(report.map(|report| *report)),
+    })
 }
 
 /// Checks that the URLs of `own_member`, this cluster's entry in a shard map, lead to this cluster.
@@ -97,21 +139,19 @@ async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<Cluster
 
 /// The level of a cluster; `None` if no node answers.
 pub async fn fetch_level(node: &KvNode, member: &Member) -> Option<u64> {
-    let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
-    let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
-    let deadline = Instant::now() + REPORT_TIMEOUT;
-    let answer = remote.forward(id, urls, &request, deadline, deadline, 1).await;
-    matches!(answer.result, ForwardResult::Answered(Ok(_))).then(|| answer.level.unwrap_or(0))
+    let finding = survey(node, member, Epoch(u64::MAX), REPORT_TIMEOUT).await;
+    finding.report.is_ok().then_some(finding.level)
 }
 
-/// Asks several clusters at once; see [`fetch_report`]. A cluster without a map is an error.
+/// Asks several clusters at once; see [`survey`]. The error is a human-readable reason, also for a
+/// cluster without a map.
 pub async fn fetch_reports<'a>(
     node: &KvNode,
     members: impl IntoIterator<Item = &'a Member>,
     known_epoch: Epoch,
 ) -> Vec<Result<Report, String>> {
-    let requests: Vec<_> =
-        members.into_iter().map(|member| fetch_report(node, member, known_epoch)).collect();
+    let surveys = members.into_iter().map(|it| survey(node, it, known_epoch, REPORT_TIMEOUT));
+    let findings = join_all(Vec::from_iter(surveys)).await.into_iter();
     let require_map = |report: Option<Report>| report.ok_or("it has no shard map".to_owned());
-    join_all(requests).await.into_iter().map(|report| report.and_then(require_map)).collect()
+    findings.map(|it| it.report.map_err(|absence| absence.why()).and_then(require_map)).collect()
 }

@@ -8,9 +8,14 @@ use std::time::{Duration, Instant};
 use carp::Member;
 use futures_util::future::try_join_all;
 use kv_service::internal::{
-    Fault, ListStep, Listing, RangeDelete, judge_page, page_of, pause_before_restart,
+    Fault, ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner,
+    page_of, page_of_owner, pause_before_restart,
 };
-use kv_service::request::{Failure, ListQuery, ListResult, ReadLevel, Reason, Request};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{
+    Answer, Failure, ListQuery, ListResult, Outcome, ReadLevel, Reason, Request,
+};
+use kv_service::store::command::routing_key;
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
@@ -39,13 +44,28 @@ impl<'a> Scatter<'a> {
 
     /// One page of the keys of all clusters, in order.
     pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
+        let has_others = self.raft.store.ownership().is_some_and(|it| it.has_other_clusters());
+        if let Some(request) = list_at_owner(&query).filter(|_| has_others)
+            && let Some(page) = page_of_owner(self.serve_at_owner(request).await, level)
+        {
+            return page;
+        }
         let permit = self.node.sharding.scatter_permits.try_acquire();
         let _permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         Ok(self.list_with_slot_digests(query, level).await?.0)
     }
 
-    /// Deletes the keys of a range. Returns their number, and the revision of this cluster.
-    pub async fn delete(&self, request: Request) -> Result<(u64, u64), Fault> {
+    /// Deletes the keys of a range. Returns their number, and the revision of this cluster, or of the only
+    /// owner. `request` is a transaction with that delete alone.
+    pub async fn delete(&self, range: &KeyRange, request: Request) -> Result<(u64, u64), Fault> {
+        if routing_key(range).is_some() {
+            let answer = self.serve_at_owner(request).await?;
+            let unexpected = Failure {
+                reason: Reason::invalid("the answer has no number of keys"),
+                outcome: Some(Outcome::Unknown),
+            };
+            return Ok(deleted_count_and_revision(&answer).ok_or(unexpected)?);
+        }
         let mut delete = RangeDelete::new(request);
         loop {
             let survey =
@@ -63,6 +83,11 @@ impl<'a> Scatter<'a> {
                 delete.on_answer(&member.id, self.forward(member, &request).await.result)?;
             }
         }
+    }
+
+    async fn serve_at_owner(&self, request: Request) -> Result<Answer, Fault> {
+        let origin = RequestOrigin { map_epoch: None, ..self.origin };
+        self.node.serve_request(request, self.deadline, origin).await
     }
 
     async fn list_with_slot_digests(

@@ -100,6 +100,10 @@ impl KvNode {
                             .map_err(|it| not_applied_failure(call.request(), it))?;
                         self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                     }
+                    if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = &result {
+                        let epoch = raft.store.map_epoch().unwrap_or(0);
+                        self.sharding.epoch_at_refusal.store(epoch, Ordering::Relaxed);
+                    }
                     // A call reads no file, so only another node's answer can name a damaged value.
                     break result.map_err(Fault::from_wire);
                 }
@@ -310,6 +314,7 @@ impl KvNode {
             is_out_of_memory: self.is_out_of_memory.load(Ordering::Relaxed),
             is_raising_level: self.is_raising_level(),
             comes_from_ac9c422: self.comes_from_ac9c422.load(Ordering::Relaxed),
+            awaits_map_as: self.sharding.awaited_map.name(),
         }
     }
 

@@ -21,6 +21,8 @@ pub struct Surroundings {
     /// For each member whose settings differ: how.
     pub different_settings: Vec<String>,
     pub stuck_move: Option<String>,
+    /// What the leader has found wrong with the shard map, or with the other clusters.
+    pub store_problems: Vec<String>,
     /// For each task that fails: when its first failure was seen, and the number and time of the last.
     pub failures: BTreeMap<&'static str, (Instant, u64, Instant)>,
     pub panicked_tasks: Vec<&'static str>,

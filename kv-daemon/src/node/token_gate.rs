@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
 use kv_service::internal::TokenGate;
+use kv_service::internal::sharding::ClientAccess;
 use raft_core::internal::creation_error;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
@@ -56,6 +57,17 @@ impl KvNode {
 
     pub fn set_token_gate(&self, gate: TokenGate) {
         self.token_gate.store(gate as u8, Ordering::Relaxed);
+    }
+
+    /// Whom this node serves. One whose gate is closed is no way around tokens.
+    pub fn client_access(&self) -> ClientAccess {
+        if self.settings["tokens"] == true || self.token_gate() == TokenGate::Closed {
+            ClientAccess::Tokens
+        } else if self.settings["allow_no_tokens"] == true {
+            ClientAccess::OpenByChoice
+        } else {
+            ClientAccess::Open
+        }
     }
 
     /// Why clients are refused.

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use kv_client::json::status::NodeProblem;
+use kv_service::internal::sharding::lost_data;
 
 use super::{damage, disk, status};
 use crate::admin::members::status::member_statuses;
@@ -62,6 +63,7 @@ codes! {
     TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
+    ShardMap, "shard-map", Warns, "until then, the clusters are not one store; kv carp check compares their maps";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
     MemberDown, "member-down", None, "bring it back, or remove it with kv member remove";
@@ -101,7 +103,10 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
         let changes = leader_changes(metrics.leader_changes, node.started_at.elapsed());
         add(Code::LeaderChanges, &mut changes.into_iter());
     }
+    let asked_as = node.sharding.awaited_map.asked_for(FAILING_TIME);
+    add(Code::ShardMap, &mut asked_as.iter().map(lost_data));
     let known = node.surroundings();
+    add(Code::ShardMap, &mut known.store_problems.iter().cloned());
     add(Code::Certificate, &mut known.certificates.iter().cloned());
     add(Code::UnusableFile, &mut known.unusable_files.values().cloned());
     add(Code::MoveStuck, &mut known.stuck_move.iter().cloned());

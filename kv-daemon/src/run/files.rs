@@ -10,12 +10,13 @@ use crate::config::Config;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
 use crate::front::access::Tokens;
-use crate::sharding::initial_map::InitialMap;
+use crate::sharding::initial_map;
+use kv_service::internal::sharding::MapFile;
 
 /// The contents of the files. The backup named by `--restore` may be large, and is read later.
 pub struct StartupFiles {
     /// The shard map (which cluster owns which keys), from the file named by `--carp`.
-    pub initial_map: Option<InitialMap>,
+    pub initial_map: Option<MapFile>,
     pub security: ConnectionSecurity,
     /// The certificates for connections between nodes.
     pub node_tls: Option<Arc<ClientTls>>,
@@ -32,7 +33,9 @@ impl StartupFiles {
             let incoming = ConnectionSecurity::read(security)?;
             Ok(StartupFiles {
                 initial_map: match (&config.flags.carp, &config.cluster_name) {
-                    (Some(path), Some(cluster_name)) => Some(InitialMap::read(path, cluster_name)?),
+                    (Some(path), Some(cluster_name)) => {
+                        Some(initial_map::read(path, cluster_name)?)
+                    }
                     (_, _) => None,
                 },
                 node_tls: read_outgoing_node_tls(security, &incoming)?,

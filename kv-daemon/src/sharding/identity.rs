@@ -6,18 +6,10 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use carp::ShardMap;
+pub use kv_service::internal::sharding::{COPY_ADVICE, REVISION_BUMP};
 use kv_service::request::Reason;
 use kv_service::sharding::own_urls::Standing;
 use kv_service::store::shared::SharedStore;
-
-/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
-/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
-/// client saw in the old cluster.
-pub const REVISION_BUMP: u64 = 1 << 32;
-
-pub const COPY_ADVICE: &str = "This cluster is a copy: the shard map has its name at other \
-    addresses, so it serves only its own keys. If the original is lost, run kv carp attach here. To \
-    use a backup without the other clusters, restore it with --restore-alone";
 
 const ADDRESSES_MAX: usize = 256;
 

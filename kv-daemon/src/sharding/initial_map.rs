@@ -7,51 +7,31 @@ use std::path::Path;
 use carp::json::JSON_BYTES_MAX;
 use carp::{ClusterName, ShardMap, ShardMapError};
 use kv_client::json::shard_map::warnings_about;
+use kv_service::internal::sharding::MapFile;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialMap {
-    /// The path of the file, for messages.
-    pub path: String,
-    text: Vec<u8>,
-}
-
-impl InitialMap {
-    /// Reads the file. The error is a human-readable reason.
-    pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<InitialMap, String> {
-        let path_text = path.display();
-        let error_message = |why: String| format!("--carp {path_text}: {why}");
-        let length =
-            std::fs::metadata(path).map_err(|error| error_message(error.to_string()))?.len();
-        if (JSON_BYTES_MAX as u64) < length {
-            return Err(error_message(
-                ShardMapError::TooLong { length: length as usize }.to_string(),
-            ));
-        }
-        let text = std::fs::File::open(path).and_then(kv_service::text::json::read);
-        let text = text.map_err(|error| error_message(error.to_string()))?.into_bytes();
-        let map =
-            ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;
-        for warning in warnings_about(&text, &map) {
-            log::warn!("{}", error_message(warning));
-        }
-        if map.member(cluster_name).is_none() {
-            let members: Vec<&str> =
-                map.members().iter().map(|member| member.id.as_str()).collect();
-            return Err(error_message(format!(
-                "--cluster-name {cluster_name} is not a member; the members are {}",
-                members.join(", ")
-            )));
-        }
-        Ok(InitialMap { path: path_text.to_string(), text })
+/// Reads the file. The error is a human-readable reason.
+pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<MapFile, String> {
+    let path_text = path.display();
+    let error_message = |why: String| format!("--carp {path_text}: {why}");
+    let length = std::fs::metadata(path).map_err(|error| error_message(error.to_string()))?.len();
+    if (JSON_BYTES_MAX as u64) < length {
+        return Err(error_message(ShardMapError::TooLong { length: length as usize }.to_string()));
     }
-
-    /// Returns the map to propose when `current` is the map in the log.
-    pub fn map_to_propose(&self, current: Option<&ShardMap>) -> Result<ShardMap, ShardMapError> {
-        match current {
-            Some(current) => current.update_from_json(&self.text),
-            None => ShardMap::create_from_json(&self.text),
-        }
+    let text = std::fs::File::open(path).and_then(kv_service::text::json::read);
+    let text = text.map_err(|error| error_message(error.to_string()))?.into_bytes();
+    let map =
+        ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;
+    for warning in warnings_about(&text, &map) {
+        log::warn!("{}", error_message(warning));
     }
+    if map.member(cluster_name).is_none() {
+        let members: Vec<&str> = map.members().iter().map(|member| member.id.as_str()).collect();
+        return Err(error_message(format!(
+            "--cluster-name {cluster_name} is not a member; the members are {}",
+            members.join(", ")
+        )));
+    }
+    Ok(MapFile { cluster: cluster_name.clone(), path: path_text.to_string(), text: text.into() })
 }
 
 #[cfg(test)]
@@ -65,7 +45,7 @@ mod tests {
         let a = ClusterName::new("a").unwrap();
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            InitialMap::read(&path, &a)
+            read(&path, &a)
         };
         let map_json = |list: &str| format!("{{\"carp\":2,\"name\":\"kv\",\"members\":[{list}]}}");
         for (text, expected_text) in [
@@ -82,7 +62,7 @@ mod tests {
             assert!(error.contains(expected_text) && error.contains("carp.json"), "{error}");
         }
         assert!(read(&map_json(r#"{"id":"a"},{"id":"b"}"#)).is_ok());
-        let missing_file_error = InitialMap::read(&dir.path().join("none.json"), &a).unwrap_err();
+        let missing_file_error = super::read(&dir.path().join("none.json"), &a).unwrap_err();
         assert!(
             missing_file_error.starts_with("--carp ") && missing_file_error.contains("none.json"),
             "{missing_file_error}"

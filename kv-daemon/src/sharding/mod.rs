@@ -9,10 +9,12 @@
 //!   started with.
 //! - [`acceptance`] checks, before this cluster installs its first shard map, that the other
 //!   clusters would accept that map too.
+//! - [`awaited`] knows whether this cluster should have a map that it lacks.
 //! - [`identity`] knows whether this cluster is the one that the map names, or only a copy.
 //! - [`remote`] sends requests to the other clusters.
 
 pub mod acceptance;
+pub mod awaited;
 pub mod identity;
 pub mod initial_map;
 pub mod read_details;
@@ -26,9 +28,10 @@ use carp::{ClusterName, Ownership, ShardMap};
 use tokio::sync::{Semaphore, watch};
 
 use kv_client::tls::ClientTls;
+use kv_service::internal::sharding::MapFile;
 
+use self::awaited::AwaitedMap;
 use self::identity::ClusterIdentity;
-use self::initial_map::InitialMap;
 use self::remote::RemoteClusters;
 use crate::telemetry::prometheus::Histogram;
 
@@ -41,11 +44,13 @@ const RECENT_MAPS_MAX: usize = 8;
 const SCATTER_REQUESTS_MAX: usize = 16;
 
 /// What a node knows about sharding in addition to what is in the log.
-#[derive(Debug)]
 pub struct ShardingState {
     /// The name of this node's cluster, from `--cluster-name`.
     pub cluster_name: Option<ClusterName>,
-    pub initial_map: Option<InitialMap>,
+    pub initial_map: Option<MapFile>,
+    pub awaited_map: AwaitedMap,
+    /// The epoch that this cluster had when it last refused a map through this node; 0 if never.
+    pub epoch_at_refusal: AtomicU64,
     pub identity: ClusterIdentity,
     pub remote_clusters: RemoteClusters,
     /// Counts requests forwarded to other clusters.
@@ -69,13 +74,15 @@ impl ShardingState {
     /// Creates the state from the node's startup settings.
     pub fn new(
         cluster_name: Option<ClusterName>,
-        initial_map: Option<InitialMap>,
+        initial_map: Option<MapFile>,
         tls: Option<Arc<ClientTls>>,
         remote_requests_max: usize,
     ) -> ShardingState {
         ShardingState {
             cluster_name,
+            awaited_map: AwaitedMap::new(initial_map.as_ref().map(|it| it.cluster.clone())),
             initial_map,
+            epoch_at_refusal: AtomicU64::new(0),
             identity: ClusterIdentity::default(),
             remote_clusters: RemoteClusters::new(tls, remote_requests_max),
             forwarded_requests: AtomicU64::new(0),
@@ -106,7 +113,6 @@ impl ShardingState {
         let mut maps = self.recent_maps.lock().unwrap_or_else(PoisonError::into_inner);
         if maps.back().is_none_or(|last| last.shard_map().epoch() < ownership.shard_map().epoch()) {
             maps.push_back(Arc::clone(ownership));
-            self.remote_clusters.set_map(ownership);
         }
         while RECENT_MAPS_MAX < maps.len() {
             maps.pop_front();

@@ -5,28 +5,31 @@
 //! contains the encoded result. Both bodies begin with the CRC-32 of the rest, 4 bytes
 //! little-endian. The header `KV-Forwarded` counts how many times the request was forwarded, and
 //! `KV-Time-Left-Ms` is the time that is left until the request's deadline. The response header
-//! `KV-Raft-Cluster` has the id of the Raft cluster that answered. A request to a member of the map
-//! names that map in `KV-Shard-Map`, in case another cluster has taken the address.
+//! `KV-Raft-Cluster` has the id of the Raft cluster that answered. Another cluster may have taken the
+//! address, so a request has the id of its store in `KV-Store-Id`. One to a member of the map also names
+//! that map in `KV-Shard-Map`, and the member in `Carp-Cluster`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::{ClusterName, Ownership};
+use carp::ClusterName;
 use hyper::header::{HeaderName, HeaderValue};
-use hyper::{Method, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use super::read_details::ReadDetails;
 use kv_client::ServerUrl;
-use kv_client::headers::{EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, TIME_LEFT};
+use kv_client::headers::{CLUSTER, EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, STORE_ID, TIME_LEFT};
 use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
 use kv_service::call::ForwardResult;
 use kv_service::codec::{EncodedMessage, decode_result, encode_request};
+use kv_service::internal::sharding::{ClientAccess, StoreId};
 use kv_service::request::{Failure, Reason, Request};
+use kv_service::store::shared::SharedStore;
 
 /// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
@@ -35,6 +38,17 @@ pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cl
 
 /// The level of the cluster that answers. Programs that do not send it are below level 3.
 pub static LEVEL_HEADER: HeaderName = HeaderName::from_static("kv-cluster-level");
+
+/// Whom the node that answers serves: one of [`ACCESS_NAMES`].
+static ACCESS_HEADER: HeaderName = HeaderName::from_static("kv-client-access");
+const ACCESS_NAMES: [(ClientAccess, &str); 3] = [
+    (ClientAccess::Tokens, "tokens"),
+    (ClientAccess::Open, "open"),
+    (ClientAccess::OpenByChoice, "open-by-choice"),
+];
+
+/// The kind of problem with which a cluster refuses a sender of another store.
+pub const NOT_IN_MAP: &str = "not-in-map";
 
 /// The result of a request to another cluster.
 #[derive(Debug)]
@@ -46,10 +60,54 @@ pub struct RemoteAnswer {
     /// The id of that Raft cluster, if it answered.
     pub raft_cluster: Option<u64>,
     pub level: Option<u64>,
+    pub store_id: Option<StoreId>,
+    pub access: Option<ClientAccess>,
+    /// Whether a cluster of another store has answered at one of the URLs.
+    pub has_met_stranger: bool,
     pub details: ReadDetails,
 }
 
-#[derive(Debug)]
+impl RemoteAnswer {
+    fn without_response(result: ForwardResult) -> RemoteAnswer {
+        RemoteAnswer {
+            result,
+            epoch: None,
+            raft_cluster: None,
+            level: None,
+            store_id: None,
+            access: None,
+            has_met_stranger: false,
+            details: ReadDetails::default(),
+        }
+    }
+
+    fn of(reply: HttpResponse) -> RemoteAnswer {
+        let access =
+            ACCESS_NAMES.iter().find(|(_, name)| reply.header(&ACCESS_HEADER) == Some(name));
+        RemoteAnswer {
+            epoch: reply.numeric_header(&EPOCH),
+            raft_cluster: reply.numeric_header(&RAFT_CLUSTER_HEADER),
+            level: reply.numeric_header(&LEVEL_HEADER),
+            store_id: reply.header(&STORE_ID).and_then(StoreId::parse),
+            access: access.map(|(access, _)| *access),
+            has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
+                && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,
+            details: ReadDetails::of(&reply),
+            result: decode_reply(reply),
+        }
+    }
+}
+
+pub fn add_store_id(headers: &mut HeaderMap, store: &SharedStore) {
+    let value = StoreId::of(store).and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+    headers.extend(value.map(|it| (STORE_ID.clone(), it)));
+}
+
+pub fn add_access(headers: &mut HeaderMap, access: ClientAccess) {
+    let name = ACCESS_NAMES.iter().find(|(it, _)| *it == access);
+    headers.extend(name.map(|(_, it)| (ACCESS_HEADER.clone(), HeaderValue::from_static(it))));
+}
+
 pub struct RemoteClusters {
     pool: Pool,
     /// Limits the requests in progress, because each needs a file descriptor.
@@ -57,7 +115,8 @@ pub struct RemoteClusters {
     /// For each cluster, the index of the URL to try first. It points to the URL that answered
     /// last, and moves on to the next URL after a failure.
     preferred_url_indexes: Mutex<BTreeMap<ClusterName, usize>>,
-    ownership: Mutex<Option<Arc<Ownership>>>,
+    /// The store of this node, once that runs.
+    store: OnceLock<SharedStore>,
 }
 
 impl RemoteClusters {
@@ -69,20 +128,28 @@ impl RemoteClusters {
             pool: Pool::new(tls, None),
             permits,
             preferred_url_indexes: Mutex::default(),
-            ownership: Mutex::default(),
+            store: OnceLock::new(),
         }
     }
 
-    pub fn set_map(&self, ownership: &Arc<Ownership>) {
-        *self.ownership.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Arc::clone(ownership));
+    pub fn set_store(&self, store: SharedStore) {
+        let _ = self.store.set(store);
     }
 
-    /// The name of the shard map, if `cluster` is its member.
-    fn map_name_for(&self, cluster: &ClusterName) -> Option<HeaderValue> {
-        let ownership = self.ownership.lock().unwrap_or_else(PoisonError::into_inner);
-        let map = ownership.as_ref()?.shard_map();
-        map.member(cluster).and(HeaderValue::from_str(map.name()).ok())
+    /// Says which store a request to `cluster` comes from.
+    fn add_sender(&self, headers: &mut HeaderMap, cluster: &ClusterName) {
+        let Some(store) = self.store.get() else { return };
+        add_store_id(headers, store);
+        if let Some(ownership) =
+            store.ownership().filter(|it| it.shard_map().member(cluster).is_some())
+        {
+            for (header, name) in
+                [(&SHARD_MAP, ownership.shard_map().name()), (&CLUSTER, cluster.as_str())]
+            {
+                headers
+                    .insert(header, HeaderValue::from_str(name).expect("names are visible ASCII"));
+            }
+        }
     }
 
     /// Forwards a request to a node of `cluster`. That node is told to answer by `deadline`, and
@@ -97,35 +164,29 @@ impl RemoteClusters {
         give_up_at: Instant,
         hops: u8,
     ) -> RemoteAnswer {
-        let mut details = ReadDetails::default();
         let mut call = HttpRequest::new(Method::POST, ASK_PATH);
         call.body = add_checksum(&encode_request(request));
         call.headers.insert(&FORWARDED, HeaderValue::from(u16::from(hops)));
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
-        call.headers.extend(self.map_name_for(cluster).map(|it| (SHARD_MAP.clone(), it)));
-        let (mut raft_cluster, mut level) = (None, None);
+        self.add_sender(&mut call.headers, cluster);
+        let mut unsent = RemoteAnswer::without_response(ForwardResult::NothingSent);
         for (position, url) in self.urls_in_order(cluster, urls) {
-            let mut epoch = None;
-            let result = match self.exchange(&url, &call, give_up_at).await {
-                Ok(reply) => {
-                    (epoch, raft_cluster) =
-                        (reply.numeric_header(&EPOCH), reply.numeric_header(&RAFT_CLUSTER_HEADER));
-                    level = reply.numeric_header(&LEVEL_HEADER);
-                    details = ReadDetails::of(&reply);
-                    decode_reply(reply)
-                }
+            let answer = match self.exchange(&url, &call, give_up_at).await {
+                Ok(reply) => RemoteAnswer::of(reply),
                 Err(ExchangeError::NothingSent(why)) => {
                     log::debug!("{cluster} at {url}: {why}");
-                    ForwardResult::NothingSent
+                    RemoteAnswer::without_response(ForwardResult::NothingSent)
                 }
                 Err(ExchangeError::MaybeSent(why)) => {
                     log::debug!("{cluster} at {url}: {why}");
-                    ForwardResult::Unanswered
+                    RemoteAnswer::without_response(ForwardResult::Unanswered)
                 }
             };
-            match result {
+            unsent.raft_cluster = answer.raft_cluster.or(unsent.raft_cluster);
+            unsent.has_met_stranger |= answer.has_met_stranger;
+            match answer.result {
                 // No time is left to try the other URLs, perhaps because this host drops packets.
                 // Let the next request start at the next URL, so that it does not get stuck here.
                 ForwardResult::NothingSent if give_up_at <= Instant::now() => {
@@ -140,15 +201,9 @@ impl RemoteClusters {
                 ForwardResult::Answered(_) => self.prefer_url(cluster, position),
                 ForwardResult::Unanswered => self.prefer_url(cluster, position + 1),
             }
-            return RemoteAnswer { result, epoch, raft_cluster, level, details };
+            return answer;
         }
-        RemoteAnswer {
-            result: ForwardResult::NothingSent,
-            epoch: None,
-            raft_cluster,
-            level,
-            details,
-        }
+        unsent
     }
 
     /// Sends `call` to the nodes of `cluster`, one after the other, until one answers. The call
@@ -160,8 +215,10 @@ impl RemoteClusters {
         call: &HttpRequest,
         timeout: Duration,
     ) -> Option<HttpResponse> {
+        let mut call = call.clone();
+        self.add_sender(&mut call.headers, cluster);
         for (position, url) in self.urls_in_order(cluster, urls) {
-            if let Ok(reply) = self.exchange(&url, call, Instant::now() + timeout).await
+            if let Ok(reply) = self.exchange(&url, &call, Instant::now() + timeout).await
                 && !reply.status.is_server_error()
             {
                 self.prefer_url(cluster, position);
@@ -254,7 +311,7 @@ mod tests {
     use kv_service::request::{Condition, Outcome};
 
     fn reply(status: StatusCode, body: Bytes, is_from_node: bool) -> HttpResponse {
-        let mut headers = hyper::HeaderMap::new();
+        let mut headers = HeaderMap::new();
         if is_from_node {
             headers.insert(&SERVED_BY, HeaderValue::from_static("node1"));
         }

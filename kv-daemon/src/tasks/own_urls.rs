@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use carp::Member;
 use kv_service::admin::map_change::MapChange;
+use kv_service::internal::sharding::Intent;
 use kv_service::request::Failure;
 use kv_service::sharding::own_urls::{Standing, Target};
 
@@ -71,7 +72,7 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         let can_follow = is_leader && standing == Standing::Original && !own.urls.is_empty();
         if can_follow && addresses != followed_addresses {
             let deadline = Instant::now() + CHANGE_TIMEOUT;
-            match change_map(&node, raft, MapChange::FollowNodes, deadline).await {
+            match change_map(&node, raft, Intent::Change(MapChange::FollowNodes), deadline).await {
                 Ok(_) => followed_addresses = addresses,
                 Err(Failure { reason, .. }) => {
                     (failure, is_settled) = (Some(format!("{reason:?}")), false)

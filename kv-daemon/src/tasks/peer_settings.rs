@@ -4,14 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use hyper::{HeaderMap, Method, StatusCode};
 use kv_service::internal::TokenGate;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
-use crate::cluster::discovery::send_request;
+use crate::admin::settings::{REQUEST_TIMEOUT, fetch_settings};
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, token_gate};
 use crate::spawn;
@@ -19,7 +17,6 @@ use crate::spawn;
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// While clients wait for the answer.
 const ASKING_PAUSE: Duration = Duration::from_millis(50);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that are compared, each with its flag.
 const COMPARED: [(&str, &str); 8] = [
@@ -41,7 +38,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             (raft.handle.status().core.membership.clone(), node.settings_in_force());
         let ask = async |(id, address): (_, String)| match id == node.me.node_id {
             true => Some(own.clone()),
-            false => fetch_settings(&node, &address).await,
+            false => fetch_settings(&node, &address, node.token_gate() != TokenGate::Open).await,
         };
         let addresses =
             Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));
@@ -73,23 +70,6 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             next_tick(ROUND_INTERVAL).await;
         }
     }
-}
-
-async fn fetch_settings(node: &KvNode, address: &str) -> Option<Value> {
-    let send = |method, path| {
-        let tls = node.tls.between_nodes.as_deref();
-        send_request(address, tls, method, path, Bytes::new(), HeaderMap::new(), REQUEST_TIMEOUT)
-    };
-    let answer = send(Method::POST, "/raft/settings").await.ok()?;
-    // An older program writes an audit line for each request to /config, so that is asked only at need.
-    if answer.status == StatusCode::NOT_FOUND && node.token_gate() != TokenGate::Open {
-        let config: Value =
-            serde_json::from_slice(&send(Method::GET, "/config").await.ok()?.body).ok()?;
-        return config["settings"]["tokens"]
-            .as_bool()
-            .map(|it| serde_json::json!({ "tokens": it }));
-    }
-    serde_json::from_slice(&answer.body).ok().filter(|it: &Value| it["tokens"].is_boolean())
 }
 
 fn access_of(settings: &Value) -> (bool, TokenGate) {

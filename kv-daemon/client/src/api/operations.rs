@@ -263,6 +263,11 @@ pub const REMOVE_CLUSTER: Operation =
 pub const GET_MOVES: Operation = Operation::new("GET", "get_moves", "Show the progress of moves")
     .returns(&[(200, json::<MovesProgress>())]);
 
+pub const MOVE_TAG: Operation =
+    Operation::new("POST", "move_tag", "Move the keys of one tag to a cluster")
+        .takes(json::<crate::shard_map::MoveTagRequest>())
+        .returns(&[(200, json::<MapChanged>())]);
+
 pub const PAUSE_MOVES: Operation = Operation::new("POST", "pause_moves", "Pause the moves")
     .returns(&[(200, json::<MapChanged>())]);
 

@@ -13,6 +13,23 @@ pub struct BlockingLeases {
     pub more: usize,
     /// The clusters that did not answer.
     pub unchecked: Vec<ClusterName>,
+    /// The data that would move; `null` if a cluster did not count it.
+    #[serde(default)]
+    pub moving: Option<Vec<MovingKeys>>,
+}
+
+/// What one cluster would send to another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MovingKeys {
+    /// The cluster that has the keys.
+    pub from: ClusterName,
+    /// The cluster that would get them.
+    pub to: ClusterName,
+    /// The number of keys.
+    pub keys: u64,
+    /// The size of the keys and their values.
+    pub bytes: u64,
 }
 
 /// A lease whose keys cannot move together.

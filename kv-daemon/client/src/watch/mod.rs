@@ -11,9 +11,9 @@
 //!   each cluster that is added.
 
 mod messages;
+mod position;
 
-use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Member, Moved, ShardMap};
@@ -26,9 +26,11 @@ use kv_service::store::command::routing_key;
 use tokio::sync::mpsc;
 
 use self::messages::MessageReader;
+pub use self::position::WatchPosition;
+use self::position::{WatchedClusters, parse_id};
 use crate::Client;
 use crate::classify::problem_from_response;
-use crate::error::Error;
+use crate::error::{Error, Problem};
 use crate::failover::PROBE_TIMEOUT;
 use crate::headers::{ANOTHER_CLUSTER, CLUSTER, EPOCH, REVISION, SERVED_BY};
 use crate::health::Round;
@@ -55,8 +57,9 @@ pub struct WatchOptions {
     /// The keys.
     pub range: KeyRange,
     /// Begin with the change at this position, or the first one after it. With `None`, begin with
-    /// the next change. To miss nothing after a read, pass the revision of the read plus one. Set
-    /// this field only for keys of a single cluster, because each cluster has its own revisions.
+    /// the next change. To miss nothing after a read, pass the revision of the read plus one. Each
+    /// cluster has its own revisions, so for a range in several, a revision above 1 is refused: use
+    /// [`Client::resume_watch`] there.
     pub from: Option<EventId>,
     /// Whether each event includes the record that the key had before the change.
     pub with_previous: bool,
@@ -65,8 +68,13 @@ pub struct WatchOptions {
 /// A running watch. The watch ends when this value is dropped.
 #[derive(Debug)]
 pub struct Watcher {
-    events: mpsc::Receiver<Result<Event, Error>>,
+    events: mpsc::Receiver<Delivery>,
+    clusters: WatchedClusters,
+    started_at: Instant,
 }
+
+/// An event, with its cluster if the watch follows a range in a shard map.
+type Delivery = Result<(Event, Option<ClusterName>), Error>;
 
 impl Client {
     /// Begins to follow changes.
@@ -76,14 +84,29 @@ impl Client {
     /// order. So if a key moves to another cluster, a newer change of the key can arrive before an
     /// older one. The newer change always has the higher revision.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
+        self.begin_watch(options, None).await
+    }
+
+    /// Continues a watch of a range in several clusters after its [`Watcher::position`].
+    /// [`WatchOptions::from`] is ignored.
+    pub async fn resume_watch(&self, options: WatchOptions, after: &WatchPosition) -> Watcher {
+        self.begin_watch(WatchOptions { from: None, ..options }, Some(after)).await
+    }
+
+    async fn begin_watch(&self, options: WatchOptions, after: Option<&WatchPosition>) -> Watcher {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
-        let routes = &self.inner.routes;
-        // The position may be one of a cluster that is replaced before the watch has connected.
-        let reported_count = options.from.map(|_| self.reported_count());
-        if let Some(Err(error)) = reported_count.map(|count| self.report_replacement(count)) {
+        let (routes, clusters) = (&self.inner.routes, WatchedClusters::default());
+        let watcher = Watcher { events, clusters: clusters.clone(), started_at: Instant::now() };
+        let fail = |watcher, error| {
             let _ = sender.try_send(Err(error));
-            return Watcher { events };
+            watcher
+        };
+        // The position may be one of a cluster that is replaced before the watch has connected.
+        let reported_count =
+            (options.from.is_some() || after.is_some()).then(|| self.reported_count());
+        if let Some(Err(error)) = reported_count.map(|count| self.report_replacement(count)) {
+            return fail(watcher, error);
         }
         let new_watch = |servers, scope| ClusterWatch {
             client: self.clone(),
@@ -98,28 +121,52 @@ impl Client {
             event_sender: sender.clone(),
         };
         if let Some(key) = routing_key(&options.range) {
+            if after.is_some() {
+                return fail(
+                    watcher,
+                    invalid("these keys are in one cluster, so their watch begins at a revision"),
+                );
+            }
             // `is_sharded` is called for its side effect: it fetches the shard map for `route`.
             self.is_sharded().await;
             let scope = Scope::Slot { slot_epoch: 0, owner: routes.owner_of(key) };
             new_watch(routes.route(key).servers, scope).spawn();
-            return Watcher { events };
+            return watcher;
         }
         // Fetch the shard map first, to learn which clusters exist now. A cluster that is
         // discovered later counts as newly added, and is watched from its first revision.
         let deadline = Instant::now() + self.settings().timeout;
-        let has_checked_shard_map =
-            self.settings().use_shard_map && self.fetch_map(deadline).await.is_ok();
-        let scope = Scope::Range {
-            cluster: None,
-            has_checked_shard_map,
-            watched_clusters: WatchedClusters::default(),
+        let fetched = match self.settings().use_shard_map {
+            true => Some(self.fetch_map(deadline).await),
+            false => None,
         };
-        let initial_watch = new_watch(routes.all_servers(), scope);
-        match routes.members().as_slice() {
-            [] => initial_watch.spawn(),
-            members => initial_watch.watch_members(members, initial_watch.resume_after.as_deref()),
+        let has_checked_shard_map = fetched == Some(Ok(()));
+        let scope =
+            Scope::Range { cluster: None, has_checked_shard_map, watched_clusters: clusters };
+        let (first, members) = (new_watch(routes.all_servers(), scope), routes.members());
+        let is_member = |name: &ClusterName| members.iter().any(|it| it.id == *name);
+        match (after, fetched) {
+            (None, _) if members.is_empty() => first.spawn(),
+            (None, _) => match check_start(options.from, &members) {
+                Ok(()) => first.watch_members(&members, |_| first.resume_after.clone()),
+                Err(error) => return fail(watcher, error),
+            },
+            (Some(_), Some(Err(error))) if members.is_empty() => return fail(watcher, error),
+            (Some(_), _) if members.is_empty() => {
+                return fail(
+                    watcher,
+                    invalid("there is no shard map, so a watch begins at a revision"),
+                );
+            }
+            // The last changes in a cluster that has left the map cannot be read any more.
+            (Some(WatchPosition(ids)), _) if !ids.keys().all(is_member) => {
+                return fail(watcher, Error::Compacted);
+            }
+            (Some(WatchPosition(ids)), _) => first.watch_members(&members, |name| {
+                Some(ids.get(name).map_or(BEFORE_FIRST_REVISION.to_owned(), EventId::to_string))
+            }),
         }
-        Watcher { events }
+        watcher
     }
 }
 
@@ -137,7 +184,22 @@ impl Watcher {
     /// Every error except `Unavailable` ends the watch of one cluster. After the watches of all
     /// clusters have ended, `next` returns `None`.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
-        self.events.recv().await
+        // The position of the first event should cover all clusters.
+        while !self.clusters.have_all_begun() && self.started_at.elapsed() < PROBE_TIMEOUT {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        let delivery = self.events.recv().await?;
+        Some(delivery.map(|(event, cluster)| {
+            cluster.inspect(|it| self.clusters.advance(it, Some(event.id)));
+            event
+        }))
+    }
+
+    /// The position after the events that [`Watcher::next`] has returned, for [`Client::resume_watch`].
+    /// `None` unless the range spans several clusters. A cluster that has never answered is left out, and
+    /// is resumed from its first revision.
+    pub fn position(&self) -> Option<WatchPosition> {
+        self.clusters.position()
     }
 }
 
@@ -158,7 +220,7 @@ struct ClusterWatch {
     /// Whether the current connection has delivered a message, even if only a progress report.
     has_received_message: bool,
     departure: Departure,
-    event_sender: mpsc::Sender<Result<Event, Error>>,
+    event_sender: mpsc::Sender<Delivery>,
 }
 
 /// Which keys a [`ClusterWatch`] follows.
@@ -192,16 +254,6 @@ struct Departure {
     /// events. Cleared when the cluster reports that it is still a member, because the keys of a
     /// member can still change.
     has_sent_all_events: bool,
-}
-
-/// The clusters that a watch of a range follows. Every `ClusterWatch` of the watch shares this set.
-#[derive(Clone, Default)]
-struct WatchedClusters(Arc<Mutex<HashSet<ClusterName>>>);
-
-impl WatchedClusters {
-    fn lock(&self) -> MutexGuard<'_, HashSet<ClusterName>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Why a connection has ended.
@@ -341,6 +393,7 @@ impl ClusterWatch {
                 head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
             self.resume_after = start_revision.map(str::to_owned);
         }
+        self.record_progress().await;
         let has_map = head.headers.contains_key(&EPOCH);
         if let Err(end_reason) = self.watch_new_members(server_url, has_map, deadline).await {
             return end_reason;
@@ -368,7 +421,8 @@ impl ClusterWatch {
                         let why = "an event cannot be parsed".to_owned();
                         return EndReason::Fatal(Error::InvalidAnswer(why));
                     };
-                    let _ = self.event_sender.send(Ok(event)).await;
+                    let cluster = self.range_and_cluster().map(|(_, it)| it.clone());
+                    let _ = self.event_sender.send(Ok((event, cluster))).await;
                 }
                 "compacted" => {
                     return EndReason::Fatal(Error::Compacted);
@@ -378,10 +432,27 @@ impl ClusterWatch {
             if !message.id.is_empty() {
                 self.resume_after = Some(message.id);
             }
+            if !matches!(&*message.kind, "put" | "delete") {
+                self.record_progress().await;
+            }
             if message.kind == "moved" {
                 return parse_redirect(message.data.as_bytes());
             }
         }
+    }
+
+    fn range_and_cluster(&self) -> Option<(&WatchedClusters, &ClusterName)> {
+        let Scope::Range { cluster, watched_clusters, .. } = &self.scope else { return None };
+        Some((watched_clusters, cluster.as_ref()?))
+    }
+
+    /// Moves the position to `resume_after`, once the receiver has taken the events before it.
+    async fn record_progress(&self) {
+        let Some((clusters, cluster)) = self.range_and_cluster() else { return };
+        let id = self.resume_after.as_deref().and_then(parse_id);
+        clusters.begin(cluster, id);
+        let _free_channel = self.event_sender.reserve().await;
+        clusters.advance(cluster, id);
     }
 
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
@@ -408,9 +479,10 @@ impl ClusterWatch {
         match (&self.scope, routing_key(&self.options.range)) {
             _ if members.is_empty() || self.check_cluster().is_err() => {}
             (Scope::Range { cluster: Some(cluster), watched_clusters, .. }, _) => {
-                self.watch_members(&members, Some(BEFORE_FIRST_REVISION));
+                self.watch_members(&members, |_| Some(BEFORE_FIRST_REVISION.to_owned()));
                 let Some(member) = members.iter().find(|member| member.id == *cluster) else {
-                    watched_clusters.lock().remove(cluster);
+                    self.record_progress().await;
+                    watched_clusters.remove(cluster);
                     if !(self.departure.has_left && self.departure.has_sent_all_events) {
                         let _ = self.event_sender.send(Err(Error::Compacted)).await;
                     }
@@ -483,18 +555,23 @@ impl ClusterWatch {
         // The clusters in the first map that the watch fetches are watched from the requested
         // position. A cluster that appears in a later map was added while the watch ran, so that
         // cluster is watched from its first revision.
-        let resume_after = match std::mem::replace(has_checked_shard_map, true) {
-            true => Some(BEFORE_FIRST_REVISION.to_owned()),
-            false => self.options.from.map(|first| id_before(first).to_string()),
+        let from = match std::mem::replace(has_checked_shard_map, true) {
+            true => Some(EventId { revision: 1, number: 0 }),
+            false => self.options.from,
         };
         if reply.status != StatusCode::OK {
             return Ok(());
         }
         let map = ShardMap::from_json(&reply.body)
             .map_err(|error| EndReason::Fatal(unreadable_map_error(server_url, &error)))?;
+        check_start(from, map.members()).map_err(EndReason::Fatal)?;
         if cluster.is_none() {
             *cluster = reply.header(&CLUSTER).and_then(ClusterName::new);
-            watched_clusters.lock().extend(cluster.clone());
+            // An event from before the map may still be on its way, and it names no cluster.
+            let _free_channel = self.event_sender.reserve().await;
+            cluster
+                .as_ref()
+                .inspect(|it| _ = watched_clusters.add(it, self.resume_after.as_deref()));
             // From now on, use only this cluster's servers. The servers that the client was given
             // may belong to several clusters.
             let member = cluster.as_ref().and_then(|cluster| map.member(cluster));
@@ -507,16 +584,21 @@ impl ClusterWatch {
         // `update_map` ignores `map` if the client already has a newer one.
         let routes = &self.client.inner.routes;
         let _ = routes.update_map(map);
-        self.watch_members(&routes.members(), resume_after.as_deref());
+        self.watch_members(&routes.members(), |_| from.map(|first| id_before(first).to_string()));
         Ok(())
     }
 
     /// Begins to watch the range in each of these members that is not watched yet.
-    fn watch_members(&self, members: &[Member], resume_after: Option<&str>) {
+    fn watch_members(
+        &self,
+        members: &[Member],
+        resume_after: impl Fn(&ClusterName) -> Option<String>,
+    ) {
         let Scope::Range { watched_clusters, .. } = &self.scope else { return };
         for member in members {
             let Some(servers) = Servers::from_urls(&member.urls) else { continue };
-            if watched_clusters.lock().insert(member.id.clone()) {
+            let resume_after = resume_after(&member.id);
+            if watched_clusters.add(&member.id, resume_after.as_deref()) {
                 let watch = ClusterWatch {
                     client: self.client.clone(),
                     options: self.options.clone(),
@@ -528,7 +610,7 @@ impl ClusterWatch {
                     },
                     cluster_id: None,
                     reported_count: self.reported_count,
-                    resume_after: resume_after.map(str::to_owned),
+                    resume_after,
                     has_received_message: false,
                     departure: Departure::default(),
                     event_sender: self.event_sender.clone(),
@@ -537,6 +619,22 @@ impl ClusterWatch {
             }
         }
     }
+}
+
+/// Refuses a revision as the start in several clusters. One whose revision is lower would deliver nothing.
+fn check_start(from: Option<EventId>, members: &[Member]) -> Result<(), Error> {
+    if members.len() < 2 || from.is_none_or(|it| it.revision <= 1) {
+        return Ok(());
+    }
+    Err(invalid(
+        "the range spans several clusters, and each has its own revisions: resume from the position that \
+         a watch of this range has given, such as a=12.0,b=7, or watch a prefix with a {tag}",
+    ))
+}
+
+fn invalid(why: &str) -> Error {
+    let (kind, title) = ("invalid".to_owned(), "the watch cannot begin there".to_owned());
+    Error::InvalidRequest(Problem { status: 400, kind, title, detail: why.to_owned() })
 }
 
 /// The position right before the given one.

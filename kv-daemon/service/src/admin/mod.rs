@@ -1,8 +1,8 @@
 //! The rules of administration that need no IO, and the reasons for which a call is refused.
 
 pub mod join;
-pub(crate) mod map_attempts;
 pub mod map_change;
+pub(crate) mod map_changer;
 pub mod members;
 mod refusal;
 pub(crate) mod roster;

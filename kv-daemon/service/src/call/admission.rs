@@ -4,15 +4,15 @@
 use std::mem;
 use std::time::Duration;
 
-use carp::ShardMap;
-use raft_core::proposals::Outcome::Applied;
+use carp::{ClusterName, ShardMap};
 use raft_core::types::Time;
 
-use super::{Call, Input, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step, key_of_departed_lease};
+use super::{
+    Call, Input, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
+};
 use crate::fault::Fault;
 use crate::quota::{Meter, Shortage, needs_more_memory};
 use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
-use crate::store::command::Reply;
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::upload::Proposal;
@@ -37,6 +37,8 @@ pub struct Admission<'a> {
     pub is_raising_level: bool,
     /// Whether the directory has held data of release ac9c422.
     pub comes_from_ac9c422: bool,
+    /// The name of this cluster in a shard map that it should have, but may lack.
+    pub awaits_map_as: Option<ClusterName>,
 }
 
 impl Admission<'_> {
@@ -57,19 +59,23 @@ impl Admission<'_> {
                 return call.poll(now + POLL_INTERVAL);
             }
         }
-        self.follow_lease(call, &input);
         let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
-        let step = call.step(now, view, input);
+        let step = moved_leases::step(call, (now, view, input), self.store);
+        if let Some(cluster) = &self.awaits_map_as
+            && matches!(step, Step::Propose(_) | Step::Read)
+            && self.must_wait_for_map(&call.request)
+        {
+            return call.wait(now, RETRY_PAUSE, Reason::MapMissing { cluster: cluster.clone() });
+        }
         let own_writes = self.store.own_writes();
         match &step {
             Step::Propose(_) => {}
             Step::Answer(Ok(answer)) if is_from_this_cluster => {
-                own_writes.note(&call.request, answer);
+                own_writes.note(&call.request, answer, view, self.store);
                 return step;
             }
             Step::Read
-                if view.leader.is_some()
-                    && own_writes.delay(call, now, || self.store.revision()) =>
+                if view.leader.is_some() && own_writes.delay(call, now, view, self.store) =>
             {
                 call.wait_reason = Reason::Deadline;
                 return call.poll(now + POLL_INTERVAL);
@@ -103,17 +109,10 @@ impl Admission<'_> {
         }
     }
 
-    /// Gives a request for a lease that has left this cluster the key that leads to it.
-    fn follow_lease(&self, call: &mut Call, input: &Input) {
-        if let Request::Lease { action, key, .. } = &mut call.request
-            && key.is_none()
-            && let Input::WrongCluster
-            | Input::Proposed(Applied { reply: Reply::WrongCluster(_), .. }) = input
-        {
-            *key = key_of_departed_lease(action, self.store);
-            // The client could not make sense of a redirect for a key that it has not named.
-            call.client_epoch = None;
-        }
+    /// One key of another cluster would make this one refuse its map. A cluster that has keys serves them.
+    fn must_wait_for_map(&self, request: &Request) -> bool {
+        !matches!(request, Request::SetMap { .. } | Request::Shard(_))
+            && self.store.with_store(|it| it.ownership().is_none() && it.key_count() == 0)
     }
 
     fn refusal(&self, request: &Request) -> Option<Reason> {

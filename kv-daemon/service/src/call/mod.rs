@@ -23,6 +23,7 @@
 //! - A write waits for the end of a backup's pause, and is refused if its node has no room for it
 //!   (`admission`).
 //! - A write whose entries have no effect is proposed only a few times (`contention`).
+//! - A request about a lease that has moved follows it, and its id stays in use (`moved_leases`).
 //! - A stale read waits a moment for the writes that its node has acknowledged (`own_writes`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
 //!
@@ -43,6 +44,7 @@
 pub(crate) mod admission;
 pub(crate) mod contention;
 mod interface;
+mod moved_leases;
 pub(crate) mod own_writes;
 mod relay;
 
@@ -58,6 +60,7 @@ use raft_core::types::{Index, NodeId, Term, Time};
 
 use self::contention::{Claim, UNPREPARED_MAX};
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
+use self::moved_leases::{Validity, key_of_departed_lease};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
 use crate::fault::Fault;
@@ -128,8 +131,18 @@ pub struct Call {
     relay: NodeId,
     /// The room in the quota for the proposal that is under way.
     reservation: Option<Arc<Reservation>>,
-    /// The revision that a stale read waits for, and until when. Boxed like `target_cluster`.
-    awaited_write: Option<Box<(u64, Time)>>,
+    /// Boxed like `target_cluster`.
+    preparation: Option<Box<Preparation>>,
+}
+
+/// What a call does before it serves its request.
+#[derive(Clone, Debug)]
+enum Preparation {
+    /// A stale read waits for this revision, until that time.
+    AwaitingWrite(u64, Time),
+    /// The call looks up the id of a lease, and this grant waits.
+    LookingUpId(Box<Call>, Validity),
+    IdIsFree(Validity),
 }
 
 /// The step whose result is expected next.
@@ -169,7 +182,7 @@ impl Call {
             claim: None,
             relay: NodeId(0),
             reservation: None,
-            awaited_write: None,
+            preparation: None,
         }
     }
 
@@ -709,16 +722,6 @@ impl Call {
         (self.stage, self.claim) = (Stage::Finished, None);
         Step::Answer(result)
     }
-}
-
-/// The key by which a request without one finds its lease in another cluster.
-fn key_of_departed_lease(action: &LeaseAction, store: &SharedStore) -> Option<Bytes> {
-    let (LeaseAction::Renew { id } | LeaseAction::Show { id } | LeaseAction::Revoke { id }) =
-        action
-    else {
-        return None;
-    };
-    store.with_store(|store| store.key_of_departed_lease(*id))
 }
 
 /// Whether the refusal is due to the state of the refusing node, so that another node may accept

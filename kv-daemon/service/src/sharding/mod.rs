@@ -2,18 +2,23 @@
 //! does no IO.
 //!
 //! - The leader periodically asks the other clusters for a [`Report`], and adopts the newest map
-//!   ([`Report::next_map`]). One of the clusters is the coordinator, whose leader also records
+//!   (`map_sync`). One of the clusters is the coordinator, whose leader also records
 //!   completed moves in a new map.
+//! - `gate` decides which requests and maps are taken from another cluster.
 //! - The leader's [`importer::Importer`] fetches the slots (groups of keys) that must move to
 //!   this cluster according to the map.
 //!
 //! A cluster learns the state of another cluster only from that cluster itself. The source and the
 //! destination of a move talk directly, so the move completes even if the coordinator is down.
 
+pub(crate) mod gate;
 pub mod importer;
+pub(crate) mod lease_ids;
+pub(crate) mod map_sync;
 #[doc(hidden)]
 pub mod own_urls;
 pub(crate) mod scatter;
+pub(crate) mod steps;
 
 use carp::{Epoch, Ownership, ShardMap};
 

@@ -9,6 +9,8 @@
 //! - a cluster still has no shard map after that time, so it cannot say which slots it covers;
 //! - at the deadline, there are still slots that no page covers. For example, those slots might be
 //!   in a cluster that only a newer shard map lists.
+//!
+//! A range with a `{tag}` lies in one slot, so only its owner is asked.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -21,10 +23,11 @@ use crate::call::{ForwardResult, LEADER_WAIT_MAX};
 use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::request::{
-    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
-    Request, TransactionResult,
+    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, ReadLevel, Reason,
+    Record, Request, TransactionResult,
 };
 use crate::store::LIST_BYTES_MAX;
+use crate::store::command::{Command, Operation, routing_key};
 
 /// The pause before a failed request to a cluster is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -150,6 +153,34 @@ impl Listing {
         listed.items.extend(cursor.items.pop_front());
         listed.count += 1;
         true
+    }
+}
+
+/// The request that lists a range at its only owner; `None` if the range may span several slots. Unlike
+/// a list, a transaction finds that cluster, and checks that it still serves the slot.
+pub fn list_at_owner(query: &ListQuery) -> Option<Request> {
+    routing_key(&query.range)?;
+    let then = vec![Operation::List(Box::new(query.clone()))];
+    Some(Command { then, ..Command::default() }.into_request())
+}
+
+/// What the result of [`list_at_owner`] means; `None` if a [`Listing`] may still succeed. That needs no
+/// leaders if it may be stale, and is not bound by the limits of a transaction.
+pub fn page_of_owner(
+    result: Result<Answer, Fault>,
+    level: ReadLevel,
+) -> Option<Result<ListResult, Fault>> {
+    match result {
+        Ok(Answer::Transaction(mut result)) => match result.operations.pop()? {
+            OperationResult::Listed(page) => Some(Ok(*page)),
+            _ => None,
+        },
+        Ok(_)
+        | Err(Fault::Failure(Failure {
+            reason: Reason::TooManyKeys | Reason::TooLarge { .. },
+            ..
+        })) => None,
+        Err(fault) => (level == ReadLevel::Linearizable).then_some(Err(fault)),
     }
 }
 

@@ -444,6 +444,7 @@ impl Store {
                 }
                 let routing_key = (!key.is_empty()).then(|| Key::new(hashed_part(&key)));
                 self.leases.grant(Lease { id, ttl_ms, routing_key, key_count: 0 });
+                self.forget_departure(id);
                 Reply::Granted { id, ttl_ms }
             }
             LeaseCommand::Revoke { id, key } => match self.leases.number_of(id) {

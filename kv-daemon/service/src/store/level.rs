@@ -11,6 +11,7 @@
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
 //! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
+//! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -23,13 +24,19 @@ use super::control::CONTROL_LEVEL;
 use crate::reader::{Reader, put_varint};
 
 /// The highest level that this program supports.
-pub const LEVEL_MAX: u32 = 6;
+pub const LEVEL_MAX: u32 = 7;
 
 /// From this level on, segments of the log can become packs.
 pub(super) const LINK_LEVEL: u32 = 6;
 
 /// From this level on, a lease moves with keys in any slots, and without a routing key.
 pub(crate) const LEASE_MOVES_LEVEL: u32 = 6;
+
+/// From this level on, a cluster remembers also those departed leases that had a routing key.
+pub(crate) const ALL_DEPARTURES_LEVEL: u32 = 7;
+
+/// From this level on, a cluster keeps the id of its store, and the pins of its shard map.
+pub(crate) const STORE_ID_LEVEL: u32 = 7;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -56,6 +56,7 @@ mod restored;
 pub mod shared;
 pub(crate) mod snapshot;
 mod space;
+pub(crate) mod store_id;
 mod transaction;
 
 use std::ops::Bound;
@@ -111,6 +112,8 @@ pub struct Store {
     pub(crate) saved_answers: SavedAnswers,
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
+    /// Which store of several clusters this one belongs to.
+    pub(crate) store_id: Option<store_id::StoreId>,
     /// What the store keeps about slots that move or have moved.
     pub(crate) moves: Moves,
     /// A shard map of release ac9c422, as long as `ownership` cannot express it.
@@ -134,6 +137,7 @@ impl Default for Store {
             leases: Leases::default(),
             saved_answers: SavedAnswers::default(),
             ownership: None,
+            store_id: None,
             moves: Moves::default(),
             old_map: None,
             level: 0,

@@ -8,18 +8,20 @@
 //! |---|---|
 //! | 1 | the kind of command: 2 |
 //! | 1, n | length of this cluster's name, name |
-//! | the rest | the `carp::ShardMap` as JSON |
+//! | the rest | the `carp::ShardMap` as JSON, perhaps with the id of its store |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot, SlotState};
+use carp::{ClusterName, MapRefused, Ownership, ShardMap, ShardMapError, Slot, SlotState};
 use raft_core::state_machine::Malformed;
 
 use super::Store;
 use super::command::{Command, Reply};
+use super::level::STORE_ID_LEVEL;
 use super::record::{Key, StoredRecord};
+use super::store_id::StoreId;
 use crate::reader::Reader;
 
 /// The first byte of [`SetMap`].
@@ -104,8 +106,11 @@ impl Store {
     pub fn check_map(
         &self,
         cluster: &ClusterName,
-        map: ShardMap,
+        mut map: ShardMap,
     ) -> Result<Option<Ownership>, MapRefused> {
+        if self.level < STORE_ID_LEVEL {
+            map.set_pinned_slots(&[]);
+        }
         let (slots, seed) = (map.slot_bits(), map.seed());
         let count_lost_keys = |is_slot_lost: &[bool]| {
             let slot = |key: &Key| slots.slot_of(key.as_bytes(), seed);
@@ -129,10 +134,20 @@ impl Store {
     }
 
     pub(super) fn set_map(&mut self, SetMap { cluster, map_json }: SetMap) -> Reply {
-        let map = ShardMap::from_json(&map_json).map_err(MapRefused::Invalid);
+        let id = StoreId::in_map_json(&map_json).filter(|_| STORE_ID_LEVEL <= self.level);
+        let map = ShardMap::from_json(&map_json).and_then(|map| match self.store_id.zip(id) {
+            Some((ours, theirs)) if ours != theirs => {
+                let [ours, theirs] =
+                    [ours, theirs].map(|it| format!("{} of store {it}", map.name()));
+                Err(ShardMapError::DifferentMap { ours, theirs })
+            }
+            _ => Ok(map),
+        });
+        let map = map.map_err(MapRefused::Invalid);
         let checked_map = map.and_then(|map| Ok((map.epoch(), self.check_map(&cluster, map)?)));
         match checked_map {
             Ok((epoch, new_ownership)) => {
+                self.store_id = self.store_id.or(id);
                 let changed = new_ownership.map(|next| self.set_ownership(next, None)).is_some();
                 Reply::MapSet { epoch, changed }
             }

@@ -25,7 +25,7 @@ impl SharedStore {
         for key in old.map.keys().filter(|key| !old.serves(key.as_bytes())) {
             store.remove_hidden_key(key.as_bytes());
         }
-        (store.ownership, store.moves) = (None, Moves::default());
+        (store.ownership, store.store_id, store.moves) = (None, None, Moves::default());
         self.replace(store);
     }
 
@@ -37,7 +37,9 @@ impl SharedStore {
     ) -> Result<(), String> {
         let mut store = self.view();
         let ownership = store.ownership.ok_or("the backup has no shard map")?;
-        store.ownership = Some(Arc::new(ownership.relocated(urls, set)?));
+        let ownership = ownership.relocated(urls, set)?;
+        store.store_id = store.store_id.map(|id| id.derived(ownership.shard_map().name()));
+        store.ownership = Some(Arc::new(ownership));
         self.replace(store);
         Ok(())
     }

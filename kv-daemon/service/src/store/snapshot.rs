@@ -19,6 +19,7 @@
 //! | 8 | the index of the pause that is in force, or 0; only from level 2 on |
 //! | 4, n | length and bincode of the layout, the conversion and the staged chunks (`Files`), or 0; only from level 3 on |
 //! | 4, n | length and bincode of the reservations for members; only from level 4 on |
+//! | 8 | the id of the store that the cluster belongs to, or 0; only from level 7 on |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -73,6 +74,7 @@ use crate::store::answers::AnswerList;
 use crate::store::control::CONTROL_LEVEL;
 use crate::store::files::FILES_LEVEL;
 use crate::store::leases::StoredLeases;
+use crate::store::level::STORE_ID_LEVEL;
 use crate::store::moves::Moves;
 use crate::store::record::{Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
@@ -329,7 +331,7 @@ fn put_inlined_record(
 
 fn put_version(
     out: &mut Vec<u8>,
-    &Store { level, paused_at, ref files, ref reservations, .. }: &Store,
+    &Store { level, paused_at, ref files, ref reservations, store_id, .. }: &Store,
 ) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
@@ -344,6 +346,9 @@ fn put_version(
     }
     if RESERVATIONS_LEVEL <= level {
         put_with_length(out, |out| codec::encode(reservations, out));
+    }
+    if STORE_ID_LEVEL <= level {
+        out.put_u64_le(store_id.map_or(0, |id| id.0.get()));
     }
 }
 
@@ -431,6 +436,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         leases,
         saved_answers: _,
         ownership: _,
+        store_id: _,
         moves,
         old_map: _,
         filed: _,

@@ -18,8 +18,10 @@ use super::*;
 use crate::call::{Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step};
 use crate::request::{Answer, Failure, ListQuery, Outcome, ReadLevel, Reason};
 use crate::store::command::{Compare, KeyOrRange, Operation, Predicate};
+use crate::store::level::{STORE_ID_LEVEL, encode_raise};
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
+use crate::store::store_id::{StoreId, map_json};
 use crate::store::{LeaseCommand, Store};
 
 const ME: NodeId = NodeId(1);
@@ -495,4 +497,22 @@ fn a_lease_is_granted_only_by_the_cluster_of_its_key() {
     );
     let revoke = LeaseCommand::Revoke { id: 7, key: key_owned_by(&map, "b", 0).into() };
     assert_eq!(store.apply(&revoke.encode()), elsewhere);
+}
+
+#[test]
+fn ids_and_pins_have_no_effect_below_their_level() {
+    let (mut pinned, id) = (map_of(&["a", "b"]), Some(StoreId::new(7)));
+    let plain = pinned.clone();
+    pinned.set_pinned_slots(&[carp::Slot(3)]);
+    for (level, has_effect) in [(STORE_ID_LEVEL - 1, false), (STORE_ID_LEVEL, true)] {
+        let [none, with_id, with_pin] =
+            [(&plain, None), (&plain, id), (&pinned, None)].map(|(map, id)| {
+                let mut store = SharedStore::new();
+                store.apply(position_at(1), &encode_raise(level));
+                let command = SetMap { cluster: to_cluster_name("a"), map_json: map_json(map, id) };
+                assert_eq!(store.apply(position_at(2), &command.encode()), map_set_reply(1, true));
+                store.view().digest()
+            });
+        assert_eq!([none != with_id, none != with_pin], [has_effect; 2], "at level {level}");
+    }
 }

@@ -26,6 +26,7 @@ const RECORDINGS: &[&str] = &[
     include_str!("recorded_logs/level-4.txt"),
     include_str!("recorded_logs/level-5.txt"),
     include_str!("recorded_logs/level-6.txt"),
+    include_str!("recorded_logs/level-7.txt"),
 ];
 
 fn recording_of(level: u32) -> &'static str {

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::{Stream, StreamExt};
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue, UPGRADE};
+use hyper::header::{ALLOW, CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method};
 use raft_core::cluster::Contact;
@@ -40,7 +40,8 @@ use crate::cluster::transport::levels::{NodeLevels, PrepareLevel, Program};
 use crate::cluster::transport::peers::Peers;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::spawn;
-use raft_core::bootstrap::{Hello, PROTOCOL_VERSION, PeerSpec};
+use raft_core::bootstrap::address::canonical_address;
+use raft_core::bootstrap::{Hello, NodeState, PROTOCOL_VERSION, PeerSpec};
 use raft_core::yielding::yield_if_due;
 
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
@@ -249,6 +250,11 @@ impl PeerServer {
         if let Ok(PeerHeaders { cluster: Some(cluster), to: Some(_), .. }) = peer_headers
             && shared.as_ref().is_none_or(|shared| shared.config.cluster != cluster)
         {
+            // A node that reads its log belongs to the sender's cluster, wherever that has looked for it.
+            let hello = (self.inner.make_hello)();
+            if hello.state != (NodeState::Formed { cluster }) {
+                check_host(&hello, headers)?;
+            }
             self.inner.contacts.send_modify(|last| {
                 // Not every request has an address.
                 let known =
@@ -584,6 +590,22 @@ fn frame_response(cluster: ClusterId, answer: Option<Message>) -> Response {
 fn is_json(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("application/json"))
+}
+
+/// Refuses a node of another cluster that has called another address, for example through a stale DNS
+/// record. Its cluster expects a member there, and not here.
+fn check_host(
+    Hello { identity: me, .. }: &Hello,
+    headers: &HeaderMap,
+) -> Result<(), RequestRefused> {
+    let host = headers.get(HOST).and_then(|it| it.to_str().ok());
+    match host.filter(|it| canonical_address(it) != canonical_address(&me.address)) {
+        Some(host) => Err(RequestRefused::peer_mismatch(format!(
+            "the request is meant for {host}, but this is {} of another cluster, at {}",
+            me.name, me.address
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Responds with 405, or with 204 to OPTIONS. Both responses list the allowed methods.

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{
     several_clusters_error, status_from_admin, status_from_failure, status_from_reason,
 };
+use super::leases;
 use super::methods::Method;
 use crate::admin::Admin;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
@@ -41,6 +43,8 @@ static HAS_LEADER_HEADER: HeaderName = HeaderName::from_static("hasleader");
 static HAS_LEADER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-hasleader");
 static SCATTER_HEADER: HeaderName = HeaderName::from_static("scatter");
 static SCATTER_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-scatter");
+static LEASE_KEY_HEADER: HeaderName = HeaderName::from_static("lease-key");
+static LEASE_KEY_JSON_HEADER: HeaderName = HeaderName::from_static("grpc-metadata-lease-key");
 
 /// What all calls of one connection share.
 pub struct Connection {
@@ -90,8 +94,10 @@ pub struct Context {
     needs_leader: bool,
     /// Whether a follower has passed the call on.
     is_forwarded: bool,
-    /// Whether a range may read from all clusters.
+    /// Whether a range may cover all clusters.
     pub may_scatter: bool,
+    /// The key in whose cluster a lease is, or is to be granted.
+    pub lease_key: Option<Bytes>,
 }
 
 impl Context {
@@ -108,10 +114,12 @@ impl Context {
             None => &connection.login_allowance,
         });
         let authorization = headers.get(&TOKEN_HEADER).or(headers.get(AUTHORIZATION)).cloned();
-        let has_metadata = |grpc_name, json_name| {
-            let name: &HeaderName = if encoding == Encoding::Grpc { grpc_name } else { json_name };
-            headers.get(name).is_some_and(|it| it == "true")
+        let metadata = |grpc_name: &HeaderName, json_name: &HeaderName| {
+            headers.get(if encoding == Encoding::Grpc { grpc_name } else { json_name })
         };
+        let has_metadata =
+            |grpc_name, json_name| metadata(grpc_name, json_name).is_some_and(|it| it == "true");
+        let lease_key = metadata(&LEASE_KEY_HEADER, &LEASE_KEY_JSON_HEADER);
         let mut context = Context {
             shared,
             method,
@@ -122,6 +130,7 @@ impl Context {
             caller,
             needs_leader: has_metadata(&HAS_LEADER_HEADER, &HAS_LEADER_JSON_HEADER),
             may_scatter: has_metadata(&SCATTER_HEADER, &SCATTER_JSON_HEADER),
+            lease_key: lease_key.map(|it| Bytes::copy_from_slice(it.as_bytes())),
             is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
         context.authorize().inspect_err(|status| context.record_end(status.code))?;
@@ -198,10 +207,18 @@ impl Context {
     /// Serves a request, if the client is allowed to send it. The answer may have references.
     pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
         self.check_request_access(&request)?;
+        let is_transaction = matches!(request, Request::Transaction { .. });
         let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
-        answer.await.map_err(status_from_failure)
+        let fault = match answer.await {
+            Ok(answer) => return Ok(answer),
+            Err(fault) => fault,
+        };
+        if is_transaction {
+            Box::pin(leases::explain_if_elsewhere(self, &fault)).await?;
+        }
+        Err(status_from_failure(fault))
     }
 
     /// Prepares a result of this node's store for the response; see [`LargeValues::take`].

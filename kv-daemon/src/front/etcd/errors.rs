@@ -107,8 +107,8 @@ pub fn status_from_admin(error: AdminError) -> Status {
 pub fn several_clusters_error<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> Status {
     let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
     let why = format!(
-        "the keys span the clusters {names}; give them a prefix with a {{tag}}. A range outside of a \
-         transaction can also read them with the metadata `scatter: true`"
+        "the keys span the clusters {names}; give them a prefix with a {{tag}}. Outside of a \
+         transaction, a range can also be read or deleted with the metadata `scatter: true`"
     );
     Status::new(Code::FailedPrecondition, why)
 }

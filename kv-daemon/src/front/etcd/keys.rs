@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::context::Context;
 use super::errors::unexpected_answer;
-use super::{convert, transaction};
+use super::{convert, scatter, transaction};
 use crate::front::large_values::LargeValues;
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -41,6 +41,13 @@ pub async fn delete_range(
     context: Arc<Context>,
     request: DeleteRangeRequest,
 ) -> Result<(DeleteRangeResponse, LargeValues), Status> {
+    if context.may_scatter {
+        let range = convert::range(&request.key, &request.range_end)?;
+        if context.spans_clusters(&range) {
+            let response = Box::pin(scatter::delete(&context, range, request.prev_kv)).await?;
+            return Ok((response, LargeValues::default()));
+        }
+    }
     match execute_as_transaction(context, Op::RequestDeleteRange(request)).await? {
         (header, Response::ResponseDeleteRange(response), large_values) => {
             Ok((DeleteRangeResponse { header, ..response }, large_values))

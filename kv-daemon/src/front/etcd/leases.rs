@@ -1,24 +1,34 @@
 //! Grants, renews, shows and revokes leases. etcd uses seconds and signed lease ids, whereas the
 //! store uses milliseconds and unsigned ids.
+//!
+//! A lease lives in the cluster of the node that granted it, unless the metadata `lease-key` named a key
+//! of another one. Its id then leads to that cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use carp::Ownership;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::call::Call;
-use super::context::Context;
-use super::errors::unexpected_answer;
-use kv_proto::status::Status;
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::{status_from_failure, unexpected_answer};
+use crate::node::RequestOrigin;
+use kv_proto::status::{Code, Status};
 use kv_proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use kv_service::internal::Fault;
+use kv_service::internal::sharding::{key_in_lease_id, lease_id_for};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS_RANGE};
+use kv_service::request::{
+    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Reason, Request, TTL_MS_RANGE,
+};
+use raft_core::node::random_bits;
 
 /// How many leases of one keep-alive stream are renewed at a time. For a renewal, the leader must
 /// confirm with a round of heartbeats that it still leads. Concurrent renewals share one round.
@@ -36,7 +46,14 @@ pub async fn grant(
     if !TTL_MS_RANGE.contains(&ttl_ms) {
         return Err(Status::TTL_TOO_LARGE);
     }
-    let answer = run_action(&context, LeaseAction::Grant { id: request.id as u64, ttl_ms }).await?;
+    let id = match context.lease_key.clone().zip(ownership(&context)) {
+        Some((key, ownership)) if request.id == 0 => {
+            let search = async move { lease_id_for(ownership.shard_map(), &key, random_bits()) };
+            context.run_in_background(search).await.ok_or_else(unexpected_answer)?
+        }
+        _ => request.id as u64,
+    };
+    let answer = run_action(&context, LeaseAction::Grant { id, ttl_ms }).await?;
     let Answer::LeaseGranted { id, ttl_ms } = answer else { return Err(unexpected_answer()) };
     Ok(LeaseGrantResponse {
         header: context.response_header(),
@@ -145,7 +162,47 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
     if matches!(action, Revoke { id: 0 } | Renew { id: 0 } | Show { id: 0 }) {
         return Err(Status::LEASE_NOT_FOUND);
     }
-    context.serve_request(Request::Lease { action, key: None, idempotency_key: None }).await
+    let request = |key| Request::Lease { action: action.clone(), key, idempotency_key: None };
+    context.check_request_access(&request(None))?;
+    let (node, deadline) = (&context.shared.node, Instant::now() + REQUEST_TIMEOUT);
+    let mut key = context.lease_key.clone();
+    loop {
+        let result =
+            node.serve_request(request(key.clone()), deadline, RequestOrigin::default()).await;
+        let key_in_id = result.as_ref().err().and_then(missing_lease).and_then(key_in_lease_id);
+        if key.is_some() || key_in_id.is_none() || ownership(context).is_none() {
+            return result.map_err(status_from_failure);
+        }
+        key = key_in_id;
+    }
+}
+
+/// Fails with the reason if a write has missed its lease because that lives in another cluster.
+pub async fn explain_if_elsewhere(context: &Context, fault: &Fault) -> Result<(), Status> {
+    let Some(id) = missing_lease(fault).filter(|_| ownership(context).is_some()) else {
+        return Ok(());
+    };
+    if run_action(context, LeaseAction::Show { id }).await.is_err() {
+        return Ok(());
+    }
+    Err(Status::new(
+        Code::FailedPrecondition,
+        format!(
+            "lease {id:016x} and the key belong to different clusters; grant the lease at a node of the \
+             key's cluster, or with the key in the metadata `lease-key`"
+        ),
+    ))
+}
+
+fn missing_lease(fault: &Fault) -> Option<u64> {
+    match fault {
+        Fault::Failure(Failure { reason: Reason::NoLease { id }, .. }) => Some(*id),
+        _ => None,
+    }
+}
+
+fn ownership(context: &Context) -> Option<Arc<Ownership>> {
+    context.shared.node.raft()?.store.ownership()
 }
 
 fn ms_to_seconds(ms: u64) -> i64 {

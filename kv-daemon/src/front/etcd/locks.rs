@@ -197,7 +197,12 @@ async fn serve(
     request: Request,
 ) -> Result<Result<Answer, Fault>, Status> {
     context.check_request_access(&request)?;
-    Ok(context.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin).await)
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let result = context.shared.node.serve_request(request, deadline, origin).await;
+    if let Err(fault) = &result {
+        Box::pin(super::leases::explain_if_elsewhere(&context, fault)).await?;
+    }
+    Ok(result)
 }
 
 async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderResponse, Status> {

@@ -1,11 +1,13 @@
-//! Reads a range from all clusters, for a call with the metadata `scatter: true`. Like the pages of
+//! Reads or deletes a range in all clusters, for a call with the metadata `scatter: true`. Like the pages of
 //! `GET /kv?scatter`, the result shows no single moment.
 
 use std::time::Instant;
 
-use kv_proto::RangeResponse;
 use kv_proto::status::Status;
+use kv_proto::{DeleteRangeResponse, RangeResponse};
+use kv_service::key_range::KeyRange;
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Request};
+use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::query::{Query, SortBy};
 
 use super::context::{Context, REQUEST_TIMEOUT};
@@ -53,4 +55,26 @@ pub async fn range(
         listed.count = counted.map_err(status_from_failure)?.count;
     }
     Ok((convert::range_response(context.response_header(), listed), LargeValues::default()))
+}
+
+/// The clusters delete one after the other, so after an error some of the keys may be gone.
+pub async fn delete(
+    context: &Context,
+    range: KeyRange,
+    prev_kv: bool,
+) -> Result<DeleteRangeResponse, Status> {
+    if prev_kv {
+        return Err(Status::invalid(
+            "a delete with `scatter` cannot return the keys: leave out prev_kv, and read them first",
+        ));
+    }
+    let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
+    let request = Command { then, ..Command::default() }.into_request();
+    context.check_request_access(&request)?;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let scatter = Scatter::new(&context.shared.node, deadline, RequestOrigin::default());
+    let scatter = scatter.await.map_err(status_from_failure)?;
+    let (deleted, revision) = scatter.delete(&range, request).await.map_err(status_from_failure)?;
+    let header = context.response_header_at(revision);
+    Ok(DeleteRangeResponse { header, deleted: deleted as i64, prev_kvs: Vec::new() })
 }

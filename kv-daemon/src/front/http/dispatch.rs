@@ -20,6 +20,7 @@ use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::access::{Access, Role, write_audit_log};
 use crate::front::cluster_id::{self, Refusal};
+use crate::sharding::remote::NOT_IN_MAP;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::to_sentence;
@@ -226,11 +227,11 @@ fn dispatch<'a>(
 fn check_cluster_id(api: &HttpApi, headers: &HeaderMap) -> Result<(), HttpError> {
     let mut problem = match cluster_id::check(&api.shared.node, cluster_id::expected(headers)) {
         Ok(()) => {
-            let Err(why) = cluster_id::check_map_name(&api.shared.node, headers) else {
+            let Err(why) = cluster_id::check_store(&api.shared.node, headers) else {
                 return Ok(());
             };
             let title = "this cluster has another shard map";
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not-in-map", title, why)
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_MAP, title, why)
         }
         Err(Refusal::Forming) => Failure::from_reason(Reason::Forming).into(),
         Err(Refusal::AnotherCluster(detail)) => {

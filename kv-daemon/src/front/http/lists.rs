@@ -235,13 +235,13 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
                 .to_owned(),
         ));
     }
-    let then = vec![Operation::Delete(KeyOrRange::Range(range))];
+    let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
     let request = Command { then, ..Command::default() }.into_request();
     let request = request.with_idempotency_key(context.idempotency_key()?);
     context.check_access(&request)?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let (deleted, revision) = if wants_all_clusters {
-        Scatter::new(node, deadline, origin).await?.delete(request).await?
+        Scatter::new(node, deadline, origin).await?.delete(&range, request).await?
     } else {
         let answer = node.serve_request(request, deadline, origin).await?;
         deleted_count_and_revision(&answer).ok_or_else(internal_error)?

@@ -419,8 +419,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         ),
         Reason::MapMissing { cluster } => unavailable(
             "map-missing",
-            "another cluster has no shard map",
-            format!("{cluster} answers, but it has no shard map; see POST /carp/check."),
+            "a cluster has no shard map",
+            format!("{cluster} answers, but it has no shard map; GET /health there says why."),
         )
         .with_fields(ProblemFields { cluster: Some(cluster), ..Default::default() }),
         Reason::MapRefused { why } => {

@@ -298,8 +298,11 @@ pub static ROUTES: &[Route] = &[
     ),
     Route::new(
         "/carp/moves",
-        "the progress of slot moves",
-        &[(api::GET_MOVES, |it| Box::pin(moves::show_progress(it)))],
+        "the progress of slot moves; POST moves one tag",
+        &[
+            (api::GET_MOVES, |it| Box::pin(moves::show_progress(it))),
+            (api::MOVE_TAG, |it| Box::pin(moves::move_tag(it))),
+        ],
     ),
     Route::new(
         "/carp/moves/pause",

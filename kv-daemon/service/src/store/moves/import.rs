@@ -185,6 +185,7 @@ impl Store {
         for (lease, keys) in open_import.iter().flat_map(|import| &import.leases) {
             let existing_number = self.leases.number_of(lease.id);
             let lease_number = existing_number.unwrap_or_else(|| self.leases.grant(lease.clone()));
+            self.forget_departure(lease.id);
             for key in keys {
                 self.leases.detach(key.as_bytes());
                 self.leases.attach(key.as_bytes(), lease_number);

@@ -2,7 +2,8 @@
 //!
 //! A lease and its keys are always in one cluster. Its slots are those of its keys and of its routing
 //! key, and they move in one move or not at all. A lease without a routing key takes its first key as
-//! one when it leaves. The source remembers that key, because the lease's client does not send it.
+//! one when it leaves. Each cluster that it leaves remembers that key, because the lease's client may not
+//! send it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use carp::{ShardMap, Slot};
 
 use super::piece::MovedLease;
 use crate::store::leases::Lease;
-use crate::store::level::LEASE_MOVES_LEVEL;
+use crate::store::level::{ALL_DEPARTURES_LEVEL, LEASE_MOVES_LEVEL};
 use crate::store::record::Key;
 use crate::store::{Store, codec};
 
@@ -29,10 +30,17 @@ impl Store {
         lease.routing_key.as_ref().or_else(|| self.leases.keys(number).next())
     }
 
-    /// The routing key of a lease that was granted here without one, and has left.
+    /// The routing key of a lease that has left. Below level 7, only if it had none while it was here.
     pub(crate) fn key_of_departed_lease(&self, id: u64) -> Option<Bytes> {
         let key = self.moves.departed_leases.get(&id);
         key.filter(|_| self.leases.number_of(id).is_none()).map(Key::to_bytes)
+    }
+
+    /// Call this when a lease with this id is granted here, or arrives.
+    pub(in crate::store) fn forget_departure(&mut self, id: u64) {
+        if ALL_DEPARTURES_LEVEL <= self.level {
+            self.moves.departed_leases.remove(&id);
+        }
     }
 
     fn slot_of(&self, key: &Key) -> Option<Slot> {
@@ -75,7 +83,9 @@ impl Store {
             let had_no_key = self.leases.get(number).is_some_and(|it| it.routing_key.is_none());
             self.leases.remove(number);
             let departed = &mut self.moves.departed_leases;
-            if let Some(key) = routing_key.filter(|_| had_no_key) {
+            if let Some(key) =
+                routing_key.filter(|_| had_no_key || ALL_DEPARTURES_LEVEL <= self.level)
+            {
                 departed.insert(id, key);
             }
             let lowest_id = departed.keys().next().copied();

@@ -19,6 +19,7 @@ mod export;
 mod import;
 pub(crate) mod leases;
 mod piece;
+pub(crate) mod preview;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -174,6 +175,11 @@ impl Store {
     pub(crate) fn has_keys_to_drop(&self) -> bool {
         let has_keys = |it: &Ownership| it.is_member() && 0 < it.slot_count_in(SlotState::Dropping);
         self.ownership.as_deref().is_some_and(has_keys)
+    }
+
+    /// A number that rises with the first shard map, and whenever slots arrive or leave.
+    pub(crate) fn slots_version(&self) -> u64 {
+        self.ownership.as_ref().map_or(0, |_| 1 + self.moves.boundaries.last_move_revision())
     }
 
     /// Replaces the ownership (the shard map, and the state of each slot in this cluster). If slots

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::LinkedList;
 use std::fmt::Display;
 use std::mem;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -31,6 +32,7 @@ use crate::store::ordered_map::Builder;
 use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
+use crate::store::store_id::StoreId;
 use crate::store::{Store, codec, legacy, level};
 
 /// How many bytes the decoder reads before it lets other threads run. Reading them takes about
@@ -77,6 +79,7 @@ enum Field {
     Files,
     ReservationsLength,
     Reservations,
+    StoreId,
     Header,
     Ownership,
     Extras,
@@ -193,6 +196,7 @@ impl SnapshotDecoder {
                 | Files
                 | Field::ReservationsLength
                 | Field::Reservations
+                | Field::StoreId
                 | Header
                 | Ownership
                 | Invalid
@@ -229,6 +233,7 @@ impl SnapshotDecoder {
             | Field::Files
             | Field::ReservationsLength
             | Field::Reservations
+            | Field::StoreId
             | Field::Header
             | Field::Ownership
             | Field::Extras
@@ -299,6 +304,13 @@ impl SnapshotDecoder {
             Field::Reservations => {
                 self.store.reservations = codec::decode(&field)
                     .map_err(|why| malformed(format_args!("invalid reservations: {why}")))?;
+                match level::STORE_ID_LEVEL <= self.store.level {
+                    true => self.expect_field(Field::StoreId, 8),
+                    false => self.expect_field(Field::Header, HEADER_BYTES),
+                }
+            }
+            Field::StoreId => {
+                self.store.store_id = NonZeroU64::new((&*field).get_u64_le()).map(StoreId);
                 self.expect_field(Field::Header, HEADER_BYTES);
             }
             Field::Header => {

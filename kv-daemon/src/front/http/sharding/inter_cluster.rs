@@ -7,23 +7,26 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use carp::{MapRefused, ShardMap};
+use carp::ClusterName;
 use warp::http::StatusCode;
 
+use crate::front::cluster_id::sender;
 use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
-use crate::node::RequestOrigin;
+use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
-use crate::sharding::remote::{LEVEL_HEADER, RAFT_CLUSTER_HEADER, add_checksum, remove_checksum};
-use kv_client::headers::SHARD_MAP;
-use kv_client::headers::TIME_LEFT;
-use kv_service::admin::map_change::map_refused_failure;
+use crate::sharding::remote::{
+    LEVEL_HEADER, RAFT_CLUSTER_HEADER, add_access, add_checksum, add_store_id, remove_checksum,
+};
+use kv_client::headers::{CLUSTER, TIME_LEFT};
+use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::internal::Fault;
+use kv_service::internal::sharding::{Sender, Verdict};
 use kv_service::request::{Answer, Failure, ReadLevel, Request};
-use kv_service::sharding::ShardRequest;
+use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use raft_core::state_machine::StateMachine;
 
@@ -53,10 +56,19 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
         return Err(invalid_body("uploads stay within a cluster".to_owned()));
     }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
-    let mut response = if is_meant_for_this_cluster(&context, &request) {
+    let verdict = judge(context.node, sender(context.headers), &request, deadline).await;
+    let own_name = context.headers.get(&CLUSTER).and_then(|it| ClusterName::new(it.to_str().ok()?));
+    let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
             let mut details = ReadDetails::default();
-            let result = serve(&shared, request, deadline, origin, &mut details).await;
+            let result = match verdict {
+                Verdict::Refuse(failure) => Err(failure),
+                _ => serve(&shared, request, deadline, origin, &mut details).await,
+            };
+            if let (Ok(Answer::Shard(ShardAnswer::Report(None))), Some(name)) = (&result, own_name)
+            {
+                shared.node.sharding.awaited_map.on_asked(name);
+            }
             let body = add_checksum(&encode_result(&result));
             let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, body);
             details.add_to(response.headers_mut());
@@ -73,30 +85,31 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     }
     if let Some(raft) = context.node.raft() {
         response.headers_mut().insert(&LEVEL_HEADER, raft.store.cluster_level().into());
+        add_store_id(response.headers_mut(), &raft.store);
     }
+    add_access(response.headers_mut(), context.node.client_access());
     Ok(response)
 }
 
 /// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
-fn is_meant_for_this_cluster(context: &RequestContext<'_>, request: &Request) -> bool {
-    let map_name = context.headers.get(&SHARD_MAP);
-    let Some(ownership) = context.node.raft().and_then(|raft| raft.store.ownership()) else {
-        // The senders of these notice by themselves that this cluster has no map.
-        return map_name.is_none()
-            || matches!(
-                request,
-                Request::SetMap { .. } | Request::Shard(_) | Request::List { .. }
-            );
+async fn judge(node: &KvNode, sender: Sender<'_>, request: &Request, deadline: Instant) -> Verdict {
+    let raft = match node.wait_for_raft(deadline).await {
+        Ok(raft) => raft,
+        // A survey tells a cluster that is starting from one that is down.
+        Err(reason) if matches!(request, Request::Shard(_)) && !request.is_write() => {
+            return Verdict::Refuse(Failure::from_reason(reason));
+        }
+        Err(_) => return Verdict::Misdirected,
     };
-    let own_urls = |map: &ShardMap| Some(map.member(ownership.cluster())?.urls.clone());
-    match request {
-        _ if context.node.require_original().is_ok() => true,
-        // This is how a copy learns that an operator has put it in the place of the original.
-        Request::SetMap { map_json, .. } => ShardMap::from_json(map_json).is_ok_and(|map| {
-            own_urls(&map).is_some_and(|urls| Some(urls) != own_urls(ownership.shard_map()))
-        }),
-        _ => false,
+    if Sender::needs_barrier(request, &raft.store) {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        node.wait_for_leader_change(raft, None, time_left.min(LEADER_WAIT_MAX)).await;
+        if raft.handle.read_barrier(Some(deadline)).await.is_err() {
+            return Verdict::Misdirected;
+        }
     }
+    let (name, is_original) = (node.cluster_name(), node.require_original().is_ok());
+    sender.judge(request, &raft.store, name.as_ref(), is_original)
 }
 
 async fn serve(
@@ -106,21 +119,18 @@ async fn serve(
     origin: RequestOrigin,
     details: &mut ReadDetails,
 ) -> Result<Answer, Failure> {
-    match (request, shared.node.cluster_name()) {
-        (Request::SetMap { cluster: theirs, .. }, Some(ours)) if ours != theirs => {
-            Err(map_refused_failure(MapRefused::WrongClusterName { ours, theirs }.to_string()))
-        }
+    match request {
         // A piece is a batch of keys that are moving to another cluster. Reading a piece may scan
         // the whole store. Do that on a blocking thread, so that the scan does not delay the other
         // requests on the current thread.
-        (Request::Shard(request), _) if matches!(*request, ShardRequest::Piece { .. }) => {
+        Request::Shard(request) if matches!(*request, ShardRequest::Piece { .. }) => {
             let store = shared.view(deadline, ReadLevel::Linearizable).await?;
             let raft = shared.node.require_serving().map_err(Failure::from_reason)?;
             Ok(Answer::Shard(
                 raft.reader.run(move || request.read(&store).map_err(Fault::of_reading)).await?,
             ))
         }
-        (Request::Get { key, revision: None, level }, _) => {
+        Request::Get { key, revision: None, level } => {
             let (node, mut remote) = (&shared.node, None);
             let request = Request::Get { key: key.clone(), revision: None, level };
             let result =
@@ -128,6 +138,6 @@ async fn serve(
             *details = remote.unwrap_or_else(|| local_details(node, Some(&key), level));
             Ok(result?)
         }
-        (request, _) => Ok(shared.node.serve_request(request, deadline, origin).await?),
+        request => Ok(shared.node.serve_request(request, deadline, origin).await?),
     }
 }

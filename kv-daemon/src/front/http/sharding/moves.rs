@@ -3,8 +3,10 @@
 //! shard map, without waiting for the moves. `GET /carp/moves` shows their progress.
 
 use carp::{Change, ClusterName, Member, MemberState};
+use kv_client::internal::MoveTagRequest;
 use kv_client::json::map_changes::{AddClusterRequest, LimitRequest, UpdateClusterRequest};
 use kv_service::admin::map_change::MapChange;
+use kv_service::internal::sharding::Intent;
 use warp::http::StatusCode;
 
 use super::change::CHANGE_BYTES_MAX;
@@ -55,6 +57,19 @@ pub async fn remove_cluster(mut context: RequestContext<'_>) -> Result<Response,
     change_map_and_respond(context, change).await
 }
 
+/// `POST /carp/moves`: moves the slot of one tag to a cluster, where later plans leave it.
+pub async fn move_tag(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let body = context.read_body(CHANGE_BYTES_MAX).await?.bytes;
+    let MoveTagRequest { tag, to } = parse_json(&body, r#"{"tag":"user:7","to":"b"}"#)?;
+    if tag.is_empty() {
+        return Err(Problem::invalid("The tag must not be empty.".to_owned()));
+    }
+    require_shard_map(&context)?;
+    let changed = shard_map::change(context.local_admin()?, Intent::Pin(tag.into(), to)).await?;
+    Ok(context.json(&changed))
+}
+
 /// `POST /carp/moves/pause`, `resume` and `cancel`.
 pub async fn control_moves(
     mut context: RequestContext<'_>,
@@ -93,7 +108,7 @@ async fn change_map_and_respond(
     context: RequestContext<'_>,
     change: MapChange,
 ) -> Result<Response, HttpError> {
-    let changed = shard_map::change(context.local_admin()?, change).await?;
+    let changed = shard_map::change(context.local_admin()?, Intent::Change(change)).await?;
     Ok(context.json(&changed))
 }
 

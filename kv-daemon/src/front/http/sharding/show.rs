@@ -12,6 +12,7 @@ use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
+use crate::sharding::remote::add_store_id;
 use crate::spawn;
 use kv_client::headers::CLUSTER;
 use kv_client::json::map_reports::{
@@ -59,6 +60,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         (false, Some(_), _) => return Err(bad_param("`format` can only be `ranges`".to_owned())),
     };
     add_headers(response.headers_mut(), &ownership);
+    add_store_id(response.headers_mut(), &context.require_serving()?.store);
     Ok(response)
 }
 

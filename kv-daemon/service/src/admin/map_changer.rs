@@ -1,0 +1,562 @@
+//! Makes an operator's change of the shard map, without IO. Any node can do that: it finds the newest
+//! map, changes it, checks the clusters that join or leave, and sends the result to the coordinator. That
+//! cluster's log accepts one map for each epoch, so if another change has come first, the node starts over.
+//!
+//! `MapChanger::advance` has these steps in order. It runs from its beginning after each input, and
+//! returns early at the first answer that the present attempt does not have yet.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::{Change, ClusterName, Epoch, Member, MemberState, ShardMap};
+use raft_core::types::Time;
+
+use super::map_change::{
+    MapChange, check_scheme, judge_levels, judge_removal, map_refused_failure,
+    record_reported_moves, refuse_rival,
+};
+use crate::call::LEADER_WAIT_MAX;
+use crate::request::{Failure, Outcome, Reason};
+use crate::sharding::Report;
+use crate::sharding::gate::{check_access, check_new_map};
+use crate::sharding::own_urls::{Target, after_change};
+use crate::sharding::steps::{
+    ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
+};
+use crate::store::Store;
+use crate::store::level::STORE_ID_LEVEL;
+use crate::store::store_id::{StoreId, map_json};
+
+/// What a copy of a cluster says instead of acting as the original.
+pub const COPY_ADVICE: &str = "This cluster is a copy: the shard map has its name at other \
+    addresses, so it serves only its own keys. If the original is lost, run kv carp attach here. To \
+    use a backup without the other clusters, restore it with --restore-alone";
+
+/// The pause before a cluster is asked for a report again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// What an operator wants. [`MapChange`] cannot grow, because programs match it exhaustively.
+#[derive(Clone, Debug)]
+pub enum Intent {
+    /// One of those changes.
+    Change(MapChange),
+    /// Move the slot of this key or tag to that cluster, and leave it there.
+    Pin(Bytes, ClusterName),
+}
+
+/// The node that makes a change.
+#[derive(Clone, Debug)]
+pub struct Requester {
+    /// The name of its cluster.
+    pub cluster: ClusterName,
+    /// Whether that is only a copy of the member with this name.
+    pub is_copy: bool,
+    /// Whom it serves.
+    pub access: ClientAccess,
+    /// Whether its clients use TLS.
+    pub clients_use_tls: bool,
+}
+
+/// A change that is in force at the coordinator.
+#[derive(Debug)]
+pub struct Changed {
+    /// The new map.
+    pub map: ShardMap,
+    /// Whether it differs from the old one.
+    pub is_new: bool,
+}
+
+/// One change of the map.
+#[derive(Debug)]
+pub struct MapChanger {
+    intent: Intent,
+    requester: Requester,
+    started_at: Time,
+    deadline: Time,
+    /// The newest map that is known.
+    current: Arc<ShardMap>,
+    /// Whether `current` is the first map of this cluster, and not in its log yet.
+    is_first: bool,
+    /// The id that goes with that first map.
+    first_id: Option<StoreId>,
+    /// The new clusters that have a map of this store.
+    admitted: BTreeSet<ClusterName>,
+    /// How the last attempt has failed, and until when to look for a newer map that explains it.
+    failure: Option<(Failure, Time)>,
+    attempt: Attempt,
+}
+
+/// The answers that one attempt has got.
+#[derive(Debug, Default)]
+struct Attempt {
+    findings: BTreeMap<ClusterName, Finding>,
+    /// Whether a cluster has been too slow for the usual timeout.
+    is_patient: bool,
+    locations: BTreeMap<Vec<String>, Location>,
+    sent: BTreeMap<(ClusterName, Epoch), Result<(), Failure>>,
+    next: Option<Arc<ShardMap>>,
+    /// The members of the step that is under way, and the epoch of the map that it sends.
+    awaited: (Vec<Member>, Epoch),
+}
+
+/// Why [`MapChanger::advance`] cannot go on.
+enum Stop {
+    Needs(Step),
+    /// Ends the change, unless there is a newer map by now.
+    Failed(Failure),
+    /// A cluster has refused a map, perhaps for a newer one that the nodes which report do not have yet.
+    Refused(Failure),
+    GaveUp(Failure),
+}
+
+type Progress<T = ()> = Result<T, Stop>;
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Stop {
+        Stop::Failed(failure)
+    }
+}
+
+impl From<String> for Stop {
+    fn from(why: String) -> Stop {
+        Stop::Failed(map_refused_failure(why))
+    }
+}
+
+impl MapChanger {
+    /// `map` is that of `store`. If that has none, `map` gives it all slots, and `random_bits` become the
+    /// id of the store.
+    pub fn new(
+        intent: Intent,
+        requester: Requester,
+        (store, map): (&Store, ShardMap),
+        (now, deadline): (Time, Time),
+        random_bits: u64,
+    ) -> MapChanger {
+        let is_first = store.ownership().is_none();
+        let has_id = is_first && STORE_ID_LEVEL <= store.level();
+        MapChanger {
+            intent,
+            requester,
+            started_at: now,
+            deadline,
+            current: Arc::new(map),
+            is_first,
+            first_id: has_id.then(|| StoreId::new(random_bits)),
+            admitted: BTreeSet::new(),
+            failure: None,
+            attempt: Attempt::default(),
+        }
+    }
+
+    /// Takes the result of the last step, and returns the next step or the result of the change. Assigning
+    /// slots to many members is slow.
+    pub fn step(
+        &mut self,
+        now: Time,
+        store: &Store,
+        input: Input,
+    ) -> ControlFlow<Result<Changed, Failure>, Step> {
+        self.attempt.record(input);
+        let (failure, patience) = match self.advance(now, store) {
+            Ok(changed) => return ControlFlow::Break(Ok(changed)),
+            Err(Stop::Needs(step)) => return ControlFlow::Continue(step),
+            Err(Stop::GaveUp(failure)) => return ControlFlow::Break(Err(failure)),
+            Err(Stop::Failed(failure)) => (failure, Duration::ZERO),
+            Err(Stop::Refused(failure)) => (failure, LEADER_WAIT_MAX),
+        };
+        if self.is_first || failure.outcome == Some(Outcome::Unknown) || self.deadline <= now {
+            return ControlFlow::Break(Err(failure));
+        }
+        (self.failure, self.attempt) = (Some((failure, now + patience)), Attempt::default());
+        ControlFlow::Continue(Step::Wait(Duration::ZERO))
+    }
+
+    fn advance(&mut self, now: Time, store: &Store) -> Progress<Changed> {
+        if self.attempt.next.is_none() {
+            if !self.is_first {
+                self.find_newest_map(now, store)?;
+            }
+            self.attempt.next = Some(Arc::new(self.changed_map(store)?));
+        }
+        let (current, next) =
+            (Arc::clone(&self.current), self.attempt.next.clone().expect("it is set"));
+        let (joining, leaving) = (only_in(&next, &current), only_in(&current, &next));
+        if self.requester.is_copy {
+            self.check_replacement(&next)?;
+        }
+        joining.iter().try_for_each(|member| self.check_new_member(now, member))?;
+        self.check_levels(store, &next)?;
+        // A change that is refused leaves a cluster without a map as it is.
+        if self.is_first {
+            self.send_to(now, store, current.coordinator(), &current)??;
+            self.is_first = false;
+        }
+        joining.iter().try_for_each(|member| self.admit(now, store, member, &next))?;
+        leaving.iter().try_for_each(|member| self.check_removal(now, store, member))?;
+        let coordinator = self.coordinator_for(&next)?;
+        self.send_to(now, store, &coordinator, &next)?.map_err(refused)?;
+        // A member that has lost its data would serve its slots without their keys.
+        let has_lost_map = |it: &Member| {
+            matches!(self.attempt.findings.get(&it.id), Some(Finding { report: Ok(None), .. }))
+                && current.member(&it.id).is_some()
+        };
+        let others = next.members().iter().chain(&leaving).filter(|it| !has_lost_map(it));
+        self.send(store, Vec::from_iter(others.cloned()), &next, ANNOUNCE_TIMEOUT)?;
+        Ok(Changed { is_new: next != current, map: ShardMap::clone(&next) })
+    }
+
+    fn find_newest_map(&mut self, now: Time, store: &Store) -> Progress {
+        let known = Arc::clone(&self.current);
+        self.survey(now, known.members(), known.epoch())?;
+        let findings = self.attempt.findings.values();
+        let mut reports =
+            Vec::from_iter(findings.filter_map(|it| Some((it.with_map()?, it.store_id))));
+        reports.sort_by_key(|(report, _)| Reverse(report.epoch));
+        let newer = reports.iter().find_map(|(report, source)| {
+            let (map, mut newest) = (report.shard_map()?, ShardMap::clone(&known));
+            (check_new_map(store, &map, *source).is_ok() && newest.replace(map) == Ok(true))
+                .then_some(newest)
+        });
+        if let Some(newer) = newer {
+            (self.current, self.failure) = (Arc::new(newer), None);
+            return self.find_newest_map(now, store);
+        }
+        match self.failure.clone() {
+            Some((failure, until)) if until.min(self.deadline) <= now + RETRY_PAUSE => {
+                return Err(Stop::GaveUp(failure));
+            }
+            Some(_) => return Err(self.ask_again(|_, _| true)),
+            None => {}
+        }
+        // The others tell which slots have left a lost cluster. One that does not answer may be electing a
+        // leader, or may be lost too.
+        if let Some(lost) = self.lost().cloned()
+            && now < self.started_at + LEADER_WAIT_MAX.min(self.deadline.since(self.started_at) / 2)
+        {
+            let is_missed = |id: &ClusterName, it: &Finding| *id != lost && it.report.is_err();
+            if self.attempt.findings.iter().any(|(id, it)| is_missed(id, it)) {
+                return Err(self.ask_again(is_missed));
+            }
+        }
+        Ok(())
+    }
+
+    fn changed_map(&mut self, store: &Store) -> Progress<ShardMap> {
+        let mut map = ShardMap::clone(&self.current);
+        let change = match self.intent.clone() {
+            Intent::Change(change) => change,
+            Intent::Pin(_, to)
+                if map.member(&to).is_some_and(|it| it.state == MemberState::Draining) =>
+            {
+                return Err(format!("cluster {to} is draining; give it a weight first").into());
+            }
+            Intent::Pin(key, to) => {
+                map.pin(&key, &to).map_err(|it| it.to_string())?;
+                return Ok(map);
+            }
+        };
+        match &change {
+            MapChange::Forget(lost) => {
+                let coordinator = self.current.coordinator();
+                let is_moving =
+                    0 < map.slots_to_move() || self.reports().any(|it| !it.gained_slots.is_empty());
+                // If it is only cut off, it may be recording moves that the new map would contradict.
+                if coordinator.id != *lost && !self.has_map(coordinator) && is_moving {
+                    return Err(format!(
+                        "slots are moving, and the coordinator {0} does not answer; if {0} is lost too, \
+                         forget it first",
+                        coordinator.id
+                    )
+                    .into());
+                }
+                record_reported_moves(
+                    &mut map,
+                    lost,
+                    self.reports().filter(|it| it.cluster != *lost),
+                )?;
+                // Without a coordinator, the operator cannot end a drain to make room for the lost slots.
+                let mut others = self.current.members().iter().filter(|it| it.id != *lost);
+                if !self.has_map(coordinator)
+                    && others.clone().all(|it| it.state == MemberState::Draining)
+                    && let Some(heir) = others.find(|it| self.has_map(it))
+                {
+                    map = MapChange::Members(Change::Weight(heir.id.clone(), heir.weight))
+                        .apply(map)?;
+                }
+            }
+            MapChange::FollowNodes | MapChange::Attach => {
+                let own = self.own_member(&map)?;
+                let is_attach = matches!(change, MapChange::Attach);
+                let local = store.ownership().and_then(|it| it.shard_map().member(&own.id));
+                if !is_attach && local.is_none_or(|it| it.urls != own.urls) {
+                    return Err("this cluster's URLs have just changed".to_owned().into());
+                }
+                let location = self.locate(&own)?;
+                if !location.leads_here() {
+                    refuse_rival(&own, &location.targets)?;
+                }
+                let targets =
+                    location.targets.iter().map(|it| match is_attach && !it.leads_here() {
+                        true => Target::FormerNode,
+                        false => *it,
+                    });
+                let listed = Vec::from_iter(own.urls.iter().cloned().zip(targets));
+                let urls = after_change(&listed, location.unlisted_nodes);
+                map.set_urls(&own.id, urls).map_err(|it| it.to_string())?;
+            }
+            _ => {}
+        }
+        Ok(change.apply(map)?)
+    }
+
+    /// The only change that a copy may make is to take the place of an original that is gone.
+    fn check_replacement(&mut self, next: &ShardMap) -> Progress {
+        let own = self.own_member(&self.current)?;
+        refuse_rival(&own, &self.locate(&own)?.targets)?;
+        match self.locate(&self.own_member(next)?)?.leads_here() {
+            true => Ok(()),
+            false => Err(COPY_ADVICE.to_owned().into()),
+        }
+    }
+
+    fn check_new_member(&mut self, now: Time, member: &Member) -> Progress {
+        let refuse = |why: String| Stop::Failed(refuse_new_member(member, &why));
+        check_scheme(member, self.requester.clients_use_tls).map_err(refuse)?;
+        let finding = self.patient_survey(now, member)?;
+        let hint =
+            "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
+        let report = finding.report.map_err(|absence| match absence {
+            Absence::Stranger(why) => {
+                refuse(format!("{why}; start it with empty data directories"))
+            }
+            absence => refuse(format!("{}; {hint}", absence.why())),
+        })?;
+        if report.is_some_and(|it| 0 < it.slots_serving) {
+            let why = "it owns slots of another shard map; start it with empty data directories and \
+                       without --carp";
+            return Err(refuse(why.to_owned()));
+        }
+        let members = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
+        let members = members.chain([(&self.requester.cluster, Some(self.requester.access))]);
+        let with_tokens = members.filter(|(_, access)| *access == Some(ClientAccess::Tokens));
+        check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
+    }
+
+    /// Refuses new moves between a cluster that keeps values in files and one that cannot, and pins that a
+    /// cluster would drop.
+    fn check_levels(&self, store: &Store, next: &ShardMap) -> Progress {
+        let answered = self.attempt.findings.iter().filter(|(_, it)| it.report.is_ok());
+        let mut levels = BTreeMap::from_iter(answered.map(|(id, it)| (id, it.level)));
+        levels.insert(&self.requester.cluster, store.level().into());
+        let (pins, old_pins) = (next.pinned_slots(), self.current.pinned_slots());
+        let has_new_pins = pins.iter().any(|it| !old_pins.contains(it));
+        let must_keep_pins = |it: &&Member| {
+            has_new_pins || !pins.is_empty() && self.current.member(&it.id).is_none()
+        };
+        let is_too_old = |it: &&Member| levels.get(&it.id) < Some(&STORE_ID_LEVEL.into());
+        if let Some(Member { id, .. }) =
+            next.members().iter().filter(must_keep_pins).find(is_too_old)
+        {
+            return Err(format!(
+                "a tag stays in place only if all clusters are at level {STORE_ID_LEVEL}, but {id} is \
+                 not, or does not answer: see kv upgrade status"
+            )
+            .into());
+        }
+        let pairs = |map: &ShardMap| {
+            BTreeSet::from_iter(map.moves().into_iter().map(|it| [it.from, it.to]))
+        };
+        let new_pairs = if self.lost().is_some() {
+            BTreeSet::new()
+        } else {
+            &pairs(next) - &pairs(&self.current)
+        };
+        Ok(new_pairs.iter().try_for_each(|pair| judge_levels(pair, &levels))?)
+    }
+
+    /// Gives a cluster that is about to be added the current map, in which it owns nothing. It must be empty
+    /// to accept that map, and then stores no keys until it gets slots.
+    fn admit(&mut self, now: Time, store: &Store, member: &Member, next: &ShardMap) -> Progress {
+        let finding = &self.attempt.findings[&member.id];
+        // It was started with the new map, or follows ours since it was last a member.
+        let has_map = finding.with_map().is_some_and(|report| {
+            let is_ours = finding.store_id.is_some() && finding.store_id == store.store_id;
+            is_ours && self.current.epoch() <= report.epoch
+                || report.shard_map().as_ref() == Some(next)
+        });
+        if !has_map && !self.admitted.contains(&member.id) {
+            self.send_to(now, store, member, &Arc::clone(&self.current))?.map_err(|failure| {
+                match failure.reason {
+                    Reason::MapRefused { why }
+                        if self.attempt.findings[&member.id].with_map().is_none() =>
+                    {
+                        Stop::GaveUp(refuse_new_member(member, &why))
+                    }
+                    Reason::MapRefused { why } => Stop::Refused(refuse_new_member(member, &why)),
+                    reason => Stop::Failed(Failure { reason, outcome: Some(Outcome::NotApplied) }),
+                }
+            })?;
+            self.admitted.insert(member.id.clone());
+        }
+        Ok(())
+    }
+
+    /// A member that is removed has to confirm that it has no slots and imports none, because the map
+    /// records a move only afterwards. One that is forgotten has to be unreachable, or without a map.
+    fn check_removal(&mut self, now: Time, store: &Store, member: &Member) -> Progress {
+        let current = Arc::clone(&self.current);
+        let is_lost = self.lost() == Some(&member.id);
+        let report = match is_lost {
+            true => self.attempt.findings[&member.id].report.clone(),
+            false => self.patient_survey(now, member)?.report,
+        };
+        // With an older map, it might still begin an import.
+        let is_behind = matches!(&report, Ok(Some(it)) if it.epoch < current.epoch());
+        if is_behind && !is_lost && now < self.deadline {
+            self.send(store, vec![member.clone()], &current, self.deadline.since(now))?;
+            return Err(self.ask_again(|id, _| *id == member.id));
+        }
+        Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch(), is_lost)?)
+    }
+
+    /// The cluster whose log decides whether `next` follows the current map. Several may be lost at once,
+    /// so for `forget` that is the first one that answers.
+    fn coordinator_for(&self, next: &ShardMap) -> Progress<Member> {
+        let coordinator = match self.lost() {
+            Some(_) => next.members().iter().find(|it| self.has_map(it)),
+            None => Some(self.current.coordinator()),
+        };
+        Ok(coordinator.ok_or_else(|| "none of the other clusters answers".to_owned())?.clone())
+    }
+
+    fn lost(&self) -> Option<&ClusterName> {
+        if let Intent::Change(MapChange::Forget(id)) = &self.intent { Some(id) } else { None }
+    }
+
+    fn has_map(&self, member: &Member) -> bool {
+        self.attempt.findings.get(&member.id).and_then(Finding::with_map).is_some()
+    }
+
+    /// Leaves out the reports with a newer map, which was refused.
+    fn reports(&self) -> impl Iterator<Item = &Report> {
+        let reports = self.attempt.findings.values().filter_map(Finding::with_map);
+        reports.filter(|it| it.epoch <= self.current.epoch())
+    }
+
+    fn own_member(&self, map: &ShardMap) -> Result<Member, String> {
+        let own = map.member(&self.requester.cluster).cloned();
+        own.ok_or_else(|| "this cluster is not in the shard map".to_owned())
+    }
+
+    /// Returns once there is a finding for each of `members`.
+    fn survey(&mut self, now: Time, members: &[Member], known_epoch: Epoch) -> Progress {
+        let is_unknown = |it: &&Member| !self.attempt.findings.contains_key(&it.id);
+        let members = Vec::from_iter(members.iter().filter(is_unknown).cloned());
+        if members.is_empty() {
+            return Ok(());
+        }
+        let timeout = match self.attempt.is_patient {
+            true => LEADER_WAIT_MAX.min(self.deadline.since(now)),
+            false => REPORT_TIMEOUT,
+        };
+        self.attempt.awaited.0.clone_from(&members);
+        Err(Stop::Needs(Step::Survey { members, known_epoch, timeout }))
+    }
+
+    /// Asks a cluster that is there, but slow, until the time is nearly up.
+    fn patient_survey(&mut self, now: Time, member: &Member) -> Progress<Finding> {
+        self.survey(now, std::slice::from_ref(member), self.current.epoch())?;
+        let finding = self.attempt.findings[&member.id].clone();
+        if matches!(finding.report, Err(Absence::Slow(_)))
+            && now + 2 * REPORT_TIMEOUT < self.deadline
+        {
+            self.attempt.is_patient = true;
+            return Err(self.ask_again(|id, _| *id == member.id));
+        }
+        Ok(finding)
+    }
+
+    fn ask_again(&mut self, is_wanted: impl Fn(&ClusterName, &Finding) -> bool) -> Stop {
+        self.attempt.findings.retain(|id, it| !is_wanted(id, it));
+        Stop::Needs(Step::Wait(RETRY_PAUSE))
+    }
+
+    fn locate(&mut self, own: &Member) -> Progress<Location> {
+        self.attempt.awaited.0 = vec![own.clone()];
+        self.attempt.locations.get(&own.urls).cloned().ok_or(Stop::Needs(Step::Locate(own.clone())))
+    }
+
+    /// Returns once each of `members` has been sent the map.
+    fn send(
+        &mut self,
+        store: &Store,
+        mut members: Vec<Member>,
+        map: &ShardMap,
+        timeout: Duration,
+    ) -> Progress {
+        members.retain(|it| !self.attempt.sent.contains_key(&(it.id.clone(), map.epoch())));
+        if members.is_empty() {
+            return Ok(());
+        }
+        self.attempt.awaited = (members.clone(), map.epoch());
+        let map_json = map_json(map, store.id_to_send_with(map).or(self.first_id));
+        Err(Stop::Needs(Step::Send { members, map_json, timeout }))
+    }
+
+    fn send_to(
+        &mut self,
+        now: Time,
+        store: &Store,
+        member: &Member,
+        map: &ShardMap,
+    ) -> Progress<Result<(), Failure>> {
+        let timeout = self.deadline.since(now);
+        let key = (member.id.clone(), map.epoch());
+        if timeout.is_zero() && !self.attempt.sent.contains_key(&key) {
+            return Err(Stop::GaveUp(Failure {
+                reason: Reason::Deadline,
+                outcome: Some(Outcome::NotApplied),
+            }));
+        }
+        self.send(store, vec![member.clone()], map, timeout)?;
+        Ok(self.attempt.sent[&key].clone())
+    }
+}
+
+impl Attempt {
+    fn record(&mut self, input: Input) {
+        let (members, epoch) = std::mem::take(&mut self.awaited);
+        let mut members = members.into_iter();
+        match input {
+            Input::Done => {}
+            Input::Surveyed(findings) => {
+                self.findings.extend(members.map(|it| it.id).zip(findings))
+            }
+            Input::Sent(results) => self.sent.extend(members.map(|it| (it.id, epoch)).zip(results)),
+            Input::Located(location) => {
+                self.locations.extend(members.next().map(|it| (it.urls, location)))
+            }
+        }
+    }
+}
+
+/// The members of `map` that `other` lacks.
+fn only_in(map: &ShardMap, other: &ShardMap) -> Vec<Member> {
+    map.members().iter().filter(|it| other.member(&it.id).is_none()).cloned().collect()
+}
+
+fn refused(failure: Failure) -> Stop {
+    match failure.reason {
+        Reason::MapRefused { .. } => Stop::Refused(failure),
+        _ => Stop::Failed(failure),
+    }
+}
+
+fn refuse_new_member(member: &Member, why: &str) -> Failure {
+    map_refused_failure(format!("cluster {} cannot be added: {why}", member.id))
+}

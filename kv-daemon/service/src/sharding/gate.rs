@@ -1,0 +1,181 @@
+//! What a cluster takes from others. It knows them only by addresses and names, and another store may have
+//! got both. So a request says which store it comes from, and a map must not take slots away unless it
+//! is known to come from this store.
+
+use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot};
+
+use super::ShardRequest;
+use super::steps::ClientAccess;
+use crate::admin::map_change::map_refused_failure;
+use crate::request::{Failure, Request};
+use crate::store::Store;
+use crate::store::shared::SharedStore;
+use crate::store::store_id::StoreId;
+
+/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
+/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
+/// client saw in the old cluster.
+pub const REVISION_BUMP: u64 = 1 << 32;
+
+/// What a client or a cluster says about the map from which it has the address.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Sender<'a> {
+    /// `None` if the receiver is not in that map.
+    pub map_name: Option<&'a str>,
+    /// `None` from older programs, and from a store that has no id yet.
+    pub store_id: Option<StoreId>,
+}
+
+/// What becomes of the request of another cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It is served.
+    Serve,
+    /// It is meant for another cluster, and counts as not sent.
+    Misdirected,
+    /// It gets this answer.
+    Refuse(Failure),
+}
+
+impl Sender<'_> {
+    /// Refuses a sender of another store. The error names both stores.
+    pub fn check(self, store: &SharedStore) -> Result<(), String> {
+        let Some(ownership) = store.ownership() else { return Ok(()) };
+        let ours = ownership.shard_map().name();
+        if let Some(theirs) = self.map_name.filter(|it| *it != ours) {
+            return Err(format!(
+                "A request is meant for the shard map {theirs:?}, but this cluster has {ours:?}. Restored \
+                 clusters work together only with files of one set, and the same --restore-urls."
+            ));
+        }
+        match self.store_id.zip(StoreId::of(store)) {
+            Some((theirs, ours)) if theirs != ours => Err(format!(
+                "A request is meant for the store {theirs}, but this cluster belongs to the store {ours}."
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the verdict needs a store that has applied everything committed. A node that is still
+    /// reading its log has no map either.
+    pub fn needs_barrier(request: &Request, store: &SharedStore) -> bool {
+        match request {
+            Request::SetMap { .. } => true,
+            _ => !is_report(request) && store.ownership().is_none(),
+        }
+    }
+
+    /// Judges the request of another cluster. `own_name` is that of this cluster, if it has one.
+    pub fn judge(
+        self,
+        request: &Request,
+        store: &SharedStore,
+        own_name: Option<&ClusterName>,
+        is_original: bool,
+    ) -> Verdict {
+        if self.check(store).is_err() {
+            return Verdict::Misdirected;
+        }
+        let ownership = store.ownership();
+        let Request::SetMap { cluster, map_json } = request else {
+            // The senders of reports and lists notice by themselves that this cluster has no map.
+            let is_harmless = matches!(request, Request::Shard(_) | Request::List { .. });
+            let is_served =
+                ownership.map_or(self.map_name.is_none() || is_harmless, |_| is_original);
+            return if is_served { Verdict::Serve } else { Verdict::Misdirected };
+        };
+        let refuse = |why| Verdict::Refuse(map_refused_failure(why));
+        let map = match ShardMap::from_json(map_json) {
+            Ok(map) => map,
+            Err(error) => return refuse(error.to_string()),
+        };
+        // A copy takes only the map by which an operator puts it in the place of the original.
+        if let Some(ownership) = ownership.filter(|_| !is_original) {
+            let urls_in = |map: &ShardMap| Some(map.member(ownership.cluster())?.urls.clone());
+            if urls_in(&map).is_none_or(|urls| Some(urls) == urls_in(ownership.shard_map())) {
+                return Verdict::Misdirected;
+            }
+        }
+        if let Some(ours) = own_name.filter(|it| *it != cluster) {
+            let (ours, theirs) = (ours.clone(), cluster.clone());
+            return refuse(MapRefused::WrongClusterName { ours, theirs }.to_string());
+        }
+        let store = store.view();
+        let checked = match store.ownership() {
+            Some(_) => check_new_map(&store, &map, self.store_id),
+            None if owns_slots(&map, cluster) => Err(lost_data(cluster)),
+            None => Ok(()),
+        };
+        checked.map_or_else(refuse, |()| Verdict::Serve)
+    }
+}
+
+/// Refuses a map that takes slots which this cluster has not released, or gives it slots that it has not
+/// imported. Only a restore and `forget` do that. `source` is the id of the store that the map comes from.
+pub(crate) fn check_new_map(
+    store: &Store,
+    map: &ShardMap,
+    source: Option<StoreId>,
+) -> Result<(), String> {
+    let is_own = source.is_some() && source == store.store_id;
+    let may_be_restored = REVISION_BUMP <= store.revision();
+    let Some(old) = store.ownership().filter(|_| !is_own && !may_be_restored) else {
+        return Ok(());
+    };
+    let Ok(Some(new)) = store.check_map(old.cluster(), map.clone()) else { return Ok(()) };
+    let count = map.slot_bits().all_slots().filter(|it| is_unexplained(old, &new, *it)).count();
+    if count == 0 {
+        return Ok(());
+    }
+    Err(format!(
+        "the map of epoch {} gives {count} slots of {} another owner, although they have not moved, so \
+         it may be that of another store",
+        map.epoch(),
+        old.cluster()
+    ))
+}
+
+fn is_unexplained(old: &Ownership, new: &Ownership, slot: Slot) -> bool {
+    let (old_map, new_map) = (old.shard_map(), new.shard_map());
+    let old_owner = &old_map.owner(slot).expect("the map has the slot").id;
+    // `ShardMap::forget_member` raises the epochs of the lost slots by 2.
+    let may_be_lost =
+        old_map.slot_epoch(slot).map(|it| it.saturating_add(2)) <= new_map.slot_epoch(slot);
+    match [old, new].map(|it| it.slot_state(slot).serves_reads()) {
+        [false, true] => !may_be_lost,
+        [true, false] if old_owner != old.cluster() && !new.is_member() => false,
+        [true, false] => !may_be_lost || new_map.member(old_owner).is_some(),
+        _ => false,
+    }
+}
+
+/// Refuses clusters of which one would be a way around the tokens of another.
+pub fn check_access<'a>(
+    clusters: impl Iterator<Item = (&'a ClusterName, Option<ClientAccess>)> + Clone,
+) -> Result<(), String> {
+    let first_with = |access| Some(clusters.clone().find(|it| it.1 == Some(access))?.0);
+    match first_with(ClientAccess::Tokens).zip(first_with(ClientAccess::Open)) {
+        Some((closed, open)) => Err(format!(
+            "cluster {closed} requires tokens, but anybody can reach its keys through {open}: start the \
+             nodes of {open} with --auth-file, or with --allow-no-tokens if that is intended"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// What to do about a member that has no map.
+pub fn lost_data(cluster: &ClusterName) -> String {
+    format!(
+        "cluster {cluster} is in the shard map, but has no map itself. If it has lost its data, restore \
+         its backup, or give up its keys with kv carp forget {cluster}. If it is new, give it the map \
+         with kv carp apply"
+    )
+}
+
+pub(super) fn owns_slots(map: &ShardMap, cluster: &ClusterName) -> bool {
+    map.members().iter().zip(map.slot_counts()).any(|(it, count)| it.id == *cluster && 0 < count)
+}
+
+fn is_report(request: &Request) -> bool {
+    matches!(request, Request::Shard(it) if matches!(**it, ShardRequest::Report { .. }))
+}

@@ -1,0 +1,511 @@
+//! Keeps the shard map of a cluster up to date, without IO. The leader runs rounds. In each, it asks
+//! other clusters for their reports, and then does the first of these that is due:
+//!
+//! 1. It takes the id of the store from a cluster with the same map. The coordinator makes the id, once
+//!    all members have its map and level, and none has an id.
+//! 2. It adopts a newer map. The coordinator also records the slots that have moved.
+//! 3. It sends its map to the members that have an older one, because all URLs in that may be outdated.
+//!
+//! A cluster without a map takes the file of `--carp`, unless the others show that it must not.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::mem;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
+use raft_core::types::Time;
+
+use super::Report;
+use super::gate::{check_access, check_new_map, lost_data, owns_slots};
+use super::own_urls::Target;
+use super::steps::{
+    ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
+};
+use crate::request::{Failure, Reason};
+use crate::store::Store;
+use crate::store::level::STORE_ID_LEVEL;
+use crate::store::store_id::{StoreId, map_json};
+
+/// How often all other clusters are asked. With a longer interval, a cluster that has missed a map takes
+/// longer to get it.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// While slots move, the coordinator asks their destinations this often, and the others ask the
+/// coordinator. With a longer interval, more requests are forwarded, and moves begin later.
+const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// For this long, a cluster without an id asks all others at the short interval.
+const ID_SEARCH_TIME: Duration = Duration::from_secs(3);
+/// How long the coordinator records no moves after an operator's change has lost the race for an epoch.
+const YIELD_TIME: Duration = Duration::from_secs(2);
+/// Clusters that start together need a moment, so only what lasts this long is a problem.
+const PROBLEM_DELAY: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The map that a node was started with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MapFile {
+    /// The name of this cluster.
+    pub cluster: ClusterName,
+    /// For messages.
+    pub path: String,
+    /// The JSON, which may list only members.
+    pub text: Bytes,
+}
+
+/// Something for the log of the node.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A map is in force now.
+    Adopted(String),
+    /// A map is not taken.
+    Refused(String),
+}
+
+/// The state of a leader. Create it when the node has applied all that earlier leaders have committed.
+#[derive(Debug)]
+pub struct MapSync {
+    /// Until it has had its effect.
+    file: Option<MapFile>,
+    access: ClientAccess,
+    new_id: StoreId,
+    stage: Stage,
+    polled_at: Option<Time>,
+    polled_all_at: Option<Time>,
+    lacks_id_since: Option<Time>,
+    /// Whether another cluster has an id, so that its map has to be compared with ours.
+    has_seen_id: bool,
+    /// The epoch for which an operator's change has lost the race, and when that was seen.
+    contested: Option<(Epoch, Time)>,
+    /// The last epoch that each cluster has been sent.
+    announced: BTreeMap<ClusterName, Epoch>,
+    /// The revision at which the file was refused because of our keys, which are slow to count.
+    refused_file: Option<(u64, String)>,
+    /// What is wrong in this round.
+    complaints: Vec<String>,
+    /// The complaints of the last round that asked everybody, and since when there have been any.
+    problems: Option<(Vec<String>, Time)>,
+    last_refusal: Option<String>,
+    notices: Vec<Notice>,
+}
+
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    Joining(Box<ShardMap>, Vec<Member>),
+    Polling(Vec<Member>),
+    Locating(Box<Proposal>),
+    Proposing(Box<Proposal>),
+    Announcing(Vec<Member>, Epoch),
+}
+
+#[derive(Debug)]
+struct Proposal {
+    cluster: ClusterName,
+    map: ShardMap,
+    id: Option<StoreId>,
+    /// Where the map comes from; `None` if only the id is new.
+    source: Option<String>,
+}
+
+impl MapSync {
+    /// `random_bits` become the id of the store, if this leader has to make one.
+    pub fn new(file: Option<MapFile>, access: ClientAccess, random_bits: u64) -> MapSync {
+        MapSync {
+            file,
+            access,
+            new_id: StoreId::new(random_bits),
+            stage: Stage::Idle,
+            polled_at: None,
+            polled_all_at: None,
+            lacks_id_since: None,
+            has_seen_id: false,
+            contested: None,
+            announced: BTreeMap::new(),
+            refused_file: None,
+            complaints: Vec::new(),
+            problems: None,
+            last_refusal: None,
+            notices: Vec::new(),
+        }
+    }
+
+    /// Whether to begin a round, with [`Input::Done`].
+    pub fn is_due(&self, now: Time, ownership: Option<&Ownership>) -> bool {
+        let Some(ownership) = ownership else {
+            return self.file.is_some() && has_passed(self.polled_all_at, POLL_INTERVAL, now);
+        };
+        let is_moving = || {
+            0 < ownership.shard_map().slots_to_move()
+                || !ownership.unpublished_own_slots().is_empty()
+        };
+        has_passed(self.polled_at, MOVING_POLL_INTERVAL, now)
+            && (self.must_poll_all(now) || is_moving())
+    }
+
+    /// Reports that this cluster has refused a map while it had the one of this epoch.
+    pub fn on_map_refused(&mut self, now: Time, epoch: Epoch) {
+        if self.contested.is_none_or(|(known, _)| known < epoch) {
+            self.contested = Some((epoch, now));
+        }
+    }
+
+    /// Takes the result of the last step, and returns the next one; `None` at the end of the round. May
+    /// visit all keys.
+    pub fn step(&mut self, now: Time, store: &Store, input: Input) -> Option<Step> {
+        let step = match (mem::take(&mut self.stage), input) {
+            (Stage::Joining(map, members), Input::Surveyed(findings)) => {
+                self.join(store, *map, &Vec::from_iter(members.iter().zip(&findings)))
+            }
+            (Stage::Polling(members), Input::Surveyed(findings)) => {
+                self.after_poll(now, store, &Vec::from_iter(members.iter().zip(&findings)))
+            }
+            (Stage::Locating(proposal), Input::Located(location)) => {
+                self.adopt_if_here(*proposal, &location)
+            }
+            (Stage::Proposing(proposal), Input::Sent(mut results)) => {
+                self.on_proposed(store, *proposal, results.pop()?);
+                None
+            }
+            (Stage::Announcing(members, epoch), Input::Sent(results)) => {
+                let has_answered = |(_, result): &(Member, Result<(), Failure>)| {
+                    matches!(
+                        result,
+                        Ok(()) | Err(Failure { reason: Reason::MapRefused { .. }, .. })
+                    )
+                };
+                let answered = members.into_iter().zip(results).filter(has_answered);
+                self.announced.extend(answered.map(|(member, _)| (member.id, epoch)));
+                None
+            }
+            _ => self.begin_round(now, store),
+        };
+        if step.is_none() && self.polled_at == self.polled_all_at {
+            let since = self.problems.take().map_or(now, |(_, since)| since);
+            let complaints = mem::take(&mut self.complaints);
+            self.problems = (!complaints.is_empty()).then_some((complaints, since));
+        }
+        step
+    }
+
+    /// What is wrong with the store, and what to do about it.
+    pub fn problems(&self, now: Time) -> &[String] {
+        let lasting = self.problems.as_ref().filter(|(_, since)| *since + PROBLEM_DELAY <= now);
+        lasting.map_or(&[], |(problems, _)| problems)
+    }
+
+    /// What has happened since the last call.
+    pub fn take_notices(&mut self) -> Vec<Notice> {
+        mem::take(&mut self.notices)
+    }
+
+    fn must_poll_all(&self, now: Time) -> bool {
+        has_passed(self.polled_all_at, POLL_INTERVAL, now)
+            || self.lacks_id_since.is_some_and(|since| now < since + ID_SEARCH_TIME)
+    }
+
+    fn begin_round(&mut self, now: Time, store: &Store) -> Option<Step> {
+        let polls_all = self.must_poll_all(now) || store.ownership().is_none();
+        self.polled_at = Some(now);
+        self.polled_all_at = if polls_all { Some(now) } else { self.polled_all_at };
+        self.complaints.clear();
+        let Some(ownership) = store.ownership() else {
+            let file = self.file.as_ref()?;
+            let map = ShardMap::create_from_json(&file.text).ok()?;
+            let others =
+                Vec::from_iter(map.members().iter().filter(|it| it.id != file.cluster).cloned());
+            self.stage = Stage::Joining(Box::new(map), others.clone());
+            return Some(survey(others, Epoch(0)));
+        };
+        if let Some(step) =
+            self.file.clone().and_then(|file| self.update_from_file(store, ownership, file))
+        {
+            return Some(step);
+        }
+        self.file = None;
+        self.lacks_id_since = lacks_id(store).then(|| self.lacks_id_since.unwrap_or(now));
+        let (map, moves) = (ownership.shard_map(), ownership.shard_map().moves());
+        let is_due = |other: &&Member| match map.coordinator().id == *ownership.cluster() {
+            _ if polls_all => true,
+            true => moves.iter().any(|it| it.to == other.id),
+            false => other.id == map.coordinator().id,
+        };
+        let members = Vec::from_iter(ownership.other_clusters().filter(is_due).cloned());
+        let wants_equal_maps = self.has_seen_id && lacks_id(store);
+        self.stage = Stage::Polling(members.clone());
+        Some(survey(members, Epoch(map.epoch().0 - u64::from(wants_equal_maps))))
+    }
+
+    /// The coordinator takes a file that is newer than its map.
+    fn update_from_file(
+        &mut self,
+        store: &Store,
+        ownership: &Ownership,
+        file: MapFile,
+    ) -> Option<Step> {
+        let source = format!("--carp {}", file.path);
+        let map = match ownership.shard_map().update_from_json(&file.text) {
+            _ if *ownership.cluster() != file.cluster => Err(MapRefused::WrongClusterName {
+                ours: ownership.cluster().clone(),
+                theirs: file.cluster,
+            }),
+            _ if ownership.shard_map().coordinator().id != file.cluster => return None,
+            // Every move changes the map, so the file is soon outdated.
+            Err(ShardMapError::OlderEpoch { .. }) => return None,
+            map => map.map_err(MapRefused::Invalid),
+        };
+        let cluster = ownership.cluster().clone();
+        match map.and_then(|map| Ok(store.check_map(&cluster, map.clone())?.map(|_| map))) {
+            Ok(map) => {
+                Some(self.propose(Proposal { cluster, map: map?, id: None, source: Some(source) }))
+            }
+            Err(why) => {
+                self.note_refusal(&source, &why.to_string());
+                None
+            }
+        }
+    }
+
+    /// Chooses the first map of this cluster.
+    fn join(
+        &mut self,
+        store: &Store,
+        map: ShardMap,
+        found: &[(&Member, &Finding)],
+    ) -> Option<Step> {
+        let MapFile { cluster, path, .. } =
+            self.file.clone().filter(|_| store.ownership().is_none())?;
+        let with_map = |it: &(_, &Finding)| Some((it.1.with_map()?.shard_map()?, it.1.store_id));
+        let in_use = found.iter().filter_map(with_map).filter(|(it, _)| it.name() == map.name());
+        let in_use = in_use.max_by_key(|(it, id)| (id.is_some(), it.epoch()));
+        let file = format!("--carp {path}");
+        // A cluster with tokens is no way around anything.
+        if let Err(why) = self.check_access(&cluster, found)
+            && self.access == ClientAccess::Open
+        {
+            return self.complain_of(&file, why);
+        }
+        let (map, id, source) = match in_use {
+            // A store gets its id only after every member has had the map.
+            Some((in_use, Some(_))) if owns_slots(&in_use, &cluster) => {
+                return self.complain_of(&file, lost_data(&cluster));
+            }
+            // A later epoch may be a plan that gives this cluster slots whose keys are still elsewhere.
+            Some((in_use, id)) if id.is_some() || Epoch(1) < map.epoch() => {
+                if in_use.member(&cluster).is_none() {
+                    let why =
+                        format!("the map in use does not list {cluster}; add it with kv carp add");
+                    return self.complain_of(&file, why);
+                }
+                (in_use, id, "the other clusters".to_owned())
+            }
+            _ => (map, None, file),
+        };
+        let known_refusal = self.refused_file.take().filter(|(at, _)| *at == store.revision());
+        let refusal = known_refusal.or_else(|| {
+            Some((store.revision(), store.check_map(&cluster, map.clone()).err()?.to_string()))
+        });
+        if let Some((revision, why)) = refusal {
+            self.refused_file = Some((revision, why.clone()));
+            return self.complain_of(&source, why);
+        }
+        let proposal = Proposal { cluster, map, id, source: Some(source) };
+        Some(if id.is_some() { self.locate(proposal) } else { self.propose(proposal) })
+    }
+
+    fn after_poll(
+        &mut self,
+        now: Time,
+        store: &Store,
+        found: &[(&Member, &Finding)],
+    ) -> Option<Step> {
+        let ownership = store.ownership()?;
+        let (cluster, map) = (ownership.cluster(), ownership.shard_map());
+        if ownership.is_member() {
+            self.complaints.extend(self.check_access(cluster, found).err());
+            self.complaints.extend(found.iter().filter_map(|(member, it)| match &it.report {
+                Ok(None) => Some(lost_data(&member.id)),
+                Err(Absence::Stranger(why)) => Some(format!(
+                    "cluster {} is not at its address: {why}. Start it there, or run kv carp attach \
+                     where it is now",
+                    member.id
+                )),
+                _ => None,
+            }));
+        }
+        if let Some(id) = self.find_id(store, ownership, found) {
+            let (cluster, map) = (cluster.clone(), map.clone());
+            return Some(self.propose(Proposal { cluster, map, id: Some(id), source: None }));
+        }
+        if let Some(map) = self.next_map(now, store, ownership, found) {
+            let is_joining = !ownership.is_member() && map.member(cluster).is_some();
+            let source = Some("the other clusters".to_owned());
+            let proposal = Proposal { cluster: cluster.clone(), map, id: None, source };
+            return Some(if is_joining { self.locate(proposal) } else { self.propose(proposal) });
+        }
+        self.announced.retain(|_, epoch| *epoch == map.epoch());
+        let is_behind = |(member, it): &&(&Member, &Finding)| {
+            it.with_map().is_some_and(|it| it.epoch < map.epoch())
+                && !self.announced.contains_key(&member.id)
+        };
+        let behind = found.iter().filter(is_behind).filter_map(|(it, _)| map.member(&it.id));
+        let members = Vec::from_iter(behind.cloned());
+        if members.is_empty() || self.polled_at != self.polled_all_at {
+            return None;
+        }
+        self.stage = Stage::Announcing(members.clone(), map.epoch());
+        let map_json = map_json(map, store.id_to_send_with(map));
+        Some(Step::Send { members, map_json, timeout: ANNOUNCE_TIMEOUT })
+    }
+
+    /// The id is proposed with the present map, so it has no effect once the members have changed.
+    fn find_id(
+        &mut self,
+        store: &Store,
+        ownership: &Ownership,
+        found: &[(&Member, &Finding)],
+    ) -> Option<StoreId> {
+        let map = Some(ownership.shard_map()).filter(|_| lacks_id(store))?;
+        self.has_seen_id = found.iter().any(|(_, it)| it.store_id.is_some());
+        if self.has_seen_id {
+            let has_our_map =
+                |it: &Finding| it.with_map().and_then(Report::shard_map).as_ref() == Some(map);
+            return found.iter().find_map(|(_, it)| it.store_id.filter(|_| has_our_map(it)));
+        }
+        let has_our_epoch = |member: &Member| {
+            let keeps_id = |it: &&(_, &Finding)| u64::from(STORE_ID_LEVEL) <= it.1.level;
+            let mut reports = found.iter().filter(keeps_id).filter_map(|(_, it)| it.with_map());
+            reports.any(|it| it.cluster == member.id && it.epoch == map.epoch())
+        };
+        let is_first = map.coordinator().id == *ownership.cluster()
+            && ownership.other_clusters().all(has_our_epoch);
+        is_first.then_some(self.new_id)
+    }
+
+    /// The newest acceptable map that another cluster has, or else the coordinator's next one.
+    fn next_map(
+        &mut self,
+        now: Time,
+        store: &Store,
+        ownership: &Ownership,
+        found: &[(&Member, &Finding)],
+    ) -> Option<ShardMap> {
+        let epoch = ownership.shard_map().epoch();
+        let may_record =
+            self.contested.is_none_or(|(it, at)| it != epoch || at + YIELD_TIME <= now);
+        let has_news = |it: &&Report| epoch < it.epoch || may_record && !it.gained_slots.is_empty();
+        let mut news = Vec::from_iter(
+            found.iter().filter_map(|(_, it)| Some((it.with_map().filter(has_news)?, it.store_id))),
+        );
+        news.sort_by_key(|(report, _)| Reverse(report.epoch));
+        for (report, source) in news {
+            let Some(map) = Report::next_map(ownership, std::slice::from_ref(report)) else {
+                continue;
+            };
+            let checked =
+                store.check_map(ownership.cluster(), map.clone()).map_err(|it| it.to_string());
+            match checked.and_then(|_| check_new_map(store, &map, source)) {
+                Ok(()) => return Some(map),
+                Err(why) => _ = self.complain_of(&format!("cluster {}", report.cluster), why),
+            }
+        }
+        Report::next_map(ownership, &[]).filter(|_| may_record)
+    }
+
+    fn check_access(&self, own: &ClusterName, found: &[(&Member, &Finding)]) -> Result<(), String> {
+        let others = found.iter().map(|(member, it)| (&member.id, it.access));
+        check_access([(own, Some(self.access))].into_iter().chain(others))
+    }
+
+    /// A map that adds a member with our name may mean another cluster, whose keys we must not take.
+    fn locate(&mut self, proposal: Proposal) -> Step {
+        let own =
+            proposal.map.member(&proposal.cluster).expect("the map lists this cluster").clone();
+        self.stage = Stage::Locating(Box::new(proposal));
+        Step::Locate(own)
+    }
+
+    fn adopt_if_here(&mut self, proposal: Proposal, location: &Location) -> Option<Step> {
+        if location.leads_here() {
+            return Some(self.propose(proposal));
+        }
+        let Proposal { cluster, map, source, .. } = proposal;
+        let why = match location
+            .targets
+            .iter()
+            .any(|it| matches!(it, Target::Rival | Target::Stranger))
+        {
+            true => format!(
+                "the URLs of {cluster} in the shard map point to a different Raft cluster; to replace \
+                 that cluster, stop it and run kv carp attach here"
+            ),
+            false => format!(
+                "it cannot reach itself at its URLs in the shard map, {:?}; if they have changed, run \
+                 kv carp attach here",
+                map.member(&cluster)?.urls
+            ),
+        };
+        self.complain_of(&source?, why)
+    }
+
+    fn propose(&mut self, proposal: Proposal) -> Step {
+        let members = vec![Member::new(proposal.cluster.clone(), Vec::new())];
+        let map_json = map_json(&proposal.map, proposal.id);
+        self.stage = Stage::Proposing(Box::new(proposal));
+        Step::Send { members, map_json, timeout: PROPOSAL_TIMEOUT }
+    }
+
+    fn on_proposed(&mut self, store: &Store, proposal: Proposal, result: Result<(), Failure>) {
+        let Proposal { map, source: Some(source), .. } = proposal else { return };
+        let (epoch, slots_left) = (map.epoch(), map.slots_to_move());
+        match result.map_err(|failure| failure.reason) {
+            Ok(()) => {
+                self.last_refusal = None;
+                // After the file, the next round asks everybody, and looks for the id.
+                if self.file.take().is_some() {
+                    (self.polled_all_at, self.problems) = (None, None);
+                }
+                self.notices.push(Notice::Adopted(format!(
+                    "now using the shard map of epoch {epoch}, from {source}; {slots_left} slots have to move"
+                )));
+            }
+            // Another map has come first.
+            Err(_) if store.ownership().is_some_and(|it| epoch <= it.shard_map().epoch()) => {}
+            Err(Reason::MapRefused { why }) => _ = self.complain_of(&source, why),
+            Err(reason) => {
+                self.complaints.push(format!(
+                    "this cluster cannot store the shard map from {source}: {reason:?}"
+                ));
+            }
+        }
+    }
+
+    /// Ends the round without the map from `source`.
+    fn complain_of(&mut self, source: &str, why: String) -> Option<Step> {
+        self.note_refusal(source, &why);
+        self.complaints.push(format!("the shard map from {source} is refused: {why}"));
+        None
+    }
+
+    fn note_refusal(&mut self, source: &str, why: &str) {
+        // Epochs and counts of keys change from round to round.
+        let kind = format!("{source}: {}", why.replace(|it: char| it.is_ascii_digit(), ""));
+        if self.last_refusal.replace(kind.clone()) != Some(kind) {
+            let text = format!("the shard map from {source} is refused, the old one stays: {why}");
+            self.notices.push(Notice::Refused(text));
+        }
+    }
+}
+
+fn lacks_id(store: &Store) -> bool {
+    STORE_ID_LEVEL <= store.level() && store.store_id.is_none()
+}
+
+fn survey(members: Vec<Member>, known_epoch: Epoch) -> Step {
+    Step::Survey { members, known_epoch, timeout: REPORT_TIMEOUT }
+}
+
+fn has_passed(since: Option<Time>, interval: Duration, now: Time) -> bool {
+    since.is_none_or(|it| it + interval <= now)
+}

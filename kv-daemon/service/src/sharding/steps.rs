@@ -1,0 +1,128 @@
+//! What [`MapSync`](super::map_sync::MapSync) and [`MapChanger`](crate::admin::map_changer::MapChanger)
+//! ask of their driver, which is the server or the simulator, and what they get back.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::{Epoch, Member};
+
+use super::Report;
+use super::own_urls::Target;
+use crate::request::Failure;
+use crate::store::store_id::StoreId;
+
+/// How long a node may take for a report.
+pub const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long to wait for a cluster that is told of a new map. A slower one fetches the map itself.
+pub(crate) const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What to do next. A member with the name of the driver's own cluster is asked without the network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Ask all these clusters for a report. Result: [`Input::Surveyed`].
+    Survey {
+        /// The clusters.
+        members: Vec<Member>,
+        /// A report has its map only if that is newer.
+        known_epoch: Epoch,
+        /// For each node. The nodes of a cluster are asked in turn.
+        timeout: Duration,
+    },
+    /// Send a map to all these clusters. Result: [`Input::Sent`].
+    Send {
+        /// The clusters.
+        members: Vec<Member>,
+        /// For [`Request::SetMap`](crate::request::Request::SetMap).
+        map_json: Bytes,
+        /// For all of them together.
+        timeout: Duration,
+    },
+    /// Find out where these URLs of this cluster lead. Result: [`Input::Located`].
+    Locate(Member),
+    /// Result: [`Input::Done`].
+    Wait(Duration),
+}
+
+/// The result of a [`Step`]. Lists have the order of its members.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// The wait is over. Also the first input.
+    Done,
+    /// What was found at the URLs of each cluster.
+    Surveyed(Vec<Finding>),
+    /// Whether each cluster has the map now.
+    Sent(Vec<Result<(), Failure>>),
+    /// Where the URLs lead.
+    Located(Location),
+}
+
+/// What answers at the URLs of a cluster.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// `None` if the cluster has no shard map.
+    pub report: Result<Option<Report>, Absence>,
+    /// Read after the report.
+    pub store_id: Option<StoreId>,
+    /// 0 for a program that does not tell.
+    pub level: u64,
+    /// `None` for a program that does not tell.
+    pub access: Option<ClientAccess>,
+}
+
+/// Why a cluster gives no report. The text is for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// Nothing accepts connections.
+    Down(String),
+    /// A node is there, but it is slow or has no leader.
+    Slow(String),
+    /// Another cluster answers, or one of another store.
+    Stranger(String),
+}
+
+/// Whom a node serves. Through any node, its clients reach the keys of all clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientAccess {
+    /// Those with a token.
+    Tokens,
+    /// Everybody.
+    Open,
+    /// Everybody, and its operator has allowed that also beside nodes with tokens.
+    OpenByChoice,
+}
+
+/// Where the URLs of this cluster's entry in a map lead.
+#[derive(Clone, Debug)]
+pub struct Location {
+    /// One for each URL.
+    pub targets: Vec<Target>,
+    /// The URLs of the nodes that the entry does not name.
+    pub unlisted_nodes: Vec<String>,
+}
+
+impl Finding {
+    /// The finding for a cluster that has not answered.
+    pub fn absent(absence: Absence) -> Finding {
+        Finding { report: Err(absence), store_id: None, level: 0, access: None }
+    }
+
+    /// The report of a cluster that has answered, and has a map.
+    pub(crate) fn with_map(&self) -> Option<&Report> {
+        self.report.as_ref().ok()?.as_ref()
+    }
+}
+
+impl Absence {
+    /// The text.
+    pub fn why(&self) -> String {
+        let (Absence::Down(why) | Absence::Slow(why) | Absence::Stranger(why)) = self;
+        why.clone()
+    }
+}
+
+impl Location {
+    pub(crate) fn leads_here(&self) -> bool {
+        self.targets.iter().any(|it| it.leads_here())
+    }
+}

@@ -1,0 +1,30 @@
+//! Asks another node for the settings that should be the same everywhere.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{HeaderMap, Method, StatusCode};
+use serde_json::Value;
+
+use crate::cluster::discovery::send_request;
+use crate::node::KvNode;
+
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// With `needs_tokens`, a program that cannot tell its settings is asked whether it has tokens.
+pub async fn fetch_settings(node: &KvNode, address: &str, needs_tokens: bool) -> Option<Value> {
+    let send = |method, path| {
+        let tls = node.tls.between_nodes.as_deref();
+        send_request(address, tls, method, path, Bytes::new(), HeaderMap::new(), REQUEST_TIMEOUT)
+    };
+    let answer = send(Method::POST, "/raft/settings").await.ok()?;
+    // An older program writes an audit line for each request to /config, so that is asked only at need.
+    if answer.status == StatusCode::NOT_FOUND && needs_tokens {
+        let config: Value =
+            serde_json::from_slice(&send(Method::GET, "/config").await.ok()?.body).ok()?;
+        return config["settings"]["tokens"]
+            .as_bool()
+            .map(|it| serde_json::json!({ "tokens": it }));
+    }
+    serde_json::from_slice(&answer.body).ok().filter(|it: &Value| it["tokens"].is_boolean())
+}
