@@ -64,10 +64,16 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     for node in &nodes {
         let (health, json, server) = (node.health(), node.health_json(), &node.url);
         answered_count += usize::from(json.is_some());
-        let is_healthy = health.as_ref().is_some_and(Health::is_ok);
+        // The node itself may be well, but the store is not.
+        let problems = json.iter().flat_map(|it| it["problems"].as_array()).flatten();
+        let store_problem =
+            problems.filter(|it| it["code"] == "shard-map").find_map(|it| it["message"].as_str());
+        let is_healthy = health.as_ref().is_some_and(Health::is_ok) && store_problem.is_none();
         healthy_count += usize::from(is_healthy);
         let status = match (&health, &node.reply) {
-            (Some(health), _) => health.status.clone(),
+            (Some(health), _) => {
+                store_problem.filter(|_| health.is_ok()).unwrap_or(&health.status).to_owned()
+            }
             (None, Ok(reply)) if json.is_some() => reply.status.as_u16().to_string(),
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
             (None, Err(why)) => why.clone(),

@@ -17,11 +17,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub(crate) const ALL: &[i32] = &[SIGHUP, SIGINT, SIGTERM];
 
-static STATE: Mutex<State> = Mutex::new(State { unfinished: Vec::new(), handled: &[] });
+static STATE: Mutex<State> = Mutex::new(State { unfinished: Vec::new(), note: None, handled: &[] });
 static POSTPONED_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 struct State {
     unfinished: Vec<PathBuf>,
+    note: Option<String>,
     /// The signals to which the command responds by itself.
     handled: &'static [i32],
 }
@@ -69,6 +70,14 @@ pub fn remove_if_interrupted(path: &Path) {
     unfinished.push(path.to_owned());
 }
 
+/// Has a signal print this line to standard error.
+pub(crate) fn print_if_interrupted(note: Option<String>) {
+    if note.is_some() {
+        listen();
+    }
+    state().note = note;
+}
+
 /// For steps that belong together.
 pub(crate) fn postpone() -> Postponed {
     listen();
@@ -100,6 +109,9 @@ fn end(signal: i32) {
         std::thread::sleep(Duration::from_millis(10));
     }
     let state = state();
+    if let Some(note) = &state.note {
+        let _ = io::Write::write_all(&mut io::stderr(), format!("{note}\n").as_bytes());
+    }
     for path in &state.unfinished {
         // The command may be adding files to a directory.
         let remove_dir = |_| (0..10).find_map(|_| fs::remove_dir_all(path).ok());

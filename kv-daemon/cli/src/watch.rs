@@ -4,9 +4,10 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 use std::process::Command;
+use std::time::Duration;
 
-use kv_client::WatchOptions;
 use kv_client::json::{EventJson, ValueEncoding};
+use kv_client::{WatchOptions, WatchPosition, Watcher};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use tempfile::NamedTempFile;
@@ -19,45 +20,92 @@ use crate::session::Session;
 /// Linux starts no program that has a longer environment variable.
 const VARIABLE_BYTES_MAX: usize = (128 << 10) - "KV_VALUE=\0".len();
 
+/// How often the position is noted while nothing changes.
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The value of `--from`.
+#[derive(Clone, Debug)]
+pub enum Start {
+    Revision(u64),
+    After(WatchPosition),
+}
+
+pub fn parse_start(text: &str) -> Result<Start, String> {
+    match text.contains('=') {
+        true => text.parse().map(Start::After).map_err(str::to_owned),
+        false => text.parse().map(Start::Revision).map_err(|error| error.to_string()),
+    }
+}
+
 pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
     let key = &session.bytes(&args.key)?[..];
     let range = match args.prefix || key.is_empty() {
         true => KeyRange::with_prefix(key),
         false => KeyRange::of_key(key),
     };
-    let from = args.from.map(|revision| EventId { revision, number: 0 });
-    let options = WatchOptions { range, from, with_previous: args.prev };
-    let mut watcher = session.client.watch(options).await;
+    let options = WatchOptions { range, from: None, with_previous: args.prev };
+    let mut watcher = match &args.from {
+        None => session.client.watch(options).await,
+        &Some(Start::Revision(revision)) => {
+            let from = Some(EventId { revision, number: 0 });
+            session.client.watch(WatchOptions { from, ..options }).await
+        }
+        Some(Start::After(position)) => session.client.resume_watch(options, position).await,
+    };
+    let mut note = None;
+    let result = follow(session, &args, &mut watcher, &mut note).await;
+    crate::interrupt::print_if_interrupted(None);
+    note.inspect(|it| session.print_note(it));
+    result
+}
+
+/// `note` says how to continue after the changes that have been printed, or whose command has ended.
+async fn follow(
+    session: &Session,
+    args: &WatchArgs,
+    watcher: &mut Watcher,
+    note: &mut Option<String>,
+) -> Result<(), CliError> {
     let mut events_left = args.count.unwrap_or(u64::MAX);
-    while 0 < events_left {
-        let event = match watcher.next().await {
-            Some(Ok(event)) => event,
-            Some(Err(error @ kv_client::Error::Unavailable(_))) => {
+    loop {
+        if let Some(position) = watcher.position() {
+            *note = Some(format!("to continue, add --from {position}"));
+            crate::interrupt::print_if_interrupted(note.clone());
+        }
+        if events_left == 0 {
+            return Ok(());
+        }
+        let is_in_one_cluster = note.is_none() && !args.prefix && !args.key.is_empty();
+        let interval = if is_in_one_cluster { Duration::MAX } else { POSITION_INTERVAL };
+        let event = match tokio::time::timeout(interval, watcher.next()).await {
+            Ok(Some(Ok(event))) => event,
+            Ok(Some(Err(error @ kv_client::Error::Unavailable(_)))) => {
                 session.print_note(format!("{error}; trying again"));
                 continue;
             }
-            Some(Err(error)) => return Err(error.into()),
-            None => break,
+            Ok(Some(Err(error))) => return Err(error.into()),
+            Ok(None) => return Ok(()),
+            Err(_) => continue,
         };
+        let position = watcher.position().map(|it| it.to_string());
         match &args.command[..] {
             [] => {
                 let mut out = output::stdout();
-                print_event(session.format, &event, args.prev, &mut out)?;
+                print_event(session.format, (&event, position), args.prev, &mut out)?;
                 out.flush()?;
                 if out.get_ref().is_closed {
                     return Ok(());
                 }
             }
-            [program, arguments @ ..] => run_command(program, arguments, &event)?,
+            [program, arguments @ ..] => run_command(program, arguments, &event, position)?,
         }
         events_left -= 1;
     }
-    Ok(())
 }
 
 fn print_event(
     format: Format,
-    event: &Event,
+    (event, position): (&Event, Option<String>),
     with_previous: bool,
     out: &mut impl Write,
 ) -> std::io::Result<()> {
@@ -65,21 +113,28 @@ fn print_event(
     if format == Format::Json {
         let json = EventJson { event, with_previous, encoding: ValueEncoding::Text };
         let json = serde_json::to_string(&json)?;
-        // Insert the event's kind as the first field of the JSON object.
-        return writeln!(out, "{{\"event\":\"{kind}\",{}", &json[1..]);
+        // The event's kind and the position come first. Neither has a character that needs an escape.
+        let position = position.map(|it| format!("\"position\":\"{it}\",")).unwrap_or_default();
+        return writeln!(out, "{{\"event\":\"{kind}\",{position}{}", &json[1..]);
     }
     let value = event.record.as_ref().map_or(String::new(), |record| escaped(&record.value));
     writeln!(out, "{kind}\t{}\t{value}", escaped(&event.key))
 }
 
 /// Runs a command with the event in its environment. The command's exit status is ignored.
-fn run_command(program: &str, arguments: &[String], event: &Event) -> Result<(), CliError> {
+fn run_command(
+    program: &str,
+    arguments: &[String],
+    event: &Event,
+    position: Option<String>,
+) -> Result<(), CliError> {
     let mut command = Command::new(program);
     command.args(arguments);
     command.env("KV_EVENT", if event.record.is_some() { "put" } else { "delete" });
     command.env("KV_KEY", variable_value(&event.key));
     command.env("KV_REVISION", event.id.revision.to_string());
-    command.env_remove("KV_VALUE").env_remove("KV_VALUE_FILE");
+    command.env_remove("KV_VALUE").env_remove("KV_VALUE_FILE").env_remove("KV_POSITION");
+    command.envs(position.map(|it| ("KV_POSITION", it)));
     // The file is deleted when the command has ended.
     let mut value_file = None;
     if let Some(value) = event.record.as_ref().map(|record| &record.value) {

@@ -43,6 +43,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("carp drain", "kv carp drain c --dry-run"),
     ("carp remove", "kv carp remove c"),
     ("carp weight", "kv carp weight c 2 --yes --no-wait"),
+    ("carp move", "kv carp move '{user:7}' c --dry-run"),
     ("carp forget", "kv carp forget c --accept-data-loss"),
     ("carp moves", "kv carp moves --watch"),
     ("carp limit", "kv carp limit 64MiB"),

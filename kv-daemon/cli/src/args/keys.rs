@@ -86,9 +86,10 @@ pub struct WatchArgs {
     /// Watch all keys that start with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// Begin with the changes of this revision instead of the next change
-    #[arg(long, value_name = "REV")]
-    pub from: Option<u64>,
+    /// Begin with the changes of this revision instead of the next change. A range in several clusters
+    /// needs the position that an earlier watch has given
+    #[arg(long, value_name = "REV|POSITION", value_parser = crate::watch::parse_start)]
+    pub from: Option<crate::watch::Start>,
     /// With --format json, also show the key's previous record for each change
     #[arg(long)]
     pub prev: bool,
@@ -97,7 +98,7 @@ pub struct WatchArgs {
     pub count: Option<u64>,
     /// Run this command for each change, with the environment variables KV_EVENT (put or delete),
     /// KV_KEY, KV_VALUE and KV_REVISION. A value that is too long for a variable, or has a zero
-    /// byte, is in the file KV_VALUE_FILE
+    /// byte, is in the file KV_VALUE_FILE. A range in several clusters also gets KV_POSITION
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

@@ -56,6 +56,16 @@ pub enum CarpCommand {
         #[command(flatten)]
         options: ChangeOptions,
     },
+    /// Move the keys of one {tag} to a cluster, where later changes leave them
+    Move {
+        /// The tag, with or without its braces
+        tag: String,
+        /// The name of the cluster
+        cluster: String,
+        /// How to make the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
     /// Remove a cluster that is lost for good; its keys are lost
     Forget(ForgetArgs),
     /// Show how far the slots have moved

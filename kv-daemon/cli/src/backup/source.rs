@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
+use kv_client::headers::{CLUSTER, STORE_ID};
 use kv_client::json::status::ClusterStatus;
 use kv_client::{Client, Error, HttpRequest, ServerUrl, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
-use serde::de::IgnoredAny;
 
 use crate::cluster::{get_json, member_url};
 use crate::exit::CliError;
@@ -28,6 +28,9 @@ pub struct Source {
     pub client: Client,
     pub can_pause: bool,
     cluster_id: String,
+    /// What the node calls its cluster and its store, if it says so.
+    name: Option<String>,
+    store_id: Option<String>,
     members: Vec<ServerUrl>,
 }
 
@@ -54,8 +57,27 @@ impl Sources {
         let first = self.first_to_answer(session, servers, "", &is_wanted).await?;
         let sources = match first.client.shard_map().await? {
             Some(map) => {
-                let find = async |it: &carp::Member| {
-                    self.first_to_answer(session, server_urls(it), it.id.as_str(), &|_| true).await
+                let find = async |member: &carp::Member| {
+                    let (id, urls) = (member.id.as_str(), server_urls(member));
+                    let is_same_store = |it: &Source| {
+                        it.store_id
+                            .as_ref()
+                            .zip(first.store_id.as_ref())
+                            .is_none_or(|(a, b)| a == b)
+                    };
+                    let may_be_member = |it: &Source| {
+                        is_same_store(it) && it.name.as_ref().is_none_or(|name| name == id)
+                    };
+                    let error = match self.first_to_answer(session, urls, id, &may_be_member).await
+                    {
+                        Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) => error,
+                        result => return result,
+                    };
+                    // The URLs in the map may lead nowhere from here, as behind a forwarded port.
+                    let is_member = |it: &Source| may_be_member(it) && it.name.is_some();
+                    self.first_to_answer(session, given.clone(), id, &is_member)
+                        .await
+                        .or(Err(error))
                 };
                 let answers = join_all(map.members().iter().map(find)).await;
                 self.answering_shards = answers.iter().flatten().cloned().collect();
@@ -116,10 +138,9 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         _ => return Err(Error::Unavailable(format!("{server}: {problem}"))),
     }
     // A copy of the cluster refuses this.
-    if !cluster.is_empty() {
-        get_json::<IgnoredAny>(&client, server, "/carp/slots/0")
-            .await
-            .map_err(Error::Unavailable)?;
+    let map = client.request_to_server(server, HttpRequest::get("/carp")).await?;
+    if !cluster.is_empty() && !map.status.is_success() {
+        return Err(Error::Unavailable(format!("{server}: {}", problem_from_response(&map))));
     }
     let status = get_json::<ClusterStatus>(&client, server, "/cluster/status")
         .await
@@ -130,6 +151,8 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         client,
         can_pause: CONTROL_LEVEL <= status.level,
         cluster_id: status.cluster.clone(),
+        name: map.header(&CLUSTER).map(str::to_owned),
+        store_id: map.header(&STORE_ID).map(str::to_owned),
         members: status.members.iter().filter_map(|member| member_url(member).ok()).collect(),
     })
 }

@@ -1,17 +1,18 @@
 //! The commands that change the live shard map, which assigns slots (groups of keys) to its members
-//! (clusters). The commands `add`, `drain`, `remove`, `weight`, `forget`, `cancel` and `apply`
-//! decide where slots go. They all take the same steps: show a preview, ask for confirmation, make
+//! (clusters). The commands `add`, `drain`, `remove`, `weight`, `move`, `forget`, `cancel` and
+//! `apply` decide where slots go. They all take the same steps: show a preview, ask for confirmation, make
 //! the change, and show the progress until the slots have moved. The commands `pause`, `resume` and
 //! `limit` act at once.
 
-use carp::{Member, ShardMap};
+use carp::{Member, MemberState, ShardMap};
 use kv_client::internal::plan_with_map;
 use kv_client::json::shard_map::PlannedChange;
 use kv_client::{Error, InstalledMap, MapChange};
 use kv_service::units::format_size;
 use serde_json::json;
 
-use super::{moves, preview};
+use super::moves::{self, Goal};
+use super::preview::{self, Preview};
 use crate::args::{ApplyArgs, ChangeCommand, ChangeOptions, ForgetArgs, Format};
 use crate::cluster::ask_until_success;
 use crate::exit::{CliError, UNHEALTHY};
@@ -26,10 +27,34 @@ pub async fn change_members(
 ) -> Result<(), CliError> {
     let change = super::parse_change(command)?;
     let (plan, after) = plan_with_map(&session.client, &change).await?;
-    let warnings = preview::warnings(session, &plan, after.as_ref()).await;
+    let preview = Preview::fetch(session, plan, after.as_ref()).await;
     let make_change =
         async || Ok(session.client.change_shard_map(&MapChange::Members(change)).await?);
-    confirm_and_apply(session, options, &plan, warnings, make_change).await
+    confirm_and_apply(session, options, preview, make_change).await
+}
+
+/// `kv carp move`.
+pub async fn move_tag(
+    session: &Session,
+    tag: &str,
+    cluster: &str,
+    options: &ChangeOptions,
+) -> Result<(), CliError> {
+    let (to, before) = (super::parse_cluster_name(cluster)?, super::load_map(session, None).await?);
+    if tag.is_empty() {
+        return Err(CliError::usage("the tag must not be empty"));
+    }
+    if before.member(&to).is_some_and(|it| it.state == MemberState::Draining) {
+        return Err(CliError::other(format!(
+            "{to} is draining; give it a weight first, with kv carp weight"
+        )));
+    }
+    let mut after = before.clone();
+    after.pin(tag.as_bytes(), &to).map_err(super::plan_error)?;
+    let plan = PlannedChange::between(Some(&before), &after);
+    let preview = Preview::fetch(session, plan, Some(&after)).await;
+    let make_change = async || Ok(session.client.move_tag(tag, &to).await?);
+    confirm_and_apply(session, options, preview, make_change).await
 }
 
 /// `kv carp forget`: removes a lost cluster from the map without moving its keys.
@@ -48,7 +73,13 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     let warning = format!("the keys in the {lost_slots} of {id} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
-    confirm_and_apply(session, &args.options, &plan, vec![warning], make_change).await
+    let Some(epoch) =
+        confirm(session, &args.options, Preview::new(plan, vec![warning]), make_change).await?
+    else {
+        return Ok(());
+    };
+    // Other clusters may be lost too.
+    follow_moves(session, &args.options, Goal { epoch_min: epoch, needs_all_clusters: false }).await
 }
 
 /// `kv carp cancel`: cancels the planned moves.
@@ -60,7 +91,7 @@ pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), Cl
     let warning = format!("the planned moves of {cancelled_slots} will be cancelled");
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.change_shard_map(&MapChange::Cancel).await?);
-    confirm_and_apply(session, options, &plan, vec![warning], make_change).await
+    confirm_and_apply(session, options, Preview::new(plan, vec![warning]), make_change).await
 }
 
 /// `kv carp apply`: installs a shard map from a file.
@@ -79,8 +110,8 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
         Ok(installed)
     };
     let plan = PlannedChange::between(before.as_ref(), &after);
-    let warnings = preview::warnings(session, &plan, before.as_ref().and(Some(&after))).await;
-    confirm_and_apply(session, &args.options, &plan, warnings, make_change).await
+    let preview = Preview::fetch(session, plan, before.as_ref().and(Some(&after))).await;
+    confirm_and_apply(session, &args.options, preview, make_change).await
 }
 
 /// `kv carp pause`.
@@ -126,42 +157,63 @@ async fn change_move_pace(
     Ok(())
 }
 
-/// Shows the plan and the warnings, asks for confirmation, calls `make_change`,
-/// and shows the progress of the moves.
 async fn confirm_and_apply(
     session: &Session,
     options: &ChangeOptions,
-    plan: &PlannedChange,
-    warnings: Vec<String>,
+    preview: Preview,
     make_change: impl AsyncFnOnce() -> Result<InstalledMap, CliError>,
 ) -> Result<(), CliError> {
+    let Some(epoch_min) = confirm(session, options, preview, make_change).await? else {
+        return Ok(());
+    };
+    follow_moves(session, options, Goal { epoch_min, needs_all_clusters: true }).await
+}
+
+/// Shows the preview, asks for confirmation, and calls `make_change`. Returns the new epoch, except after a
+/// dry run.
+async fn confirm(
+    session: &Session,
+    options: &ChangeOptions,
+    preview: Preview,
+    make_change: impl AsyncFnOnce() -> Result<InstalledMap, CliError>,
+) -> Result<Option<u64>, CliError> {
     let is_json = options.progress.json || session.format == Format::Json;
     if !is_json {
-        preview::show(session, plan)?;
+        preview.show(session)?;
     }
-    warnings.iter().for_each(|warning| session.print_note(warning));
+    preview.warnings.iter().for_each(|warning| session.print_note(warning));
+    let Preview { plan, moving, .. } = &preview;
     if options.dry_run {
         if is_json {
-            output::print_json(&json!({ "plan": plan, "changed": false }))?;
+            output::print_json(&json!({ "plan": plan, "moving": moving, "changed": false }))?;
         }
         session.print_note("nothing was changed");
-        return Ok(());
+        return Ok(None);
     }
     if !options.yes && !preview::ask_to_confirm("Make this change?")? {
         return Err(CliError::other("nothing was changed"));
     }
     let InstalledMap { epoch, changed } = make_change().await?;
     if is_json {
-        let change = json!({ "plan": plan, "changed": changed, "epoch": epoch });
+        let change = json!({ "plan": plan, "moving": moving, "changed": changed, "epoch": epoch });
         output::print_json(&crate::compat::map_change(change, plan))?;
     }
+    Ok(Some(epoch))
+}
+
+async fn follow_moves(
+    session: &Session,
+    options: &ChangeOptions,
+    goal: Goal,
+) -> Result<(), CliError> {
     if options.no_wait {
         session.print_note(format!(
-            "epoch {epoch} is committed; follow the moves with kv carp moves --watch"
+            "epoch {} is committed; follow the moves with kv carp moves --watch",
+            goal.epoch_min
         ));
         return Ok(());
     }
-    moves::show_progress_until_finished(session, epoch, options.progress.stall_timeout)
+    moves::show_progress_until_finished(session, goal, options.progress.stall_timeout)
         .await
         .map(drop)
 }

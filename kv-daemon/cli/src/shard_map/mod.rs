@@ -44,6 +44,9 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
         CarpCommand::Weight { member, options } => {
             change::change_members(session, ChangeCommand::Weight(member), &options).await
         }
+        CarpCommand::Move { tag, cluster, options } => {
+            change::move_tag(session, &tag, &cluster, &options).await
+        }
         CarpCommand::Forget(args) => change::forget(session, &args).await,
         CarpCommand::Apply(args) => change::apply(session, &args).await,
         CarpCommand::Moves(args) => moves::moves(session, &args).await,

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use carp::ClusterName;
 use kv_client::Error;
 use kv_client::json::shard_map::{ClusterProgress, ClusterReport, MovesProgress};
 use kv_service::units::format_size;
@@ -26,10 +27,26 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const MOVES_HINT: &str = "the moves continue in the background unless they are paused; see \
     kv carp moves --watch, kv carp pause, kv carp resume and kv carp cancel";
 
+/// What to wait for, besides the end of the moves.
+#[derive(Clone, Copy)]
+pub struct Goal {
+    /// All clusters have the same map, with at least this epoch (version number).
+    pub epoch_min: u64,
+    /// If not, the clusters that do not answer and their moves are left out.
+    pub needs_all_clusters: bool,
+}
+
 /// `kv carp moves`. Exits with code 8 if a cluster does not answer or reports a problem.
 pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> {
     let progress = match args.watch {
-        true => show_progress_until_finished(session, 0, args.progress.stall_timeout).await?,
+        true => {
+            show_progress_until_finished(
+                session,
+                Goal { epoch_min: 0, needs_all_clusters: true },
+                args.progress.stall_timeout,
+            )
+            .await?
+        }
         false => session.client.moves().await?,
     };
     let mut out = output::stdout();
@@ -38,7 +55,7 @@ pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> 
         Format::Table if !progress.moves.is_empty() => {
             cluster_table(&progress).write_columns(&mut out)?;
             writeln!(out)?;
-            preview::move_table(&progress.moves).write_columns(&mut out)?;
+            preview::move_table(&progress.moves, None).write_columns(&mut out)?;
         }
         format => cluster_table(&progress).write_as(format, &mut out)?,
     }
@@ -53,17 +70,16 @@ pub async fn moves(session: &Session, args: &MovesArgs) -> Result<(), CliError> 
     }
 }
 
-/// Shows a progress bar until no slot is left to move, and all clusters have the same map with at
-/// least the epoch (version number) `epoch_min`. Fails after Ctrl-C, or if nothing has moved for
+/// Shows a progress bar until the goal is reached. Fails after Ctrl-C, or if nothing has moved for
 /// `stall_timeout`.
 pub async fn show_progress_until_finished(
     session: &Session,
-    epoch_min: u64,
+    goal: Goal,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
     let mut interrupt = StopSignals::new(&[SIGINT])?;
     let result = tokio::select! {
-        result = poll_until_finished(session, epoch_min, stall_timeout) => result,
+        result = poll_until_finished(session, goal, stall_timeout) => result,
         _ = interrupt.next() => {
             Err(CliError::new(INTERRUPTED, format!("interrupted; {MOVES_HINT}")))
         }
@@ -74,7 +90,7 @@ pub async fn show_progress_until_finished(
 
 async fn poll_until_finished(
     session: &Session,
-    epoch_min: u64,
+    Goal { epoch_min, needs_all_clusters }: Goal,
     stall_timeout: Duration,
 ) -> Result<MovesProgress, CliError> {
     let (started_at, mut meter) = (Instant::now(), ProgressMeter::default());
@@ -95,6 +111,16 @@ async fn poll_until_finished(
                     let (epoch, moved_summary) = (progress.epoch, meter.summary(elapsed_time));
                     session.print_note(format!(
                         "{moved_summary}epoch {epoch} is in force in every cluster"
+                    ));
+                    return Ok(progress);
+                }
+                if !needs_all_clusters && waits_only_for_silent_clusters(&progress) {
+                    session.show_progress("");
+                    problem_messages(&progress).iter().for_each(|it| session.print_note(it));
+                    session.print_note(format!(
+                        "epoch {} is in force in the clusters that answer; if another one is lost \
+                         too, forget it as well",
+                        progress.epoch
                     ));
                     return Ok(progress);
                 }
@@ -125,6 +151,17 @@ async fn poll_until_finished(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// A destination runs one move at a time, so a silent source holds up all moves to it.
+fn waits_only_for_silent_clusters(progress: &MovesProgress) -> bool {
+    let is_silent = |id: &ClusterName| progress.reports().all(|it| it.id != *id);
+    let is_held_up = |to: &ClusterName| {
+        is_silent(to) || progress.moves.iter().any(|it| it.to == *to && is_silent(&it.from))
+    };
+    progress.reports().count() < progress.clusters.len()
+        && progress.reports().all(|it| it.epoch == progress.epoch)
+        && progress.moves.iter().all(|it| is_held_up(&it.to))
 }
 
 /// Whether each cluster serves as many slots as the map says.

@@ -5,7 +5,8 @@
 
 use kv_client::json::shard_map::PlannedChange;
 
-use super::{charts, preview};
+use super::charts;
+use super::preview::Preview;
 use crate::args::{Format, PlanArgs};
 use crate::exit::CliError;
 use crate::output;
@@ -20,7 +21,11 @@ pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
     match session.format {
         Format::Json => output::print_json(&planned_change.to_json_for_all_releases())?,
         Format::Plain | Format::Table => {
-            preview::show(session, &planned_change)?;
+            let preview = match args.map {
+                Some(_) => Preview::new(planned_change.clone(), Vec::new()),
+                None => Preview::fetch(session, planned_change.clone(), Some(&changed_map)).await,
+            };
+            preview.show(session)?;
             session.print_note("nothing was changed");
         }
     }

@@ -122,7 +122,7 @@ impl ProgressMeter {
     }
 }
 
-fn format_bytes(bytes: f64) -> String {
+pub fn format_bytes(bytes: f64) -> String {
     match bytes / 1024.0 {
         kib @ ..1024.0 => format!("{kib:.1} KiB"),
         kib @ ..1_048_576.0 => format!("{:.1} MiB", kib / 1024.0),
