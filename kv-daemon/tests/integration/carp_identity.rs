@@ -15,11 +15,7 @@ fn two_clusters() -> (ShardedClusters, [String; 2]) {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
     let clusters = ShardedClusters::start(layout);
-    let map = clusters.shard_map();
-    let keys = [0, 1].map(|i| {
-        let is_owned = |key: &String| map.route(key.as_bytes()).member.id.as_str() == NAMES[i];
-        (0..).map(|it| format!("k{it}")).find(is_owned).unwrap()
-    });
+    let keys = [0, 1].map(|i| clusters.key_of(i, "k"));
     clusters.write_keys(&keys, 1);
     assert_eq!(clusters.kv(&["backup", clusters.path("set").to_str().unwrap()]).code, Some(0));
     (clusters, keys)

@@ -7,7 +7,9 @@ use crate::support::cluster::Cluster;
 use crate::support::etcd::{base64, post_json};
 use crate::support::http::{Request, send_once};
 use crate::support::kv::{kv, spawn_kv};
-use crate::support::sharded_clusters::{is_moving, to_cluster_name};
+use crate::support::sharded_clusters::{
+    ShardedClusters, ShardingLayout, is_moving, to_cluster_name,
+};
 use crate::support::wait_until;
 
 #[test]
@@ -80,4 +82,94 @@ fn a_lease_follows_its_keys_and_a_range_can_ask_for_all_clusters() {
     wait_until("it is renewed without its first cluster", || {
         std::mem::replace(&mut last, left_ms()) < last
     });
+}
+
+/// Three clusters, and in the first one a lease that was granted without a key. Returns its only key.
+fn start_with_lease(nodes_per_cluster: usize) -> (ShardedClusters, String) {
+    let layout =
+        ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster, slot_bits: 6 };
+    let store = ShardedClusters::start(layout);
+    let key = store.key_of(0, "lock");
+    assert_eq!(grant_lease_7(&store, 0), 201);
+    store.clusters[0].put(0, &format!("/kv/{key}?lease=7"), b"holder");
+    (store, key)
+}
+
+fn grant_lease_7(store: &ShardedClusters, cluster: usize) -> u16 {
+    store.clusters[cluster].call(0, &Request::post("/leases", br#"{"ttl":"1h","id":7}"#)).status
+}
+
+/// Moves all slots to that cluster.
+fn move_all(store: &ShardedClusters, to: &str) {
+    store.change_and_wait(Change::Weight(to_cluster_name(to), 1));
+    for other in ["a", "b", "c"].into_iter().filter(|it| *it != to) {
+        store.change_and_wait(Change::Drain(to_cluster_name(other)));
+    }
+}
+
+#[test]
+fn a_lease_is_found_from_every_cluster_that_it_has_left_and_keeps_its_id() {
+    let (store, key) = start_with_lease(1);
+    move_all(&store, "b");
+    move_all(&store, "c");
+    let call = |cluster: usize, method, target: &str| {
+        store.clusters[cluster].call(0, &Request::new(method, target)).status
+    };
+    for cluster in 0..3 {
+        assert_eq!(grant_lease_7(&store, cluster), 409, "at {cluster}");
+        assert_eq!(call(cluster, "POST", "/leases/7/keepalive"), 200, "at {cluster}");
+    }
+    assert_eq!(call(1, "DELETE", "/leases/7"), 200);
+    assert_eq!(call(2, "GET", &format!("/kv/{key}")), 404);
+    assert_eq!(grant_lease_7(&store, 0), 201);
+}
+
+#[test]
+fn a_follower_waits_for_no_revision_of_another_cluster() {
+    let (mut store, key) = start_with_lease(3);
+    store.change_and_wait(Change::Drain(to_cluster_name("a")));
+    let owner = store.shard_map().route(key.as_bytes()).member.id.clone();
+    let is_staying = |weight: &u32| {
+        let map = store.map_after(Change::Weight(to_cluster_name("a"), *weight));
+        map.target(map.slot(key.as_bytes())).is_some_and(|it| it.id == owner)
+    };
+    store.change_and_wait(Change::Weight(owner.clone(), 8));
+    let weight = (1..8).find(is_staying).expect("the key stays for some weight");
+    store.change_and_wait(Change::Weight(to_cluster_name("a"), weight));
+    (0..100).for_each(|_| store.clusters[0].put(0, &format!("/kv/{key}?lease=7"), b"holder"));
+    let (own_key, cluster) = (store.key_of(0, "k"), &mut store.clusters[0]);
+    let follower = (cluster.wait_leader() + 1) % 3;
+    assert_eq!(cluster.call(follower, &Request::new("DELETE", "/leases/7")).status, 200);
+
+    // A read that waits takes half of its time, or 0.5 s. That would be 20 minutes in all.
+    let (mut count, target) = (0, format!("/kv/{own_key}?stale"));
+    wait_until("many stale reads are answered", || {
+        (0..50)
+            .for_each(|_| assert_eq!(cluster.call(follower, &Request::get(&target)).status, 404));
+        count += 50;
+        2400 <= count
+    });
+}
+
+#[test]
+fn a_client_of_etcd_names_the_key_of_a_lease_or_is_told_to() {
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    let store = ShardedClusters::start(layout);
+    let (port, [near, far]) =
+        (store.port(0), [0, 1].map(|i| format!("{{{}}}", store.key_of(i, "job"))));
+    let grant = |headers: &[&str]| {
+        let request = Request::post("/v3/lease/grant", br#"{"TTL":3600}"#).with_headers(headers);
+        send_once(port, &request).unwrap().json()["ID"].take()
+    };
+    let lock =
+        |name, lease| post_json(port, "lock/lock", json!({ "name": base64(name), "lease": lease }));
+    let (plain, named) = (grant(&[]), grant(&[&format!("Grpc-Metadata-Lease-Key: {far}")]));
+    assert!(lock(&near, &plain)["key"].is_string());
+    assert!(lock(&far, &plain)["message"].as_str().unwrap().contains("lease-key"));
+    let key = lock(&far, &named)["key"].take();
+    assert_eq!(post_json(port, "lease/keepalive", json!({ "ID": named }))["result"]["TTL"], "3600");
+    assert_eq!(post_json(port, "kv/range", json!({ "key": key }))["count"], "1");
+    post_json(port, "lease/revoke", json!({ "ID": named }));
+    assert!(post_json(port, "kv/range", json!({ "key": key }))["kvs"].is_null());
 }

@@ -10,6 +10,8 @@ mod backup_sets;
 mod benchmark;
 mod big_values;
 mod bootstrap_network;
+mod carp_bad_days;
+mod carp_belonging;
 mod carp_cluster;
 mod carp_identity;
 mod carp_kills;

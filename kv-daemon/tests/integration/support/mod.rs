@@ -32,6 +32,7 @@ pub mod dev;
 pub mod etcd;
 pub mod fake_server;
 pub mod files;
+pub mod forwarded_port;
 pub mod heavy;
 #[cfg(target_os = "linux")]
 pub mod host_cluster;

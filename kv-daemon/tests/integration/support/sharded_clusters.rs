@@ -127,6 +127,14 @@ impl ShardedClusters {
         wait_for("a shard map", || self.runtime.block_on(self.client.shard_map()).ok()?)
     }
 
+    /// The first of the keys `{prefix}0`, `{prefix}1` ... that this cluster owns.
+    pub fn key_of(&self, cluster: usize, prefix: &str) -> String {
+        let (map, mut keys) = (self.shard_map(), (0..10_000).map(|it| format!("{prefix}{it}")));
+        let is_owned =
+            |key: &String| map.route(key.as_bytes()).member.id.as_str() == NAMES[cluster];
+        keys.find(is_owned).expect("the cluster owns a slot")
+    }
+
     /// The map as it would be right after `change`: the slots have their new targets (planned
     /// owners), but have not moved yet.
     pub fn map_after(&self, change: Change) -> ShardMap {

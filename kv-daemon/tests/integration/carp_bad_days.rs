@@ -1,0 +1,212 @@
+//! A sharded store whose clusters are down, lost, emptied, busy or out of reach.
+
+use std::fs;
+
+use carp::{Change, Member, ShardMap, SlotBits};
+use serde_json::{Value, json};
+
+use crate::support::cluster::Cluster;
+use crate::support::etcd::base64;
+use crate::support::forwarded_port::ForwardedPort;
+use crate::support::http::{Request, send_once};
+use crate::support::kv::{KvOutput, kv};
+use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
+use crate::support::wait_until;
+use crate::value_files::restart;
+
+fn start(member_count: usize) -> ShardedClusters {
+    let layout =
+        ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    ShardedClusters::start(layout)
+}
+
+#[track_caller]
+fn run(port: u16, line: &str) -> KvOutput {
+    let output = kv(&Vec::from_iter(format!("-p {port} --timeout 30s {line}").split(' ')));
+    assert_eq!(output.code, Some(0), "{line}: {}", output.stderr);
+    output
+}
+
+#[test]
+fn a_request_needs_only_the_clusters_of_its_keys() {
+    let mut store = start(3);
+    let (port, tag) = (store.port(0), store.key_of(1, "tag"));
+    store.write_keys(&[1, 2].map(|it| format!("{{{tag}}}/{it}")), 1);
+    store.clusters[2].kill(0);
+    run(port, &format!("lock {tag} -- /bin/sh -c :"));
+    assert_eq!(run(port, &format!("list {{{tag}}}/ --keys")).text().lines().count(), 2);
+    let listed =
+        store.clusters[0].call(0, &Request::get(&format!("/kv?prefix=%7B{tag}%7D/&scatter")));
+    assert_eq!(listed.status, 200);
+    run(port, &format!("delete {{{tag}}}/ --prefix"));
+    assert_eq!(run(port, &format!("list {{{tag}}}/ --keys")).text(), "");
+}
+
+#[test]
+fn any_number_of_clusters_can_be_forgotten_in_any_order() {
+    for order in [["a", "b"], ["b", "a"]] {
+        let mut store = start(3);
+        let (port, keys) = (store.port(2), [0, 1, 2].map(|i| store.key_of(i, "k")));
+        store.write_keys(&keys, 1);
+        store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
+        for name in order {
+            run(port, &format!("carp forget {name} --accept-data-loss"));
+        }
+        assert_eq!(run(port, "list --keys").text().trim(), keys[2]);
+        keys.iter().for_each(|key| drop(run(port, &format!("put {key} v"))));
+    }
+}
+
+#[test]
+fn a_cluster_that_restarts_empty_is_a_problem_of_the_store() {
+    for keeps_file in [true, false] {
+        let mut store = start(2);
+        let (port, keys) = (store.port(0), [0, 1].map(|i| store.key_of(i, "k")));
+        wait_until("the store has an id", || {
+            !store.clusters[0].call(0, &Request::get("/carp")).header("kv-store-id").is_empty()
+        });
+        store.clusters[1].kill(0);
+        let setup = store.clusters[1].node_setup_mut(0);
+        fs::remove_dir_all(&setup.data_dir).unwrap();
+        setup.flags.truncate(if keeps_file { 4 } else { 2 });
+        store.clusters[1].start_node(0);
+        for cluster in &mut store.clusters {
+            cluster.daemon(0).wait_problem("shard-map", "kv carp forget b");
+        }
+        for key in &keys {
+            let put = store.clusters[1].daemon(0).call(&Request::put(&format!("/kv/{key}"), b"v"));
+            assert_eq!(put.unwrap().status, 503);
+        }
+        for command in ["health", "doctor"] {
+            let output = store.kv(&[command]);
+            assert!(
+                output.code != Some(0) && output.text().contains("kv carp forget b"),
+                "{output:?}"
+            );
+        }
+        run(port, "carp forget b --accept-data-loss");
+        store.clusters[0].daemon(0).wait_no_problem("shard-map");
+        run(port, &format!("put {} v", keys[1]));
+    }
+}
+
+#[test]
+fn a_watch_of_several_clusters_resumes_from_its_position() {
+    let store = start(2);
+    let (port, [busy, quiet]) = (store.port(0), [0, 1].map(|i| store.key_of(i, "jobs/")));
+    let put = |key: &str, value: &str| drop(run(port, &format!("put {key} {value}")));
+    (0..5).for_each(|it| put(&busy, &it.to_string()));
+    put(&quiet, "0");
+    let watch = |from: &str, count: u64| {
+        let output =
+            run(port, &format!("--format json watch jobs/ --prefix --from {from} --count {count}"));
+        let events = output.text().lines().map(|it| serde_json::from_str::<Value>(it).unwrap());
+        (Vec::from_iter(events), output.stderr)
+    };
+    let (events, note) = watch("1", 6);
+    let position = events[5]["position"].as_str().unwrap();
+    assert!(note.contains(&format!("--from {position}")), "{note}");
+
+    put(&quiet, "1");
+    let resumed = watch(position, 1).0;
+    assert_eq!(json!([resumed[0]["key"], resumed[0]["value"]]), json!([quiet, "1"]));
+    let command = ["--count", "1", "--", "/bin/sh", "-c", "echo $KV_POSITION"];
+    let echoed =
+        store.kv(&[&["watch", "jobs/", "--prefix", "--from", position], &command[..]].concat());
+    assert_eq!(echoed.text().trim(), resumed[0]["position"]);
+    let refused = store.kv(&["watch", "jobs/", "--prefix", "--from", "5", "--count", "1"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("position"), "{refused:?}");
+}
+
+#[test]
+fn kv_works_through_one_forwarded_port() {
+    for cluster_count in [1, 2] {
+        let mut clusters = Vec::from_iter((0..cluster_count).map(|_| Cluster::prepare(1, &[])));
+        let (mut members, mut inner_ports) = (Vec::new(), Vec::new());
+        for (cluster, name) in clusters.iter().zip(NAMES) {
+            // Only clusters get through at the URLs in the map.
+            let port = cluster.sandbox.reserve_port();
+            inner_ports.push(ForwardedPort::open(port, cluster.ports()[0], "POST /carp/ask"));
+            members
+                .push(Member::new(to_cluster_name(name), vec![format!("http://127.0.0.1:{port}")]));
+        }
+        let map = ShardMap::with_members("kv", SlotBits::new(8).unwrap(), 0, members).unwrap();
+        let file = clusters[0].sandbox.path("map.json");
+        fs::write(&file, map.to_json()).unwrap();
+        for (cluster, name) in clusters.iter_mut().zip(NAMES) {
+            cluster.node_setup_mut(0).flags =
+                vec![format!("--cluster-name={name}"), format!("--carp={}", file.display())];
+            restart(cluster, 0);
+        }
+        let port = clusters[0].ports()[0];
+        for key in ["k1", "k2", "k3", "k4", "k5"] {
+            clusters[0].put(0, &format!("/kv/{key}"), b"old");
+            run(port, &format!("put {key} new"));
+            assert_eq!(run(port, &format!("get {key}")).text().trim(), "new");
+        }
+        if cluster_count == 1 {
+            run(port, &format!("backup {}", clusters[0].sandbox.path("backup").display()));
+        }
+    }
+}
+
+#[test]
+fn etcds_api_deletes_a_plain_prefix_if_it_may_scatter() {
+    let store = start(2);
+    store.write_keys(&[store.key_of(0, "web/"), store.key_of(1, "web/"), "x".to_owned()], 1);
+    let body = json!({ "key": base64("web/"), "range_end": base64("web0") }).to_string();
+    let delete = |headers: &[&str]| {
+        let request = Request::post("/v3/kv/deleterange", body.as_bytes()).with_headers(headers);
+        send_once(store.port(0), &request).unwrap()
+    };
+    assert_eq!(delete(&[]).status, 400);
+    assert_eq!(delete(&["Grpc-Metadata-Scatter: true"]).json()["deleted"], "2");
+    assert_eq!(run(store.port(0), "list --keys").text().trim(), "x");
+}
+
+#[test]
+fn eleven_clusters_are_added_in_a_row() {
+    let store = start(1);
+    let keys = Vec::from_iter((0..300).map(|it| format!("k{it}")));
+    store.write_keys(&keys, 100);
+    let mut new = Vec::from_iter((0..11).map(|_| Cluster::start(1, &[])));
+    for (number, cluster) in new.iter_mut().enumerate() {
+        let line =
+            format!("carp add n{number} --url http://127.0.0.1:{} --no-wait", cluster.ports()[0]);
+        // As on a busy machine, some answer late.
+        if number % 5 == 0 {
+            cluster.pause(0);
+        }
+        std::thread::scope(|scope| {
+            let add = scope.spawn(|| run(store.port(0), &line));
+            if number % 5 == 0 {
+                std::thread::sleep(std::time::Duration::from_millis(1500));
+                cluster.resume(0);
+            }
+            add.join().unwrap();
+        });
+    }
+    store.wait_for_moves(0);
+    store.wait_key_count(300);
+}
+
+#[test]
+fn a_tag_moves_by_hand_and_stays_there() {
+    let store = start(2);
+    let (port, tag) = (store.port(0), store.key_of(0, "big"));
+    let keys = Vec::from_iter((0..20).map(|it| format!("{{{tag}}}/{it}")));
+    store.write_keys(&keys, 10_000);
+    let preview = run(port, &format!("carp move {tag} b --dry-run")).stderr;
+    assert!(
+        preview.contains("1 of 256 slots") && preview.contains("20 keys and 195.5 KiB"),
+        "{preview}"
+    );
+    run(port, &format!("carp move {{{tag}}} b"));
+    store.change_and_wait(Change::Weight(to_cluster_name("a"), 1000));
+    let owner = |map: ShardMap| map.route(tag.as_bytes()).member.id.to_string();
+    assert_eq!(owner(store.shard_map()), "b");
+    store.change_and_wait(Change::Drain(to_cluster_name("b")));
+    assert_eq!(owner(store.shard_map()), "a");
+    store.wait_key_count(20);
+    assert!(store.kv(&["carp", "move", &tag, "b"]).stderr.contains("draining"));
+}

@@ -1,0 +1,166 @@
+//! A cluster takes maps, moves and requests only from its own store.
+
+use std::fs;
+
+use carp::{Change, ShardMap, SlotBits};
+
+use crate::support::certificates::peer_flags;
+use crate::support::cluster::Cluster;
+use crate::support::forwarded_port::ForwardedPort;
+use crate::support::http::{Request, send_once};
+use crate::support::kv::{kv, new_token};
+use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
+use crate::support::wait_until;
+use crate::value_files::restart;
+
+fn keys() -> Vec<String> {
+    (0..200).map(|it| format!("k{it:03}")).collect()
+}
+
+/// Two clusters, with the same names in every store.
+fn start_store(level: u32) -> ShardedClusters {
+    let layout =
+        ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
+    let store =
+        ShardedClusters::start_with(layout, |it| it.flags.push(format!("--max-level={level}")));
+    store.change_and_wait(Change::Add(store.member(1)));
+    store
+}
+
+#[test]
+fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
+    for level in [6, 7] {
+        let [mut ours, mut theirs] = [level; 2].map(start_store);
+        ours.write_keys(&keys(), 10);
+        theirs.change_and_wait(Change::Weight(to_cluster_name("b"), 9));
+        let (map, port) = (ours.shard_map(), ours.port(1));
+        assert!(map.epoch() < theirs.shard_map().epoch());
+
+        ours.clusters[1].kill(0);
+        let address = ForwardedPort::open(port, theirs.port(1), "");
+        let why = if level == 6 { "may be that of another store" } else { "is not at its address" };
+        ours.clusters[0].daemon(0).wait_problem("shard-map", why);
+        if level == 7 {
+            let key = ours.key_of(1, "new");
+            let put = send_once(ours.port(0), &Request::put(&format!("/kv/{key}"), b"v"));
+            assert_eq!(put.unwrap().status, 503);
+            assert_ne!(ours.kv(&["--timeout", "1s", "put", &key, "v"]).code, Some(0));
+            assert_eq!(theirs.kv(&["list", "--keys", "--all"]).text(), "");
+        }
+
+        theirs.clusters[1].kill(0);
+        drop(address);
+        wait_until("the port is free", || std::net::TcpListener::bind(("127.0.0.1", port)).is_ok());
+        restart(&mut ours.clusters[1], 0);
+        ours.clusters[0].daemon(0).wait_no_problem("shard-map");
+        assert_eq!(Vec::from_iter(ours.kv(&["list", "--keys", "--all"]).text().lines()), keys());
+    }
+}
+
+#[test]
+fn a_store_keeps_its_id_unless_it_is_restored_at_other_addresses() {
+    let mut store = start_store(7);
+    let id_at =
+        |port| send_once(port, &Request::get("/carp")).unwrap().header("kv-store-id").to_owned();
+    let (id, set) = (id_at(store.port(0)), store.path("set").display().to_string());
+    assert_eq!((id.len(), id_at(store.port(1))), (16, id.clone()));
+    assert_eq!(store.kv(&["backup", &set]).code, Some(0));
+
+    let mut copies = [0, 1].map(|_| Cluster::prepare(1, &[]));
+    let urls = [0, 1].map(|i| format!("{}=http://127.0.0.1:{}", NAMES[i], copies[i].ports()[0]));
+    for (copy, name) in copies.iter_mut().zip(NAMES) {
+        copy.node_setup_mut(0).flags =
+            vec![format!("--restore={set}.{name}"), format!("--restore-urls={}", urls.join(","))];
+        restart(copy, 0);
+    }
+    let [first, second] = copies.each_ref().map(|it| id_at(it.ports()[0]));
+    assert!(first == second && first != id, "{first} {second} {id}");
+
+    store.clusters[1].kill(0);
+    let setup = store.clusters[1].node_setup_mut(0);
+    fs::remove_dir_all(&setup.data_dir).unwrap();
+    setup.flags.push(format!("--restore={set}.b"));
+    restart(&mut store.clusters[1], 0);
+    assert_eq!(id_at(store.port(1)), id);
+}
+
+#[test]
+fn a_store_with_tokens_adds_no_cluster_without_them() {
+    let [mut closed, mut open] = [0, 1].map(|_| Cluster::prepare(1, &[]));
+    let file = closed.sandbox.path("tokens").display().to_string();
+    let token = new_token(&file, "ada", &["--role", "admin"]);
+    let flags = [peer_flags(&closed.sandbox.path("certs")), vec!["--insecure".to_owned()]].concat();
+    let with_tokens = [&flags[..], &[format!("--auth-file={file}")]].concat();
+    (closed.node_setup_mut(0).flags, open.node_setup_mut(0).flags) = (with_tokens.clone(), flags);
+    restart(&mut closed, 0);
+    restart(&mut open, 0);
+    let (port, url) =
+        (closed.ports()[0].to_string(), format!("http://127.0.0.1:{}", open.ports()[0]));
+    let add = || kv(&["-p", &port, "--token", &token, "carp", "add", "b", "--url", &url]);
+
+    let refused = add();
+    assert!(refused.code != Some(0) && refused.stderr.contains("--auth-file"), "{refused:?}");
+    assert_eq!(open.call(0, &Request::get("/carp")).status, 404);
+    open.kill(0);
+    open.node_setup_mut(0).flags = with_tokens;
+    restart(&mut open, 0);
+    assert_eq!(add().code, Some(0));
+}
+
+#[test]
+fn a_cluster_with_a_map_file_takes_keys_only_by_that_map() {
+    let layout =
+        ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut store = ShardedClusters::start(layout);
+    let members = vec![store.member(0), store.member(1)];
+    let map = ShardMap::with_members("kv", SlotBits::new(8).unwrap(), 0, members).unwrap();
+    let file = store.path("map.json");
+    fs::write(&file, map.to_json()).unwrap();
+    store.write_keys(&keys(), 10);
+    for (cluster, name) in store.clusters.iter_mut().zip(NAMES) {
+        cluster.kill(0);
+        cluster.node_setup_mut(0).flags =
+            vec![format!("--cluster-name={name}"), format!("--carp={}", file.display())];
+    }
+
+    // The other cluster does not answer, so the empty one takes a while to decide.
+    let silent = std::net::TcpListener::bind(("127.0.0.1", store.port(0))).unwrap();
+    store.clusters[1].start_node(0);
+    let foreign = keys().into_iter().find(|it| map.route(it.as_bytes()).member.id.as_str() == "a");
+    let target = format!("/kv/{}?timeout=100ms", foreign.unwrap());
+    wait_until("the empty cluster has the map", || {
+        let put = Request::put(&target, b"v");
+        let status = send_once(store.port(1), &put).map(|it| it.status);
+        assert!(!matches!(status, Ok(200..300)), "it has taken a key of another cluster");
+        send_once(store.port(1), &Request::get("/carp")).is_ok_and(|it| it.status == 200)
+    });
+
+    drop(silent);
+    restart(&mut store.clusters[0], 0);
+    store.clusters[0].daemon(0).wait_problem("shard-map", "is refused");
+    assert_eq!(store.clusters[0].get(0, "/kv/k001").len(), 10);
+}
+
+#[test]
+fn a_call_that_is_meant_for_another_address_changes_nothing() {
+    let mut caller = Cluster::start(3, &[]);
+    caller.kill(2);
+    caller.wait_leader();
+    for node_count in [1, 3] {
+        let (mut other, last) = (Cluster::prepare(node_count, &[]), node_count - 1);
+        other.node_setup_mut(last).name = "node3".to_owned();
+        other.start_node(last);
+        other.daemon(last).wait_alive();
+        if node_count == 1 {
+            other.put(0, "/kv/a", b"1");
+        }
+        let port = caller.ports()[2];
+        wait_until("the port is free", || std::net::TcpListener::bind(("127.0.0.1", port)).is_ok());
+        let address = ForwardedPort::open(port, other.ports()[last], "");
+        wait_until("the other cluster has called", || 6 < address.call_count());
+        other.start_all();
+        wait_until("the node serves", || {
+            other.daemon(last).call(&Request::put("/kv/a", b"2")).is_ok_and(|it| it.status < 300)
+        });
+    }
+}
