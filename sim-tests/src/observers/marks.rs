@@ -479,6 +479,16 @@ described_enum! {
     RottenValueWrittenAgain,
     /// a node started while another program had taken the inodes
     StartedWithoutInodes,
+    /// a cluster found one of another store at the address of a member
+    OtherStoreRefused,
+    /// the id of a lease was refused in a cluster that the lease had left
+    DepartedLeaseIdRefused,
+    /// a request followed a lease from a cluster that it had only passed through
+    LeaseFollowedFromSecondHome,
+    /// several clusters were lost at once, and forgotten
+    SeveralClustersForgotten,
+    /// a cluster restarted empty, and was forgotten
+    EmptiedClusterForgotten,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -120,6 +120,8 @@ pub enum Drill {
     Reservations,
     /// A member's folder or directory is another one for a while.
     Folders,
+    /// Two sharded stores run side by side. A story of `kv/drills`.
+    Stores,
 }
 
 /// One of the two entries that change the voters.

@@ -24,5 +24,8 @@ pub(super) fn add_app_drills(script: &mut Script) {
     if Rng::stream(script.plan.seed, "folders", 0).below(4) == 0 {
         add(script, at + Duration::from_micros(100), AddedFault::Drill { drill: Drill::Folders });
     }
+    if Rng::stream(script.plan.seed, "stores", 0).below(3) == 0 && script.plan.clusters == 1 {
+        add(script, at + Duration::from_micros(150), AddedFault::Drill { drill: Drill::Stores });
+    }
     script.faults.sort_by_key(|fault| fault.at);
 }

@@ -2,6 +2,7 @@
 
 mod locks;
 mod reservations;
+mod stores;
 
 use super::Kv;
 use crate::plan::Drill;
@@ -11,6 +12,7 @@ pub(super) fn run(drill: Drill, testbed: &mut Testbed<'_, Kv>) -> Option<()> {
     match drill {
         Drill::Locks => locks::run(testbed),
         Drill::Reservations => reservations::run(testbed),
+        Drill::Stores => stores::run(testbed),
         _ => Some(()),
     }
 }

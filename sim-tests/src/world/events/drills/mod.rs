@@ -67,7 +67,9 @@ impl<A: App> World<A> {
                     Drill::LastCopy => self.drill_last_copy()?,
                     Drill::LostValue => self.drill_lost_value()?,
                     Drill::Removal => self.drill_removal()?,
-                    Drill::Locks | Drill::Reservations => self.drill_application(drill)?,
+                    Drill::Locks | Drill::Reservations | Drill::Stores => {
+                        self.drill_application(drill)?
+                    }
                     // The replicas stay different.
                     Drill::Comparison => return self.drill_comparison(),
                 },

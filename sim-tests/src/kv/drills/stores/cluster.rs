@@ -1,0 +1,358 @@
+//! A cluster as one machine with the server's rules, and the network between clusters. A command is
+//! applied a moment after it is proposed; how a cluster agrees on that is checked by the rest of the run.
+
+use std::cell::{Cell, RefCell};
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::{ClusterName, Epoch, Member, ShardMap};
+use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
+use kv_service::internal::Admission;
+use kv_service::internal::sharding::{
+    Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
+    Requester, Sender, Step, StoreId, Verdict,
+};
+use kv_service::quota::Meter;
+use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::sharding::importer::{self, BatchSizes, Importer};
+use kv_service::sharding::own_urls::Target;
+use kv_service::sharding::{ShardAnswer, ShardRequest};
+use kv_service::store::command::Reply;
+use kv_service::store::level::encode_raise;
+use kv_service::store::shared::SharedStore;
+use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
+use raft_core::proposals;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
+
+use super::World;
+use super::executor::Checked;
+use crate::observers::marks::AddedMark;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const TICK: Duration = Duration::from_millis(25);
+
+pub(super) struct Cluster {
+    pub name: ClusterName,
+    pub store: SharedStore,
+    pub access: ClientAccess,
+    /// That of `--carp`.
+    pub file: RefCell<Option<MapFile>>,
+    /// `None` once it is lost.
+    pub url: RefCell<Option<String>>,
+    /// Until then it has no leader. A new leader starts its tasks anew.
+    pub elects_until: Cell<Time>,
+    pub problems: RefCell<Vec<String>>,
+    applied: Cell<u64>,
+    epoch_at_refusal: Cell<u64>,
+    world: Rc<World>,
+}
+
+impl Cluster {
+    /// A cluster that is not started yet.
+    pub fn new(
+        world: &Rc<World>,
+        name: ClusterName,
+        (access, level): (ClientAccess, u32),
+        file: Option<MapFile>,
+    ) -> Rc<Cluster> {
+        let (url, elects_until, problems, applied, epoch_at_refusal) = Default::default();
+        let (store, world) = (SharedStore::new(), Rc::clone(world));
+        let cluster = Cluster {
+            name,
+            store,
+            access,
+            file: RefCell::new(file),
+            url,
+            elects_until,
+            problems,
+            applied,
+            epoch_at_refusal,
+            world,
+        };
+        cluster.apply(&encode_raise(level));
+        Rc::new(cluster)
+    }
+
+    pub fn start_at(self: &Rc<Self>, url: String) {
+        self.url.replace(Some(url));
+        self.world.clusters.borrow_mut().push(Rc::clone(self));
+        self.world.executor.spawn(Rc::clone(self).sync_maps());
+        self.world.executor.spawn(Rc::clone(self).import());
+        self.world.executor.spawn(Rc::clone(self).keep_up());
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.url.borrow().is_some()
+    }
+
+    pub fn member(&self) -> Member {
+        Member::new(self.name.clone(), Vec::from_iter(self.url.borrow().clone()))
+    }
+
+    pub fn apply(&self, command: &Bytes) -> (LogPosition, Reply) {
+        self.applied.set(self.applied.get() + 1);
+        let at = LogPosition { index: Index(self.applied.get()), term: Term(1) };
+        (at, self.store.clone().apply(at, command))
+    }
+
+    async fn commit(&self, command: &Bytes) -> (LogPosition, Reply) {
+        self.world.sleep(self.elects_until.get().since(self.world.now())).await;
+        self.world.delay().await;
+        self.apply(command)
+    }
+
+    pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
+        let (world, store, quota) = (&self.world, &self.store, &Meter::new(u64::MAX));
+        let mut call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
+        let mut input = call::Input::Begin;
+        let result = loop {
+            let (me, ownership) = (NodeId(1), store.ownership());
+            let view = LocalView {
+                me,
+                leader: Some(me),
+                leader_term: Some(Term(1)),
+                last_leader_contact: Some(world.now()),
+                phase: Phase::Serving,
+                ownership: ownership.as_deref(),
+            };
+            let admission = Admission {
+                store,
+                quota,
+                answer_bytes_max: u64::MAX,
+                is_out_of_memory: false,
+                is_raising_level: false,
+                comes_from_ac9c422: false,
+                awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
+            };
+            input = match admission.step(&mut call, world.now(), &view, input) {
+                call::Step::Propose(command) => {
+                    let (at, reply) = self.commit(&command).await;
+                    call::Input::Proposed(proposals::Outcome::Applied { at, reply })
+                }
+                call::Step::ReadBarrier => {
+                    world.delay().await;
+                    call::Input::ReadBarrier(Ok(Index(self.applied.get())))
+                }
+                call::Step::Read => match call.read(world.now(), store) {
+                    Some(result) => break result,
+                    None => call::Input::WrongCluster,
+                },
+                call::Step::ForwardToCluster { cluster, urls, hops } => {
+                    let (to, request) = (Member::new(cluster, urls), call.request().clone());
+                    call::Input::Forwarded(Box::pin(self.forward(&to, request, hops)).await)
+                }
+                call::Step::WaitToRetry { until } => {
+                    world.sleep(until.since(world.now())).await;
+                    call::Input::Waited
+                }
+                call::Step::Forward { .. } => unreachable!("the only machine leads"),
+                call::Step::Answer(result) => break result,
+            };
+        };
+        if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = result {
+            self.epoch_at_refusal.set(store.map_epoch().unwrap_or(0));
+        }
+        result
+    }
+
+    /// Calls `judge` with what a request to `to` says about its sender.
+    fn as_sender<T>(&self, to: &Member, judge: impl FnOnce(Sender<'_>) -> T) -> T {
+        let ownership = self.store.ownership();
+        let map = ownership.as_ref().map(|it| it.shard_map());
+        let map_name = map.filter(|it| it.member(&to.id).is_some()).map(ShardMap::name);
+        judge(Sender { map_name, store_id: StoreId::of(&self.store) })
+    }
+
+    async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
+        self.world.delay().await;
+        let Some(other) = self.world.at(&to.urls[0]).filter(|_| self.is_running()) else {
+            return ForwardResult::NothingSent;
+        };
+        if Sender::needs_barrier(&request, &other.store) {
+            self.world.delay().await;
+        }
+        let verdict =
+            self.as_sender(to, |it| it.judge(&request, &other.store, Some(&other.name), true));
+        let result = match verdict {
+            Verdict::Serve => other.serve(request, hops).await,
+            Verdict::Refuse(failure) => Err(failure),
+            Verdict::Misdirected => return ForwardResult::NothingSent,
+        };
+        self.world.delay().await;
+        ForwardResult::Answered(result)
+    }
+
+    async fn ask(&self, to: &Member, request: Request) -> Result<Answer, Failure> {
+        if to.id == self.name {
+            return self.serve(request, 0).await;
+        }
+        match self.forward(to, request, 1).await {
+            ForwardResult::Answered(result) => result,
+            _ => Err(Failure {
+                reason: Reason::Unreachable { cluster: to.id.clone() },
+                outcome: Some(Outcome::NotApplied),
+            }),
+        }
+    }
+
+    async fn survey(
+        self: &Rc<Self>,
+        member: &Member,
+        known_epoch: Epoch,
+        timeout: Duration,
+    ) -> Finding {
+        let other = match member.id == self.name {
+            true => Some(Rc::clone(self)),
+            false => self.world.at(&member.urls[0]).filter(|_| self.is_running()),
+        };
+        let Some(other) = other else { return Finding::absent(Absence::Down("it is down".into())) };
+        if let Err(why) = self.as_sender(member, |it| it.check(&other.store)) {
+            self.world.hit(AddedMark::OtherStoreRefused);
+            return Finding::absent(Absence::Stranger(why));
+        }
+        let time_to_elect = other.elects_until.get().since(self.world.now());
+        self.world.sleep(time_to_elect.min(timeout)).await;
+        if timeout < time_to_elect {
+            return Finding::absent(Absence::Slow("it has no leader".into()));
+        }
+        let report = match self.ask(member, ShardRequest::Report { known_epoch }.into()).await {
+            Ok(Answer::Shard(ShardAnswer::Report(report))) => match report {
+                Some(it) if it.cluster != member.id => {
+                    Err(Absence::Stranger(it.cluster.to_string()))
+                }
+                report => Ok(report.map(|it| *it)),
+            },
+            _ => Err(Absence::Down("it has just gone".into())),
+        };
+        let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
+        Finding { report, store_id, level, access: Some(other.access) }
+    }
+
+    async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
+        match step {
+            Step::Survey { members, known_epoch, timeout } => {
+                let mut findings = Vec::new();
+                for member in &members {
+                    findings.push(self.survey(member, known_epoch, timeout).await);
+                }
+                Input::Surveyed(findings)
+            }
+            Step::Send { members, map_json, .. } => {
+                let mut results = Vec::new();
+                for member in &members {
+                    let (cluster, map_json) = (member.id.clone(), map_json.clone());
+                    results.push(
+                        self.ask(member, Request::SetMap { cluster, map_json }).await.map(drop),
+                    );
+                }
+                Input::Sent(results)
+            }
+            Step::Locate(own) => {
+                let target = |url: &String| match self.world.at(url) {
+                    Some(other) if Rc::ptr_eq(&other, self) => Target::Node,
+                    Some(_) => Target::Stranger,
+                    None => Target::Nothing,
+                };
+                let mut unlisted_nodes = self.member().urls;
+                unlisted_nodes.retain(|it| !own.urls.contains(it));
+                Input::Located(Location {
+                    targets: own.urls.iter().map(target).collect(),
+                    unlisted_nodes,
+                })
+            }
+            Step::Wait(pause) => {
+                self.world.sleep(pause).await;
+                Input::Done
+            }
+        }
+    }
+
+    /// `first_map` is the one that it makes if it has none.
+    pub async fn change_map(
+        self: &Rc<Self>,
+        intent: Intent,
+        first_map: &ShardMap,
+        is_copy: bool,
+    ) -> Result<ShardMap, Failure> {
+        let (world, view) = (&self.world, self.store.view());
+        let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
+        let (cluster, access) = (self.name.clone(), self.access);
+        let requester = Requester { cluster, is_copy, access, clients_use_tls: false };
+        let times = (world.now(), world.now() + REQUEST_TIMEOUT);
+        let mut changer =
+            MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
+        let mut input = Input::Done;
+        loop {
+            match changer.step(world.now(), &self.store.view(), input) {
+                ControlFlow::Continue(step) => input = self.carry_out(step).await,
+                ControlFlow::Break(result) => return result.map(|it| it.map),
+            }
+        }
+    }
+
+    async fn sync_maps(self: Rc<Self>) -> Checked {
+        let world = &self.world;
+        while self.is_running() {
+            let term_began_at = self.elects_until.get();
+            world.sleep(term_began_at.since(world.now())).await;
+            let mut sync =
+                MapSync::new(self.file.borrow().clone(), self.access, world.below(u64::MAX));
+            while self.is_running() && term_began_at == self.elects_until.get() {
+                let is_due = sync.is_due(world.now(), self.store.ownership().as_deref());
+                let mut input = is_due.then_some(Input::Done);
+                while let Some(last) = input.take() {
+                    sync.on_map_refused(world.now(), Epoch(self.epoch_at_refusal.get()));
+                    if let Some(step) = sync.step(world.now(), &self.store.view(), last) {
+                        input = Some(self.carry_out(step).await);
+                    }
+                }
+                sync.take_notices();
+                sync.problems(world.now()).clone_into(&mut self.problems.borrow_mut());
+                world.sleep(TICK).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn keep_up(self: Rc<Self>) -> Checked {
+        let (answers_kept_for, freeze_timeout) = (ANSWERS_KEPT_FOR, FREEZE_TIMEOUT);
+        let upkeep = Upkeep { history_bytes_max: 20_000, answers_kept_for, freeze_timeout };
+        while self.is_running() {
+            let applied = Index(self.applied.get());
+            for command in upkeep.due_commands(&self.store, || self.world.now(), Term(1), applied) {
+                self.commit(&command).await;
+            }
+            self.world.sleep(4 * TICK).await;
+        }
+        Ok(())
+    }
+
+    async fn import(self: Rc<Self>) -> Checked {
+        let world = &self.world;
+        let sizes = BatchSizes { slots_per_move: 1 + world.below(8) as usize, piece_bytes: 200 };
+        let (mut importer, mut input) = (Importer::new(sizes), importer::Input::Done);
+        while self.is_running() {
+            input = match importer.step(world.now(), &self.store.view(), input) {
+                importer::Step::Propose(command) => match self.commit(&command).await.1 {
+                    Reply::WrongCluster(_) => importer::Input::Failed,
+                    _ => importer::Input::Done,
+                },
+                importer::Step::Ask(source, request) => match self
+                    .ask(&source, request.into())
+                    .await
+                {
+                    Ok(Answer::Shard(it)) if world.below(100) != 0 => importer::Input::Answered(it),
+                    _ => importer::Input::Failed,
+                },
+                importer::Step::Wait(pause) => {
+                    world.sleep(pause).await;
+                    importer::Input::Done
+                }
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,126 @@
+//! Two sharded stores with the same names run side by side, each with a client and an operator. They have
+//! a world of their own, in which the server's rules decide about every map, move and request.
+
+mod client;
+mod cluster;
+mod executor;
+mod mistakes;
+mod operator;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use carp::ShardMap;
+use kv_service::internal::sharding::ClientAccess;
+use raft_core::types::Time;
+
+use self::cluster::Cluster;
+use self::executor::Executor;
+use crate::kv::Kv;
+use crate::observers::marks::AddedMark;
+use crate::rng::Rng;
+use crate::world::Testbed;
+
+struct World {
+    executor: Executor,
+    rng: RefCell<Rng>,
+    /// All that have been started.
+    clusters: RefCell<Vec<Rc<Cluster>>>,
+    marks: RefCell<Vec<AddedMark>>,
+}
+
+struct Store {
+    world: Rc<World>,
+    /// The beginning of all its URLs.
+    domain: String,
+    access: ClientAccess,
+    /// That of `--carp`, or the one that the first cluster makes.
+    first_map: ShardMap,
+    /// Those that run, members or not.
+    clusters: RefCell<Vec<Rc<Cluster>>>,
+    /// A cluster without a map that gets the same requests.
+    oracle: Rc<Cluster>,
+    /// Whether all clusters are at the highest level, and have got the id.
+    has_ids: Cell<bool>,
+    /// Keys that no cluster served after others were lost.
+    doubtful_keys: RefCell<BTreeSet<Bytes>>,
+    loss_count: Cell<u64>,
+    wants_quiet: Cell<bool>,
+    is_client_busy: Cell<bool>,
+}
+
+pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
+    let rng = RefCell::new(Rng::stream(bed.rng.below(u64::MAX), "stores", 0));
+    let (executor, clusters, marks) = Default::default();
+    let world = Rc::new(World { executor, rng, clusters, marks });
+    let result = world.executor.run(operator::run(Rc::clone(&world)));
+    // The clusters refer to the world.
+    world.clusters.take();
+    world.marks.take().into_iter().for_each(|it| bed.hit(it));
+    bed.require(result.is_ok(), || {
+        format!("after {:?} of two stores: {}", world.now(), result.clone().unwrap_err())
+    })
+}
+
+impl World {
+    fn now(&self) -> Time {
+        self.executor.now()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        self.executor.sleep(time).await;
+    }
+
+    /// The time of a message or a commit.
+    async fn delay(&self) {
+        let micros_max = if self.below(50) == 0 { 60_000 } else { 3000 };
+        self.sleep(Duration::from_micros(self.below(micros_max))).await;
+    }
+
+    fn below(&self, end: u64) -> u64 {
+        self.rng.borrow_mut().below(end)
+    }
+
+    fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
+        items.get(self.below(items.len().max(1) as u64) as usize).cloned()
+    }
+
+    fn at(&self, url: &str) -> Option<Rc<Cluster>> {
+        self.clusters.borrow().iter().find(|it| it.url.borrow().as_deref() == Some(url)).cloned()
+    }
+
+    fn hit(&self, mark: AddedMark) {
+        self.marks.borrow_mut().push(mark);
+    }
+}
+
+impl Store {
+    /// A cluster that a client may ask: one that has a map or waits for it, or else the first one.
+    fn any_entry(&self) -> Option<Rc<Cluster>> {
+        let mut clusters = self.clusters.borrow().clone();
+        let first = clusters.first().cloned();
+        clusters.retain(|it| it.store.ownership().is_some() || it.file.borrow().is_some());
+        self.world.pick(&clusters).or(first)
+    }
+
+    /// The newest map of any cluster.
+    fn map(&self) -> ShardMap {
+        let ownerships =
+            Vec::from_iter(self.clusters.borrow().iter().filter_map(|it| it.store.ownership()));
+        let newest = ownerships.iter().map(|it| it.shard_map()).max_by_key(|it| it.epoch());
+        newest.unwrap_or(&self.first_map).clone()
+    }
+
+    /// The running clusters that this map lists, and the others.
+    fn members_and_spares(&self) -> (Vec<Rc<Cluster>>, Vec<Rc<Cluster>>) {
+        let map = self.map();
+        self.clusters.borrow().iter().cloned().partition(|it| map.member(&it.name).is_some())
+    }
+
+    fn members(&self) -> Vec<Rc<Cluster>> {
+        self.members_and_spares().0
+    }
+}
