@@ -61,6 +61,8 @@
 
 mod compat;
 pub mod draft;
+#[doc(hidden)]
+pub mod internal;
 pub mod json;
 pub mod moves;
 pub mod ownership;

@@ -30,7 +30,7 @@ impl ShardMap {
 
     /// Pins exactly these slots to their present targets, and ignores those that do not exist. Does not
     /// change the epoch.
-    pub fn set_pinned_slots(&mut self, slots: &[Slot]) {
+    pub(crate) fn set_pinned_slots(&mut self, slots: &[Slot]) {
         let pin = |slot: &Slot| Some((*slot, self.target(*slot)?.id.clone()));
         self.pins = slots.iter().filter_map(pin).collect();
     }

@@ -19,8 +19,10 @@ pub(super) struct Detour {
 impl Detour {
     /// The route for the next attempt.
     pub fn route(&mut self, routes: &RouteCache, key: &[u8]) -> Route {
+        let route = routes.route(key);
+        // A newer map may show a direct way.
+        self.bypassed.take_if(|(servers, _)| servers.list() != route.servers.list());
         if self.bypassed.is_none() {
-            let route = routes.route(key);
             if !route.servers.is_bypassed() {
                 return route;
             }

@@ -13,7 +13,7 @@ use crate::Client;
 use crate::cluster_ids::ClusterIds;
 use crate::error::Error;
 use crate::headers::{
-    CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, SHARD_MAP, STORE_ID, cluster_id_value, parse_cluster_id,
+    CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, SHARD_MAP, cluster_id_value, parse_cluster_id,
 };
 use crate::health::{Failure, Health, Round};
 use crate::pool::HttpRequest;
@@ -89,7 +89,6 @@ impl Client {
         );
         if !self.settings().servers.contains(server) {
             headers.extend(self.inner.routes.map_name().map(|name| (SHARD_MAP.clone(), name)));
-            headers.extend(self.inner.routes.store_id().map(|id| (STORE_ID.clone(), id)));
         }
     }
 

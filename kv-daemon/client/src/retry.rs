@@ -237,8 +237,15 @@ impl Client {
     pub async fn request_to_server(
         &self,
         server: &ServerUrl,
-        request: HttpRequest,
+        mut request: HttpRequest,
     ) -> Result<HttpResponse, Error> {
+        // The URL may come from the shard map, and lead to another store by now.
+        let routes = &self.inner.routes;
+        if routes.has_store_id() && !self.settings().servers.contains(server) {
+            request
+                .headers
+                .extend(routes.map_name().map(|it| (crate::headers::SHARD_MAP.clone(), it)));
+        }
         self.exchange_with_timeout(server, &request).await.map_err(|error| match error {
             ExchangeError::NothingSent(why) => add_server_url(server, Error::Unavailable(why)),
             ExchangeError::MaybeSent(why) => add_server_url(server, Error::Timeout(why)),

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
 use hyper::header::HeaderValue;
+use kv_service::internal::sharding::{Sender, StoreId};
 
 use crate::cluster_ids::Peers;
 use crate::error::Error;
@@ -112,7 +113,7 @@ struct CacheState {
     unreadable_map: Option<Error>,
     router: Option<Router>,
     /// The id of the store, as the first server that had one has sent it with the map.
-    store_id: Option<HeaderValue>,
+    store_id: Option<StoreId>,
     /// The servers of each cluster that a request has been routed to so far.
     servers_by_cluster: HashMap<ClusterName, Arc<Servers>>,
     /// The servers the client was given, then the other members of their cluster.
@@ -273,17 +274,20 @@ impl RouteCache {
         is_new
     }
 
+    /// The name of the map, with the id of its store if that has one.
     pub(super) fn map_name(&self) -> Option<HeaderValue> {
-        self.read().router.as_ref()?.shard_map().name().parse().ok()
+        let cached = self.read();
+        let map_name = Some(cached.router.as_ref()?.shard_map().name());
+        Sender { map_name, store_id: cached.store_id }.text().parse().ok()
     }
 
-    pub(super) fn store_id(&self) -> Option<HeaderValue> {
-        self.read().store_id.clone()
+    pub(super) fn has_store_id(&self) -> bool {
+        self.read().store_id.is_some()
     }
 
     pub(super) fn note_store_id(&self, id: Option<&HeaderValue>) {
         let mut cached = self.write();
-        cached.store_id = cached.store_id.take().or(id.cloned());
+        cached.store_id = cached.store_id.or_else(|| StoreId::parse(id?.to_str().ok()?));
     }
 
     /// The value of `If-None-Match` for a request for the map.

@@ -7,9 +7,9 @@ use warp::http::{HeaderMap, HeaderValue};
 
 use crate::node::KvNode;
 use kv_client::headers::{
-    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, STORE_ID, cluster_id_value, parse_cluster_id,
+    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
 };
-use kv_service::internal::sharding::{Sender, StoreId};
+use kv_service::internal::sharding::Sender;
 
 /// Why a request is not for this node.
 pub enum Refusal {
@@ -42,10 +42,8 @@ pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), Refusa
 
 /// What a request says about the store from whose map it has this address.
 pub fn sender(headers: &HeaderMap) -> Sender<'_> {
-    let text = |wanted| {
-        headers.iter().find(|(name, _)| *name == wanted).map(|it| it.1.to_str().unwrap_or("?"))
-    };
-    Sender { map_name: text(&SHARD_MAP), store_id: text(&STORE_ID).and_then(StoreId::parse) }
+    let value = headers.iter().find_map(|(name, value)| (name == SHARD_MAP).then_some(value));
+    value.map_or(Sender::default(), |it| Sender::parse(it.to_str().unwrap_or("?")))
 }
 
 /// Refuses a request that is meant for another store. The error names both.

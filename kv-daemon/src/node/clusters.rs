@@ -85,7 +85,8 @@ pub async fn survey(
                 return Finding::absent(Absence::Stranger(why.to_owned()));
             }
             ForwardResult::NothingSent if Instant::now() < deadline => break,
-            ForwardResult::NothingSent | ForwardResult::Unanswered => {}
+            ForwardResult::NothingSent => continue,
+            ForwardResult::Unanswered => {}
         }
         absence = Absence::Slow(no_answer());
     }

@@ -27,7 +27,7 @@ use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
 use kv_service::call::ForwardResult;
 use kv_service::codec::{EncodedMessage, decode_result, encode_request};
-use kv_service::internal::sharding::{ClientAccess, StoreId};
+use kv_service::internal::sharding::{ClientAccess, Sender, StoreId};
 use kv_service::request::{Failure, Reason, Request};
 use kv_service::store::shared::SharedStore;
 
@@ -139,15 +139,17 @@ impl RemoteClusters {
     /// Says which store a request to `cluster` comes from.
     fn add_sender(&self, headers: &mut HeaderMap, cluster: &ClusterName) {
         let Some(store) = self.store.get() else { return };
-        add_store_id(headers, store);
-        if let Some(ownership) =
-            store.ownership().filter(|it| it.shard_map().member(cluster).is_some())
+        let ownership = store.ownership();
+        let map =
+            ownership.as_ref().map(|it| it.shard_map()).filter(|it| it.member(cluster).is_some());
+        let sender =
+            Sender { map_name: map.map(|it| it.name()), store_id: StoreId::of(store) }.text();
+        for (header, text) in
+            [(&SHARD_MAP, &*sender), (&CLUSTER, map.map_or("", |_| cluster.as_str()))]
         {
-            for (header, name) in
-                [(&SHARD_MAP, ownership.shard_map().name()), (&CLUSTER, cluster.as_str())]
-            {
+            if !text.is_empty() {
                 headers
-                    .insert(header, HeaderValue::from_str(name).expect("names are visible ASCII"));
+                    .insert(header, HeaderValue::from_str(text).expect("names are visible ASCII"));
             }
         }
     }

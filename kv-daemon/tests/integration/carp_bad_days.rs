@@ -105,15 +105,18 @@ fn a_watch_of_several_clusters_resumes_from_its_position() {
     };
     let (events, note) = watch("1", 6);
     let position = events[5]["position"].as_str().unwrap();
-    assert!(note.contains(&format!("--from {position}")), "{note}");
+    let noted = note.split_once("--from ").expect("a note says how to go on").1.trim();
 
     put(&quiet, "1");
-    let resumed = watch(position, 1).0;
-    assert_eq!(json!([resumed[0]["key"], resumed[0]["value"]]), json!([quiet, "1"]));
+    for position in [position, noted] {
+        let resumed = watch(position, 1).0;
+        assert_eq!(json!([resumed[0]["key"], resumed[0]["value"]]), json!([quiet, "1"]));
+    }
     let command = ["--count", "1", "--", "/bin/sh", "-c", "echo $KV_POSITION"];
     let echoed =
         store.kv(&[&["watch", "jobs/", "--prefix", "--from", position], &command[..]].concat());
-    assert_eq!(echoed.text().trim(), resumed[0]["position"]);
+    put(&busy, "last");
+    assert_eq!(watch(echoed.text().trim(), 1).0[0]["value"], "last");
     let refused = store.kv(&["watch", "jobs/", "--prefix", "--from", "5", "--count", "1"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("position"), "{refused:?}");
 }
@@ -144,6 +147,12 @@ fn kv_works_through_one_forwarded_port() {
             run(port, &format!("put {key} new"));
             assert_eq!(run(port, &format!("get {key}")).text().trim(), "new");
         }
+        let own = ["k1", "k2", "k3", "k4", "k5"]
+            .into_iter()
+            .find(|it| map.route(it.as_bytes()).member.id.as_str() == "a");
+        assert!(
+            run(port, &format!("watch {} --from 1 --count 1", own.unwrap())).text().contains("old")
+        );
         if cluster_count == 1 {
             run(port, &format!("backup {}", clusters[0].sandbox.path("backup").display()));
         }

@@ -29,8 +29,8 @@ fn start_store(level: u32) -> ShardedClusters {
 
 #[test]
 fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
-    for level in [6, 7] {
-        let [mut ours, mut theirs] = [level; 2].map(start_store);
+    for [level, their_level] in [[6, 6], [7, 6], [7, 7]] {
+        let [mut ours, mut theirs] = [level, their_level].map(start_store);
         ours.write_keys(&keys(), 10);
         theirs.change_and_wait(Change::Weight(to_cluster_name("b"), 9));
         let (map, port) = (ours.shard_map(), ours.port(1));
@@ -46,6 +46,7 @@ fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
             assert_eq!(put.unwrap().status, 503);
             assert_ne!(ours.kv(&["--timeout", "1s", "put", &key, "v"]).code, Some(0));
             assert_eq!(theirs.kv(&["list", "--keys", "--all"]).text(), "");
+            assert_ne!(ours.kv(&["--timeout", "1s", "upgrade", "status"]).code, Some(0));
         }
 
         theirs.clusters[1].kill(0);
@@ -102,9 +103,18 @@ fn a_store_with_tokens_adds_no_cluster_without_them() {
     assert!(refused.code != Some(0) && refused.stderr.contains("--auth-file"), "{refused:?}");
     assert_eq!(open.call(0, &Request::get("/carp")).status, 404);
     open.kill(0);
-    open.node_setup_mut(0).flags = with_tokens;
+    let flags = std::mem::replace(&mut open.node_setup_mut(0).flags, with_tokens);
     restart(&mut open, 0);
     assert_eq!(add().code, Some(0));
+
+    let (set, mut copy) =
+        (closed.sandbox.path("set").display().to_string(), Cluster::prepare(1, &[]));
+    assert_eq!(kv(&["-p", &port, "--token", &token, "backup", &set]).code, Some(0));
+    open.kill(0);
+    copy.node_setup_mut(0).flags = [flags, vec![format!("--restore={set}.b")]].concat();
+    restart(&mut copy, 0);
+    let refused = kv(&["-p", &copy.ports()[0].to_string(), "carp", "attach"]);
+    assert!(refused.code != Some(0) && refused.stderr.contains("--auth-file"), "{refused:?}");
 }
 
 #[test]
@@ -123,19 +133,18 @@ fn a_cluster_with_a_map_file_takes_keys_only_by_that_map() {
             vec![format!("--cluster-name={name}"), format!("--carp={}", file.display())];
     }
 
-    // The other cluster does not answer, so the empty one takes a while to decide.
+    // The empty cluster waits for the other one, which takes calls but does not answer.
     let silent = std::net::TcpListener::bind(("127.0.0.1", store.port(0))).unwrap();
     store.clusters[1].start_node(0);
     let foreign = keys().into_iter().find(|it| map.route(it.as_bytes()).member.id.as_str() == "a");
     let target = format!("/kv/{}?timeout=100ms", foreign.unwrap());
-    wait_until("the empty cluster has the map", || {
-        let put = Request::put(&target, b"v");
-        let status = send_once(store.port(1), &put).map(|it| it.status);
-        assert!(!matches!(status, Ok(200..300)), "it has taken a key of another cluster");
-        send_once(store.port(1), &Request::get("/carp")).is_ok_and(|it| it.status == 200)
-    });
+    store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
+    assert_eq!(send_once(store.port(1), &Request::put(&target, b"v")).unwrap().status, 503);
 
     drop(silent);
+    wait_until("the empty cluster has the map", || {
+        send_once(store.port(1), &Request::get("/carp")).is_ok_and(|it| it.status == 200)
+    });
     restart(&mut store.clusters[0], 0);
     store.clusters[0].daemon(0).wait_problem("shard-map", "is refused");
     assert_eq!(store.clusters[0].get(0, "/kv/k001").len(), 10);
@@ -162,5 +171,20 @@ fn a_call_that_is_meant_for_another_address_changes_nothing() {
         wait_until("the node serves", || {
             other.daemon(last).call(&Request::put("/kv/a", b"2")).is_ok_and(|it| it.status < 300)
         });
+    }
+}
+
+#[test]
+fn an_empty_cluster_at_the_former_address_of_a_member_serves() {
+    let mut store = start_store(7);
+    store.clusters[1].kill(0);
+    let port = store.port(1);
+    for flags in [&["--cluster-name=shop"][..], &[]] {
+        let other = Cluster::start(1, flags);
+        wait_until("the port is free", || std::net::TcpListener::bind(("127.0.0.1", port)).is_ok());
+        let address = ForwardedPort::open(port, other.ports()[0], "");
+        wait_until("the store has called", || 0 < address.call_count());
+        store.clusters[0].daemon(0).wait_problem("shard-map", "kv carp forget b");
+        assert_eq!(send_once(other.ports()[0], &Request::put("/kv/a", b"1")).unwrap().status, 201);
     }
 }

@@ -66,8 +66,8 @@ impl<'a> QueueEntry<'a> {
             // The watch needs a start revision, so first read the key to learn the current revision
             // of its cluster. An older revision might not work: if the key has moved here from
             // another cluster, its history has stayed behind.
-            let read = Command { then: vec![Operation::Get(key.clone())], ..Default::default() };
-            let read = self.client.transaction(&read).await?;
+            let get = Command { then: vec![Operation::Get(key.clone())], ..Default::default() };
+            let read = self.client.transaction(&get).await?;
             let [OperationResult::Got(Some(record))] = &read.operations[..] else { return Ok(()) };
             if !self.is_in_queue(key, record) || !place.is_kept_by(record) {
                 return Ok(());
@@ -78,6 +78,12 @@ impl<'a> QueueEntry<'a> {
             loop {
                 match watcher.next().await {
                     Some(Ok(event)) if event.record.is_none() => return Ok(()),
+                    // Unlike a read, a watch is not forwarded to a cluster that is out of reach.
+                    Some(Err(Error::Unavailable(_)))
+                        if self.client.transaction(&get).await.is_ok() =>
+                    {
+                        break;
+                    }
                     Some(Err(Error::Unavailable(_))) => {}
                     // The key may have lost its lease, or the watch may have missed its deletion.
                     Some(Ok(_) | Err(Error::Compacted)) | None => break,

@@ -68,6 +68,14 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     }
     let before = super::load_map(session, None).await?;
     let mut after = before.clone();
+    // If only draining clusters are left, the servers may end the drain of one.
+    let mut others = before.members().iter().filter(|it| it.id != id);
+    if others.clone().all(|it| it.state == MemberState::Draining)
+        && let Some(heir) = others.next()
+    {
+        let plan = after.plan(carp::Change::Weight(heir.id.clone(), heir.weight));
+        plan.and_then(|it| after.start_plan(&it)).map_err(super::plan_error)?;
+    }
     after.forget_member(&id).map_err(super::plan_error)?;
     let lost_slots = count_with_noun(before.diff(&after).len(), "slot");
     let warning = format!("the keys in the {lost_slots} of {id} will be lost");

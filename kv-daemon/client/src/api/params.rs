@@ -22,7 +22,11 @@ pub const COMMON: &[Param] = &[
     query("timeout", DURATION, "how long the request may take, at most 10m"),
     query("pretty", FLAG, "indent JSON"),
     header("KV-Cluster-Id", TEXT, "the id of the cluster that is meant; `any` asks for it"),
-    header("KV-Shard-Map", TEXT, "the name of the shard map that the client uses"),
+    header(
+        "KV-Shard-Map",
+        TEXT,
+        "the name of the client's shard map, or NAME@ID with its KV-Store-Id",
+    ),
     response_header("KV-Cluster-Id", TEXT, "the id of the cluster, if the request had this header"),
     response_header("KV-Revision", NUMBER, "the revision of the store"),
     response_header("KV-Served-By", TEXT, "the name of the node"),
@@ -149,6 +153,7 @@ pub const BACKUP: &[Param] = &[
 ];
 
 pub const MAP_READ: &[Param] = &[
+    response_header("KV-Store-Id", TEXT, "the id of the store, from level 7 on"),
     query("format", MAP_FORMAT, "list the slots of each cluster in a readable form"),
     query("since", NUMBER, "only the changes since this epoch, if the node knows them"),
     query("wait", NUMBER, "wait for an epoch above this one, until `timeout`"),

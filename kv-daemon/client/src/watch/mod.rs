@@ -326,8 +326,16 @@ impl ClusterWatch {
             let servers = self.servers.list();
             if round.is_complete(servers) && servers.len().max(2) <= attempt {
                 self.client.on_round_failed(servers);
+                let home = self.client.inner.routes.home_servers();
+                let has_tried_home = servers == home.list();
                 if !self.adjust_to_shard_map().await {
                     return;
+                }
+                // The URLs in the map may lead nowhere from here. A given server of another cluster refuses.
+                let has_one_cluster = self.client.inner.routes.members().len() == 1;
+                if !has_tried_home && (has_one_cluster || matches!(self.scope, Scope::Slot { .. }))
+                {
+                    self.servers = home;
                 }
             }
             if timeout < failing_since.elapsed() {

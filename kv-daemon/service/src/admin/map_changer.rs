@@ -193,6 +193,8 @@ impl MapChanger {
         self.check_levels(store, &next)?;
         // A change that is refused leaves a cluster without a map as it is.
         if self.is_first {
+            let keeps_id = |it: &Finding| u64::from(STORE_ID_LEVEL) <= it.level;
+            self.first_id.take_if(|_| !self.attempt.findings.values().all(keeps_id));
             self.send_to(now, store, current.coordinator(), &current)??;
             self.is_first = false;
         }
@@ -265,8 +267,9 @@ impl MapChanger {
                 let coordinator = self.current.coordinator();
                 let is_moving =
                     0 < map.slots_to_move() || self.reports().any(|it| !it.gained_slots.is_empty());
+                let is_bypassed = coordinator.id != *lost && !self.has_map(coordinator);
                 // If it is only cut off, it may be recording moves that the new map would contradict.
-                if coordinator.id != *lost && !self.has_map(coordinator) && is_moving {
+                if is_bypassed && is_moving {
                     return Err(format!(
                         "slots are moving, and the coordinator {0} does not answer; if {0} is lost too, \
                          forget it first",
@@ -287,6 +290,11 @@ impl MapChanger {
                 {
                     map = MapChange::Members(Change::Weight(heir.id.clone(), heir.weight))
                         .apply(map)?;
+                }
+                if is_bypassed {
+                    carp::internal::forget_without_coordinator(&mut map, lost)
+                        .map_err(|it| it.to_string())?;
+                    return Ok(map);
                 }
             }
             MapChange::FollowNodes | MapChange::Attach => {
@@ -316,6 +324,12 @@ impl MapChanger {
 
     /// The only change that a copy may make is to take the place of an original that is gone.
     fn check_replacement(&mut self, next: &ShardMap) -> Progress {
+        let others = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
+        check_access(
+            others
+                .filter(|(_, access)| *access == Some(ClientAccess::Tokens))
+                .chain([(&self.requester.cluster, Some(self.requester.access))]),
+        )?;
         let own = self.own_member(&self.current)?;
         refuse_rival(&own, &self.locate(&own)?.targets)?;
         match self.locate(&self.own_member(next)?)?.leads_here() {
@@ -347,24 +361,25 @@ impl MapChanger {
         check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
     }
 
-    /// Refuses new moves between a cluster that keeps values in files and one that cannot, and pins that a
-    /// cluster would drop.
+    /// Refuses new moves between a cluster that keeps values in files and one that cannot, and a cluster that
+    /// would drop the pins or the id.
     fn check_levels(&self, store: &Store, next: &ShardMap) -> Progress {
         let answered = self.attempt.findings.iter().filter(|(_, it)| it.report.is_ok());
         let mut levels = BTreeMap::from_iter(answered.map(|(id, it)| (id, it.level)));
         levels.insert(&self.requester.cluster, store.level().into());
         let (pins, old_pins) = (next.pinned_slots(), self.current.pinned_slots());
         let has_new_pins = pins.iter().any(|it| !old_pins.contains(it));
-        let must_keep_pins = |it: &&Member| {
-            has_new_pins || !pins.is_empty() && self.current.member(&it.id).is_none()
+        let needs_level = |it: &&Member| {
+            has_new_pins
+                || (store.store_id.is_some() || !pins.is_empty())
+                    && self.current.member(&it.id).is_none()
         };
         let is_too_old = |it: &&Member| levels.get(&it.id) < Some(&STORE_ID_LEVEL.into());
-        if let Some(Member { id, .. }) =
-            next.members().iter().filter(must_keep_pins).find(is_too_old)
+        if let Some(Member { id, .. }) = next.members().iter().filter(needs_level).find(is_too_old)
         {
             return Err(format!(
-                "a tag stays in place only if all clusters are at level {STORE_ID_LEVEL}, but {id} is \
-                 not, or does not answer: see kv upgrade status"
+                "this needs all clusters at level {STORE_ID_LEVEL}, but {id} is not, or does not answer: \
+                 see kv upgrade status there"
             )
             .into());
         }

@@ -3,12 +3,13 @@
 //! is known to come from this store.
 
 use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot};
+use raft_core::state_machine::StateMachine;
 
-use super::ShardRequest;
 use super::steps::ClientAccess;
 use crate::admin::map_change::map_refused_failure;
 use crate::request::{Failure, Request};
 use crate::store::Store;
+use crate::store::level::STORE_ID_LEVEL;
 use crate::store::shared::SharedStore;
 use crate::store::store_id::StoreId;
 
@@ -37,7 +38,20 @@ pub enum Verdict {
     Refuse(Failure),
 }
 
-impl Sender<'_> {
+impl<'a> Sender<'a> {
+    /// Reads `NAME`, `NAME@ID` or `@ID`. Programs that know no ids take all of it for the name of another
+    /// map, and so refuse a store that has one.
+    pub fn parse(text: &'a str) -> Sender<'a> {
+        let (name, id) = text.split_once('@').unwrap_or((text, ""));
+        Sender { map_name: Some(name).filter(|it| !it.is_empty()), store_id: StoreId::parse(id) }
+    }
+
+    /// What [`Sender::parse`] reads.
+    pub fn text(self) -> String {
+        let id = self.store_id.map(|id| format!("@{id}"));
+        format!("{}{}", self.map_name.unwrap_or(""), id.unwrap_or_default())
+    }
+
     /// Refuses a sender of another store. The error names both stores.
     pub fn check(self, store: &SharedStore) -> Result<(), String> {
         let Some(ownership) = store.ownership() else { return Ok(()) };
@@ -48,21 +62,22 @@ impl Sender<'_> {
                  clusters work together only with files of one set, and the same --restore-urls."
             ));
         }
-        match self.store_id.zip(StoreId::of(store)) {
-            Some((theirs, ours)) if theirs != ours => Err(format!(
-                "A request is meant for the store {theirs}, but this cluster belongs to the store {ours}."
-            )),
-            _ => Ok(()),
-        }
+        let Some(theirs) = self.store_id else { return Ok(()) };
+        let ours = match StoreId::of(store) {
+            Some(ours) if ours != theirs => format!("the store {ours}"),
+            // All members of a store with an id are at this level.
+            None if store.cluster_level() < STORE_ID_LEVEL => "a store without an id".to_owned(),
+            _ => return Ok(()),
+        };
+        Err(format!(
+            "A request is meant for the store {theirs}, but this cluster belongs to {ours}."
+        ))
     }
 
     /// Whether the verdict needs a store that has applied everything committed. A node that is still
     /// reading its log has no map either.
     pub fn needs_barrier(request: &Request, store: &SharedStore) -> bool {
-        match request {
-            Request::SetMap { .. } => true,
-            _ => !is_report(request) && store.ownership().is_none(),
-        }
+        matches!(request, Request::SetMap { .. }) || store.ownership().is_none()
     }
 
     /// Judges the request of another cluster. `own_name` is that of this cluster, if it has one.
@@ -117,11 +132,15 @@ pub(crate) fn check_new_map(
     map: &ShardMap,
     source: Option<StoreId>,
 ) -> Result<(), String> {
-    let is_own = source.is_some() && source == store.store_id;
-    let may_be_restored = REVISION_BUMP <= store.revision();
-    let Some(old) = store.ownership().filter(|_| !is_own && !may_be_restored) else {
-        return Ok(());
+    let is_trusted = match (source, store.store_id) {
+        (Some(theirs), Some(ours)) if theirs != ours => {
+            return Err(format!("it is that of the store {theirs}, and this is the store {ours}"));
+        }
+        (_, Some(_)) => source.is_some(),
+        // A restored cluster has missed moves, and has no other way to learn of them.
+        (_, None) => REVISION_BUMP <= store.revision(),
     };
+    let Some(old) = store.ownership().filter(|_| !is_trusted) else { return Ok(()) };
     let Ok(Some(new)) = store.check_map(old.cluster(), map.clone()) else { return Ok(()) };
     let count = map.slot_bits().all_slots().filter(|it| is_unexplained(old, &new, *it)).count();
     if count == 0 {
@@ -174,8 +193,4 @@ pub fn lost_data(cluster: &ClusterName) -> String {
 
 pub(super) fn owns_slots(map: &ShardMap, cluster: &ClusterName) -> bool {
     map.members().iter().zip(map.slot_counts()).any(|(it, count)| it.id == *cluster && 0 < count)
-}
-
-fn is_report(request: &Request) -> bool {
-    matches!(request, Request::Shard(it) if matches!(**it, ShardRequest::Report { .. }))
 }

@@ -286,6 +286,15 @@ impl MapSync {
         {
             return self.complain_of(&file, why);
         }
+        // This cluster may have lost its data, which only the others know.
+        let slow = found.iter().find(|(_, it)| matches!(it.report, Err(Absence::Slow(_))));
+        if let (Some((Member { id, .. }, _)), None) = (slow, &in_use) {
+            let why = format!(
+                "{file} is not used until cluster {id} answers, which is slow or has no leader"
+            );
+            self.complaints.push(why);
+            return None;
+        }
         let (map, id, source) = match in_use {
             // A store gets its id only after every member has had the map.
             Some((in_use, Some(_))) if owns_slots(&in_use, &cluster) => {

@@ -73,7 +73,7 @@ pub struct Finding {
 /// Why a cluster gives no report. The text is for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Absence {
-    /// Nothing accepts connections.
+    /// No node takes the request.
     Down(String),
     /// A node is there, but it is slow or has no leader.
     Slow(String),

@@ -109,7 +109,7 @@ impl Store {
         mut map: ShardMap,
     ) -> Result<Option<Ownership>, MapRefused> {
         if self.level < STORE_ID_LEVEL {
-            map.set_pinned_slots(&[]);
+            carp::internal::drop_pins(&mut map);
         }
         let (slots, seed) = (map.slot_bits(), map.seed());
         let count_lost_keys = |is_slot_lost: &[bool]| {

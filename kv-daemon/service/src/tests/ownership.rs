@@ -502,15 +502,16 @@ fn a_lease_is_granted_only_by_the_cluster_of_its_key() {
 #[test]
 fn ids_and_pins_have_no_effect_below_their_level() {
     let (mut pinned, id) = (map_of(&["a", "b"]), Some(StoreId::new(7)));
-    let plain = pinned.clone();
-    pinned.set_pinned_slots(&[carp::Slot(3)]);
+    pinned.pin(b"k", &to_cluster_name("a")).unwrap();
+    let mut plain = pinned.clone();
+    carp::internal::drop_pins(&mut plain);
     for (level, has_effect) in [(STORE_ID_LEVEL - 1, false), (STORE_ID_LEVEL, true)] {
         let [none, with_id, with_pin] =
             [(&plain, None), (&plain, id), (&pinned, None)].map(|(map, id)| {
                 let mut store = SharedStore::new();
                 store.apply(position_at(1), &encode_raise(level));
                 let command = SetMap { cluster: to_cluster_name("a"), map_json: map_json(map, id) };
-                assert_eq!(store.apply(position_at(2), &command.encode()), map_set_reply(1, true));
+                assert_eq!(store.apply(position_at(2), &command.encode()), map_set_reply(2, true));
                 store.view().digest()
             });
         assert_eq!([none != with_id, none != with_pin], [has_effect; 2], "at level {level}");

@@ -95,6 +95,16 @@ impl Store {
         }
     }
 
+    /// A restored cluster loses slots by a map, without a move. Their leases have left with them.
+    pub(super) fn release_leases_left_behind(&mut self, slots: &[Slot]) {
+        if ALL_DEPARTURES_LEVEL <= self.level {
+            let mut slots = BTreeSet::from_iter(slots.iter().copied());
+            let tied_to_others = self.slots_pinned_by_leases(&slots);
+            slots.retain(|it| !tied_to_others.contains_key(it));
+            self.release_leases(&slots);
+        }
+    }
+
     /// Those of `slots` that cannot move together, each with the id of a lease that holds it back.
     pub(super) fn slots_pinned_by_leases(&self, slots: &BTreeSet<Slot>) -> BTreeMap<Slot, u64> {
         let (mut pinned, mut ties) = (BTreeMap::new(), Vec::new());

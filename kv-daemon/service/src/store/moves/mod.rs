@@ -216,6 +216,9 @@ impl Store {
             self.moves.boundaries.add_arrival(&arrived_slots, released_at, self.revision);
         }
         if !departed_slots.is_empty() {
+            if old_ownership.is_some() {
+                self.release_leases_left_behind(&departed_slots);
+            }
             self.revision += 1;
             self.moves.boundaries.add_departure(&departed_slots, self.revision);
         }

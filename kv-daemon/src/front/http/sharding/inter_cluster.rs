@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::ClusterName;
-use warp::http::StatusCode;
+use warp::http::header::HOST;
+use warp::http::{HeaderMap, HeaderName, StatusCode};
 
 use crate::front::cluster_id::sender;
 use crate::front::http::keys::local_details;
@@ -25,9 +26,10 @@ use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::internal::Fault;
 use kv_service::internal::sharding::{Sender, Verdict};
-use kv_service::request::{Answer, Failure, ReadLevel, Request};
+use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
+use raft_core::bootstrap::address::canonical_address;
 use raft_core::state_machine::StateMachine;
 
 /// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
@@ -57,7 +59,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let verdict = judge(context.node, sender(context.headers), &request, deadline).await;
-    let own_name = context.headers.get(&CLUSTER).and_then(|it| ClusterName::new(it.to_str().ok()?));
+    let own_name = name_meant_for(context.node, context.headers);
     let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
             let mut details = ReadDetails::default();
@@ -91,21 +93,33 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     Ok(response)
 }
 
+/// What the sender calls this cluster. `None` if it means one with another name, or at another address.
+fn name_meant_for(node: &KvNode, headers: &HeaderMap) -> Option<ClusterName> {
+    let text = |name: &HeaderName| headers.get(name)?.to_str().ok();
+    let name = ClusterName::new(text(&CLUSTER)?)?;
+    let is_meant = match node.cluster_name() {
+        Some(own) => own == name,
+        None => canonical_address(text(&HOST)?) == canonical_address(&node.me.address),
+    };
+    is_meant.then_some(name)
+}
+
 /// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
 async fn judge(node: &KvNode, sender: Sender<'_>, request: &Request, deadline: Instant) -> Verdict {
+    // A survey tells a cluster that is starting or electing from one that is down.
+    let not_ready = |reason| match matches!(request, Request::Shard(_)) && !request.is_write() {
+        true => Verdict::Refuse(Failure::from_reason(reason)),
+        false => Verdict::Misdirected,
+    };
     let raft = match node.wait_for_raft(deadline).await {
         Ok(raft) => raft,
-        // A survey tells a cluster that is starting from one that is down.
-        Err(reason) if matches!(request, Request::Shard(_)) && !request.is_write() => {
-            return Verdict::Refuse(Failure::from_reason(reason));
-        }
-        Err(_) => return Verdict::Misdirected,
+        Err(reason) => return not_ready(reason),
     };
     if Sender::needs_barrier(request, &raft.store) {
         let time_left = deadline.saturating_duration_since(Instant::now());
         node.wait_for_leader_change(raft, None, time_left.min(LEADER_WAIT_MAX)).await;
         if raft.handle.read_barrier(Some(deadline)).await.is_err() {
-            return Verdict::Misdirected;
+            return not_ready(Reason::NoLeader);
         }
     }
     let (name, is_original) = (node.cluster_name(), node.require_original().is_ok());

@@ -44,6 +44,7 @@ pub(super) struct Cluster {
     pub url: RefCell<Option<String>>,
     /// Until then it has no leader. A new leader starts its tasks anew.
     pub elects_until: Cell<Time>,
+    pub is_cut_off: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
@@ -58,7 +59,8 @@ impl Cluster {
         (access, level): (ClientAccess, u32),
         file: Option<MapFile>,
     ) -> Rc<Cluster> {
-        let (url, elects_until, problems, applied, epoch_at_refusal) = Default::default();
+        let (url, elects_until, is_cut_off, problems, applied, epoch_at_refusal) =
+            Default::default();
         let (store, world) = (SharedStore::new(), Rc::clone(world));
         let cluster = Cluster {
             name,
@@ -67,6 +69,7 @@ impl Cluster {
             file: RefCell::new(file),
             url,
             elects_until,
+            is_cut_off,
             problems,
             applied,
             epoch_at_refusal,
@@ -166,9 +169,14 @@ impl Cluster {
         judge(Sender { map_name, store_id: StoreId::of(&self.store) })
     }
 
+    fn reach(&self, member: &Member) -> Option<Rc<Cluster>> {
+        let is_online = |it: &Cluster| it.is_running() && !it.is_cut_off.get();
+        self.world.at(&member.urls[0]).filter(|it| is_online(it) && is_online(self))
+    }
+
     async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
         self.world.delay().await;
-        let Some(other) = self.world.at(&to.urls[0]).filter(|_| self.is_running()) else {
+        let Some(other) = self.reach(to) else {
             return ForwardResult::NothingSent;
         };
         if Sender::needs_barrier(&request, &other.store) {
@@ -206,7 +214,7 @@ impl Cluster {
     ) -> Finding {
         let other = match member.id == self.name {
             true => Some(Rc::clone(self)),
-            false => self.world.at(&member.urls[0]).filter(|_| self.is_running()),
+            false => self.reach(member),
         };
         let Some(other) = other else { return Finding::absent(Absence::Down("it is down".into())) };
         if let Err(why) = self.as_sender(member, |it| it.check(&other.store)) {

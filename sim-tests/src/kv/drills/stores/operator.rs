@@ -49,7 +49,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     for _ in 0..TURN_COUNT {
         let number = usize::from(world.below(4) == 0);
         let store = &stores[number];
-        match world.below(15) {
+        match world.below(16) {
             0 | 1 => {
                 let [ours, theirs] = stores.each_ref().map(|it| it.any_member().name.clone());
                 let has_both = stores[1].map().member(&ours).is_some();
@@ -63,6 +63,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
             7 => store.add_wrong_cluster(&stores[1 - number]).await?,
             8 => store.start_wrong_cluster().await?,
             9 => store.restart_with_file().await?,
+            10 => store.forget_beside_coordinator().await?,
             _ => store.change_at_random().await,
         }
         if world.below(3) == 0 {
@@ -309,6 +310,28 @@ impl Store {
         Ok(())
     }
 
+    /// A member is forgotten while the coordinator is cut off, which changes the map too.
+    async fn forget_beside_coordinator(&self) -> Checked {
+        self.settle().await?;
+        let (coordinator, mut others) =
+            (self.cluster(&self.map().coordinator().id), self.members());
+        others.retain(|it| it.name != coordinator.name);
+        let [lost, asked, ..] = &others[..] else { return Ok(()) };
+        let mut place = self.lose(std::slice::from_ref(lost)).await.remove(0);
+        let forget = Intent::Change(MapChange::Forget(place.id.clone()));
+        coordinator.is_cut_off.set(true);
+        let weight = Change::Weight(coordinator.name.clone(), 20 + self.world.below(400) as u32);
+        drop(coordinator.change_map(members(weight), &self.first_map, false).await);
+        let result = asked.change_map(forget.clone(), &self.first_map, false).await;
+        result.map_err(|it| format!("{} cannot be forgotten: {it:?}", place.id))?;
+        coordinator.is_cut_off.set(false);
+        drop(coordinator.change_map(forget, &self.first_map, false).await);
+        self.retire_stale_spares().await;
+        self.check_keys().await?;
+        self.start_cluster(place.id, place.urls.remove(0), LEVEL_MAX, false);
+        self.settle().await
+    }
+
     /// A member restarts without its data. The others say so, and it serves none of its keys.
     async fn empty_cluster(&self) -> Checked {
         self.settle().await?;
@@ -323,6 +346,8 @@ impl Store {
         };
         let has_file = is_in_file(&cluster) && others.iter().any(is_in_file);
         let mut place = self.lose(&[cluster]).await.remove(0);
+        let leaderless_until = self.world.now() + Duration::from_millis(self.world.below(2) * 3000);
+        others.iter().for_each(|it| it.elects_until.set(leaderless_until));
         let emptied =
             self.start_cluster(place.id.clone(), place.urls.remove(0), LEVEL_MAX, has_file);
         let names_remedy =
