@@ -139,13 +139,15 @@ impl<A: App> World<A> {
             (_, false) => AddedMark::WrongFolderNoticed,
         };
         let (other_disk, before) = (cover.disk.clone(), files_of(&cover.disk));
+        let is_moved = cover.folder.is_empty() && before.is_empty();
         if is_at_start {
             self.kill(&[machine]);
         }
         disk.mounts().set_cover(Some(cover));
         self.start(machine);
-        // The node may come to change a file before it next checks its directory.
-        if is_at_start || self.rng.coin() {
+        // The node may come to change a file before it next checks its directory. Where nothing is left,
+        // its restart would be a new node.
+        if is_at_start || !is_moved && self.rng.coin() {
             self.write(machine, 2)?;
             self.take_snapshots(&[machine])?;
         }
