@@ -6,10 +6,13 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use carp::ShardMap;
-pub use kv_service::internal::sharding::{COPY_ADVICE, REVISION_BUMP};
+pub use kv_service::internal::sharding::COPY_ADVICE;
 use kv_service::request::Reason;
 use kv_service::sharding::own_urls::Standing;
 use kv_service::store::shared::SharedStore;
+
+/// How much a restore or a recovery adds to all revisions, at least.
+pub const REVISION_BUMP: u64 = kv_service::internal::sharding::REVISION_BUMP;
 
 const ADDRESSES_MAX: usize = 256;
 
