@@ -86,6 +86,8 @@ pub async fn survey(
             }
             ForwardResult::NothingSent if Instant::now() < deadline => break,
             ForwardResult::NothingSent => continue,
+            // A proxy with no node behind it fails at once.
+            ForwardResult::Unanswered if Instant::now() < deadline => continue,
             ForwardResult::Unanswered => {}
         }
         absence = Absence::Slow(no_answer());

@@ -85,6 +85,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("PATCH", "/carp/members/x", "a"),
     ("DELETE", "/carp/members/x", "a"),
     ("GET", "/carp/moves", "r"),
+    ("POST", "/carp/moves", "a"),
     ("POST", "/carp/moves/pause", "a"),
     ("POST", "/carp/moves/resume", "a"),
     ("POST", "/carp/moves/cancel", "a"),

@@ -253,7 +253,7 @@ impl PeerServer {
             // A node that reads its log belongs to the sender's cluster, wherever that has looked for it.
             let hello = (self.inner.make_hello)();
             if hello.state != (NodeState::Formed { cluster }) {
-                check_host(&hello, headers)?;
+                check_host(&hello, cluster, headers)?;
             }
             self.inner.contacts.send_modify(|last| {
                 // Not every request has an address.
@@ -596,12 +596,13 @@ fn is_json(headers: &HeaderMap) -> bool {
 /// record. Its cluster expects a member there, and not here.
 fn check_host(
     Hello { identity: me, .. }: &Hello,
+    cluster: ClusterId,
     headers: &HeaderMap,
 ) -> Result<(), RequestRefused> {
     let host = headers.get(HOST).and_then(|it| it.to_str().ok());
     match host.filter(|it| canonical_address(it) != canonical_address(&me.address)) {
         Some(host) => Err(RequestRefused::peer_mismatch(format!(
-            "the request is meant for {host}, but this is {} of another cluster, at {}",
+            "the request is meant for {host} in cluster {cluster}, but this is {} of another cluster, at {}",
             me.name, me.address
         ))),
         None => Ok(()),

@@ -78,7 +78,7 @@ fn a_map_from_another_cluster_does_not_give_away_keys_that_never_moved() {
     let body = [&crc32fast::hash(&request).to_le_bytes()[..], &request].concat();
     let push = Request::post("/carp/ask", &body).with_headers(&["kv-time-left-ms: 60000"]);
     let answer = String::from_utf8_lossy(&call(&node, &push).body).into_owned();
-    assert!(answer.contains("ignores the shard map of epoch 2"), "{answer}");
+    assert!(answer.contains("the map of epoch 2 gives 8192 slots of a another owner"), "{answer}");
     assert_eq!(call(&node, &Request::get("/cluster/status")).json()["carp_epoch"], 1);
 }
 
