@@ -141,6 +141,7 @@ def check_examples(document, url, other_url, joining_url):
     call("check_leases", body=call("get_map").json())
     call("add_cluster", body={"id": "b", "urls": [other_url]})
     call("get_map", query={"since": 1})
+    call("move_tag", body={"tag": "user:7", "to": "b"})
     call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
     call(
         "join_cluster",
