@@ -50,7 +50,8 @@ fn insist(cluster: &Cluster, request: &Request<'_>) {
 
 /// Adds keys until the data is too large for the disk of node `i`, and writes are refused.
 fn add_keys_until_refused(cluster: &Cluster, i: usize) {
-    let mut key_count = 0;
+    // A further call goes on with new keys, because overwrites would not fill the disk.
+    let mut key_count = metric(cluster, 0, "kv_store_keys");
     wait_until("writes are refused", || {
         let response =
             cluster.call(0, &Request::put(&format!("/kv/big/{key_count}"), &value(key_count)));
