@@ -279,7 +279,7 @@ impl Pool {
     ///
     /// # Errors
     /// The request failed, or no response arrived before `deadline`.
-    pub(crate) async fn open_response_stream(
+    pub async fn open_response_stream(
         &self,
         server: &ServerUrl,
         http_request: &HttpRequest,

@@ -14,8 +14,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::ClusterName;
+use carp::{ClusterName, Member};
+use futures_util::{Stream, StreamExt};
+use http_body_util::BodyExt;
 use hyper::header::{HeaderName, HeaderValue};
+use hyper::http::response::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
@@ -111,7 +114,7 @@ pub fn add_access(headers: &mut HeaderMap, access: ClientAccess) {
 pub struct RemoteClusters {
     pool: Pool,
     /// Limits the requests in progress, because each needs a file descriptor.
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// For each cluster, the index of the URL to try first. It points to the URL that answered
     /// last, and moves on to the next URL after a failure.
     preferred_url_indexes: Mutex<BTreeMap<ClusterName, usize>>,
@@ -123,7 +126,7 @@ impl RemoteClusters {
     /// `tls` holds the certificates for connections between nodes; it is `None` without TLS. All
     /// clusters share one certificate authority.
     pub fn new(tls: Option<Arc<ClientTls>>, requests_max: usize) -> RemoteClusters {
-        let permits = Semaphore::new(requests_max);
+        let permits = Arc::new(Semaphore::new(requests_max));
         RemoteClusters {
             pool: Pool::new(tls, None),
             permits,
@@ -228,6 +231,35 @@ impl RemoteClusters {
             }
         }
         None
+    }
+
+    /// Like [`send_to_any_node`](Self::send_to_any_node), for a response of any length. If all nodes
+    /// fail, the last error that one has reported is returned.
+    pub async fn relay(
+        &self,
+        member: &Member,
+        mut call: HttpRequest,
+        deadline: Instant,
+    ) -> Option<(Parts, impl Stream<Item = hyper::Result<Bytes>> + use<>)> {
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        let permit = timeout_at(deadline.into(), permit).await.ok()?;
+        self.add_sender(&mut call.headers, &member.id);
+        let (urls, mut last) = (self.urls_in_order(&member.id, &member.urls), None);
+        for (tried_count, (position, url)) in urls.iter().enumerate() {
+            // A host that drops packets leaves time for the others.
+            let (now, untried_count) = (Instant::now(), (urls.len() - tried_count) as u32);
+            let until = now + deadline.saturating_duration_since(now) / untried_count;
+            let Ok(response) = self.pool.open_response_stream(url, &call, until).await else {
+                continue;
+            };
+            if !last.insert(response).status().is_server_error() {
+                self.prefer_url(&member.id, *position);
+                break;
+            }
+        }
+        let (head, body) = last?.into_parts();
+        let holds_permit = move |_: &_| _ = &permit;
+        Some((head, body.into_data_stream().inspect(holds_permit)))
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.

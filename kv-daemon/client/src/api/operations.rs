@@ -129,6 +129,7 @@ pub const CHECK_READY: Operation =
 
 pub const GET_STATUS: Operation =
     Operation::new("GET", "get_status", "Show the state of the cluster")
+        .with(&[OF_CLUSTER])
         .returns(&[(200, json::<ClusterReport>())]);
 
 pub const LIST_MEMBERS: Operation = Operation::new("GET", "list_members", "List the members")
@@ -197,16 +198,16 @@ pub const TAKE_SNAPSHOT: Operation = Operation::new("POST", "take_snapshot", "Ta
 
 // Generators drop a response unless they know one of its media types.
 pub const GET_BACKUP: Operation = Operation::new("GET", "get_backup", "Download a backup")
-    .with(&[BACKUP])
+    .with(&[BACKUP, OF_CLUSTER])
     .returns(&[(200, BACKUP_FILE), (200, BYTES)]);
 
 pub const PAUSE_WRITES: Operation =
     Operation::new("POST", "pause_writes", "Hold writes for a moment")
-        .with(&[ROUTING])
+        .with(&[ROUTING, OF_CLUSTER])
         .returns(&[(200, json::<AppendedEntry>())]);
 
 pub const RESUME_WRITES: Operation = Operation::new("DELETE", "resume_writes", "End a pause")
-    .with(&[&[path("index", NUMBER, "the index of the pause")], ROUTING])
+    .with(&[&[path("index", NUMBER, "the index of the pause")], ROUTING, OF_CLUSTER])
     .returns(&[(200, json::<AppendedEntry>())]);
 
 pub const GET_MAP: Operation = Operation::new("GET", "get_map", "Show the shard map")
@@ -232,7 +233,7 @@ pub const GET_SLOT: Operation = Operation::new("GET", "get_slot", "Show the owne
     .returns(&[(200, json::<SlotOwner>())]);
 
 pub const GET_STATS: Operation = Operation::new("GET", "get_stats", "Show what this cluster holds")
-    .with(&[&[query("top", NUMBER, "how many of the largest slots to list")]])
+    .with(&[&[query("top", NUMBER, "how many of the largest slots to list")], OF_CLUSTER])
     .returns(&[(200, json::<ClusterStats>())]);
 
 pub const PLAN_CHANGE: Operation =

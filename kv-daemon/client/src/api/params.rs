@@ -146,6 +146,9 @@ pub const CLUSTER_ID: &[Param] = &[path("id", TEXT, "the name of the cluster")];
 pub const CLUSTER_NAME: &[Param] =
     &[response_header("Carp-Cluster", TEXT, "the name of the cluster that answers")];
 
+pub const OF_CLUSTER: &[Param] =
+    &[query("cluster", TEXT, "the cluster of the shard map that is to answer")];
+
 pub const BACKUP: &[Param] = &[
     header("KV-Backup-Set", TEXT, "a number that all files of one set share"),
     response_header("KV-Paused-At", NUMBER, "the index of the pause during which it was taken"),

@@ -16,6 +16,7 @@ use super::redirect;
 use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param, has_only_basic_headers};
 use super::routes::{self, Permission, Route};
+use super::sharding::relay;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::access::{Access, Role, write_audit_log};
@@ -23,6 +24,7 @@ use crate::front::cluster_id::{self, Refusal};
 use crate::sharding::remote::NOT_IN_MAP;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
+use kv_client::pool::HttpRequest;
 use kv_service::admin::to_sentence;
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
@@ -207,6 +209,12 @@ fn dispatch<'a>(
         access: access.clone(),
         body_stream: body,
     };
+    if let Some(name) = context.params.take_text("cluster")? {
+        let request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
+        if let Some(response) = relay::to_cluster(&context, &name, request)? {
+            return Ok(response);
+        }
+    }
     let writes_key = matches!(*method, Method::PUT | Method::DELETE) && route.path == "/kv/{key}";
     if writes_key
         && redirect::is_requested(&mut context)?

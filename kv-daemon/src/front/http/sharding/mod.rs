@@ -5,10 +5,12 @@
 //! - [`change`] replaces the map, and computes what a change would do.
 //! - [`moves`] changes the members, and controls how slots move between them.
 //! - [`inter_cluster`] answers requests of other clusters.
+//! - [`relay`] passes a request on to the cluster that it names.
 
 pub mod change;
 pub mod inter_cluster;
 pub mod moves;
+pub mod relay;
 pub mod show;
 
 use std::sync::Arc;
