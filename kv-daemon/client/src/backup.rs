@@ -39,7 +39,11 @@ impl Client {
     /// Like [`Client::backup`], for a file that belongs to the set with this number.
     #[doc(hidden)]
     pub async fn backup_in_set(&self, set: Option<u64>) -> Result<BackupStream, Error> {
-        let mut request = HttpRequest::get("/backup");
+        self.backup_from("/backup", set).await
+    }
+
+    async fn backup_from(&self, target: &str, set: Option<u64>) -> Result<BackupStream, Error> {
+        let mut request = HttpRequest::get(target);
         request.headers.extend(set.map(|set| (BACKUP_SET.clone(), set.into())));
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
         // Try only the configured servers. The shard map (the table of which cluster owns which
@@ -80,6 +84,15 @@ impl Client {
         }
         Err(last_error)
     }
+}
+
+/// Like [`Client::backup_in_set`], with the path and query of the request.
+pub async fn backup_from(
+    client: &Client,
+    target: &str,
+    set: Option<u64>,
+) -> Result<BackupStream, Error> {
+    client.backup_from(target, set).await
 }
 
 impl BackupStream {

@@ -334,6 +334,7 @@ impl Client {
 /// change or remove it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::backup::backup_from;
     pub use crate::grpc::coalesced::Coalesced;
     pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
     pub use crate::keys::oldest_revision;

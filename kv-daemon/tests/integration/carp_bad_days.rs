@@ -129,7 +129,8 @@ fn kv_works_through_one_forwarded_port() {
         for (cluster, name) in clusters.iter().zip(NAMES) {
             // Only clusters get through at the URLs in the map.
             let port = cluster.sandbox.reserve_port();
-            inner_ports.push(ForwardedPort::open(port, cluster.ports()[0], "POST /carp/ask"));
+            let is_node = |head: &str| head.contains("/carp/ask") || head.contains("carp-cluster:");
+            inner_ports.push(ForwardedPort::open_for(port, cluster.ports()[0], is_node));
             members
                 .push(Member::new(to_cluster_name(name), vec![format!("http://127.0.0.1:{port}")]));
         }
@@ -153,9 +154,31 @@ fn kv_works_through_one_forwarded_port() {
         assert!(
             run(port, &format!("watch {} --from 1 --count 1", own.unwrap())).text().contains("old")
         );
-        if cluster_count == 1 {
-            run(port, &format!("backup {}", clusters[0].sandbox.path("backup").display()));
-        }
+        let file = clusters[0].sandbox.path("backup").display().to_string();
+        let summary = run(port, &format!("backup {file}")).stderr;
+        assert_eq!(summary.contains("they show one moment"), 1 < cluster_count, "{summary}");
+        let verified = run(port, &format!("--format json backup verify {file}"));
+        let keys_of =
+            |line| serde_json::from_str::<Value>(line).unwrap()["backup"]["keys"].as_u64();
+        assert_eq!(verified.text().lines().map(keys_of).sum::<Option<u64>>(), Some(5));
+        run(port, "carp stats");
+    }
+}
+
+#[test]
+fn a_request_for_a_named_cluster_is_answered_by_no_other() {
+    let mut store = start(3);
+    let port = store.port(0);
+    let get = |target: &str| send_once(port, &Request::get(target)).unwrap();
+    for name in ["a", "b"] {
+        assert_eq!(get(&format!("/carp/stats?cluster={name}")).json()["cluster"], name);
+    }
+    assert_eq!(get("/backup?cluster=x").status, 400);
+    store.clusters[1].kill(0);
+    assert_eq!(get("/backup?cluster=b").status, 503);
+    for other in [0, 2] {
+        let _address = ForwardedPort::open(store.port(1), store.port(other));
+        assert_eq!(get("/backup?cluster=b").json()["type"], "urn:kv:not-in-map");
     }
 }
 

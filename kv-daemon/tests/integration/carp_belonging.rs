@@ -37,7 +37,7 @@ fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
         assert!(map.epoch() < theirs.shard_map().epoch());
 
         ours.clusters[1].kill(0);
-        let address = ForwardedPort::open(port, theirs.port(1), "");
+        let address = ForwardedPort::open(port, theirs.port(1));
         let why = if level == 6 { "may be that of another store" } else { "is not at its address" };
         ours.clusters[0].daemon(0).wait_problem("shard-map", why);
         if level == 7 {
@@ -165,7 +165,7 @@ fn a_call_that_is_meant_for_another_address_changes_nothing() {
         }
         let port = caller.ports()[2];
         wait_until("the port is free", || std::net::TcpListener::bind(("127.0.0.1", port)).is_ok());
-        let address = ForwardedPort::open(port, other.ports()[last], "");
+        let address = ForwardedPort::open(port, other.ports()[last]);
         wait_until("the other cluster has called", || 6 < address.call_count());
         other.start_all();
         wait_until("the node serves", || {
@@ -182,7 +182,7 @@ fn an_empty_cluster_at_the_former_address_of_a_member_serves() {
     for flags in [&["--cluster-name=shop"][..], &[]] {
         let other = Cluster::start(1, flags);
         wait_until("the port is free", || std::net::TcpListener::bind(("127.0.0.1", port)).is_ok());
-        let address = ForwardedPort::open(port, other.ports()[0], "");
+        let address = ForwardedPort::open(port, other.ports()[0]);
         wait_until("the store has called", || 0 < address.call_count());
         store.clusters[0].daemon(0).wait_problem("shard-map", "kv carp forget b");
         assert_eq!(send_once(other.ports()[0], &Request::put("/kv/a", b"1")).unwrap().status, 201);

@@ -79,9 +79,7 @@ async fn try_moment(sources: &[Source]) -> Result<Vec<BegunBackup>, Miss> {
     let pauses = Vec::from_iter(answers.iter().map(|answer| *answer.as_ref().unwrap_or(&None)));
     let streams = match answers.into_iter().find_map(Result::err) {
         Some(miss) => Err(miss),
-        None => try_join_all(sources.iter().map(|it| it.client.backup_in_set(set)))
-            .await
-            .map_err(Miss::Node),
+        None => try_join_all(sources.iter().map(|it| it.backup(set))).await.map_err(Miss::Node),
     };
     join_all(sources.iter().zip(&pauses).filter_map(|(it, index)| Some(resume(it, (*index)?))))
         .await;
@@ -104,8 +102,8 @@ async fn try_moment(sources: &[Source]) -> Result<Vec<BegunBackup>, Miss> {
 
 /// Returns the index of the pause; `None` if the cluster's disk is full, which must not prevent a
 /// backup.
-async fn pause(Source { client, server, .. }: &Source) -> Result<Option<u64>, Miss> {
-    let request = HttpRequest::new(Method::POST, "/backup/pause");
+async fn pause(source @ Source { client, server, .. }: &Source) -> Result<Option<u64>, Miss> {
+    let request = HttpRequest::new(Method::POST, source.target("/backup/pause"));
     let reply = client.request_to_server(server, request).await.map_err(Miss::Node)?;
     let index = serde_json::from_slice::<AppendedEntry>(&reply.body).ok().map(|it| it.index);
     let problem = problem_from_response(&reply);
@@ -119,15 +117,16 @@ async fn pause(Source { client, server, .. }: &Source) -> Result<Option<u64>, Mi
 }
 
 /// If this fails, the leader ends the pause by itself.
-async fn resume(Source { client, server, .. }: &Source, index: u64) {
-    let request = HttpRequest::new(Method::DELETE, format!("/backup/pause/{index}"));
+async fn resume(source @ Source { client, server, .. }: &Source, index: u64) {
+    let request =
+        HttpRequest::new(Method::DELETE, source.target(&format!("/backup/pause/{index}")));
     let _ = client.request_to_server(server, request).await;
 }
 
 impl BegunBackup {
     /// Begins the backup of one cluster, without regard to the others.
     pub async fn alone(source: &Source) -> Result<BegunBackup, Error> {
-        let (cluster, stream) = (source.cluster.clone(), source.client.backup().await?);
+        let (cluster, stream) = (source.cluster.clone(), source.backup(None).await?);
         Ok(BegunBackup { cluster, pause: None, head: Vec::new(), stream })
     }
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
 use kv_client::headers::{CLUSTER, STORE_ID};
+use kv_client::internal::backup_from;
 use kv_client::json::status::ClusterStatus;
-use kv_client::{Client, Error, HttpRequest, ServerUrl, problem_from_response};
+use kv_client::{BackupStream, Client, Error, HttpRequest, ServerUrl, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
 
 use crate::cluster::{get_json, member_url};
@@ -27,11 +28,28 @@ pub struct Source {
     /// A client that asks no other node.
     pub client: Client,
     pub can_pause: bool,
+    /// Whether `server` only passes the requests on to the cluster.
+    is_relayed: bool,
     cluster_id: String,
     /// What the node calls its cluster and its store, if it says so.
     name: Option<String>,
     store_id: Option<String>,
     members: Vec<ServerUrl>,
+}
+
+impl Source {
+    /// The path and query of a request to the cluster.
+    pub fn target(&self, path: &str) -> String {
+        if self.is_relayed { relayed(path, &self.cluster) } else { path.to_owned() }
+    }
+
+    pub async fn backup(&self, set: Option<u64>) -> Result<BackupStream, Error> {
+        backup_from(&self.client, &self.target("/backup"), set).await
+    }
+}
+
+fn relayed(path: &str, cluster: &str) -> String {
+    format!("{path}?cluster={cluster}")
 }
 
 /// What one backup passes on to the next.
@@ -75,9 +93,10 @@ impl Sources {
                     };
                     // The URLs in the map may lead nowhere from here, as behind a forwarded port.
                     let is_member = |it: &Source| may_be_member(it) && it.name.is_some();
-                    self.first_to_answer(session, given.clone(), id, &is_member)
-                        .await
-                        .or(Err(error))
+                    match self.first_to_answer(session, given.clone(), id, &is_member).await {
+                        Err(_) => probe_through(&first, id).await.or(Err(error)),
+                        found => found,
+                    }
                 };
                 let answers = join_all(map.members().iter().map(find)).await;
                 self.answering_shards = answers.iter().flatten().cloned().collect();
@@ -150,9 +169,25 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         server: server.clone(),
         client,
         can_pause: CONTROL_LEVEL <= status.level,
+        is_relayed: false,
         cluster_id: status.cluster.clone(),
         name: map.header(&CLUSTER).map(str::to_owned),
         store_id: map.header(&STORE_ID).map(str::to_owned),
         members: status.members.iter().filter_map(|member| member_url(member).ok()).collect(),
+    })
+}
+
+/// Reaches `cluster` through a node of another one, which checks who answers.
+async fn probe_through(relay: &Source, cluster: &str) -> Result<Source, String> {
+    let target = relayed("/cluster/status", cluster);
+    let status = get_json::<ClusterStatus>(&relay.client, &relay.server, &target).await?;
+    Ok(Source {
+        cluster: cluster.to_owned(),
+        can_pause: CONTROL_LEVEL <= status.level,
+        is_relayed: true,
+        cluster_id: status.cluster.clone(),
+        name: Some(cluster.to_owned()),
+        members: Vec::new(),
+        ..relay.clone()
     })
 }

@@ -16,7 +16,14 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
     let stats_path = format!("/carp/stats?top={}", args.top.max(1));
     let answers = join_all(map.members().iter().map(async |member| {
         let servers = super::server_urls(member);
-        get_json_from_any::<ClusterStats>(&session.client, &servers, &stats_path).await
+        let (client, relayed) = (&session.client, format!("{stats_path}&cluster={}", member.id));
+        match get_json_from_any::<ClusterStats>(client, &servers, &stats_path).await {
+            // The URLs in the map may lead nowhere from here, as behind a forwarded port.
+            Err(why) => {
+                get_json_from_any(client, &client.settings().servers, &relayed).await.or(Err(why))
+            }
+            answer => answer,
+        }
     }))
     .await;
 

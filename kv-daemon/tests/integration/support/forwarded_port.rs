@@ -4,27 +4,32 @@ use std::io;
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::thread::{self, JoinHandle};
 
 pub struct ForwardedPort {
     port: u16,
     call_count: Arc<AtomicUsize>,
+    listener: Option<JoinHandle<()>>,
 }
 
 impl ForwardedPort {
-    /// Passes the connections whose first bytes are `start`, and closes the others.
-    pub fn open(port: u16, target: u16, start: &'static str) -> ForwardedPort {
+    pub fn open(port: u16, target: u16) -> ForwardedPort {
+        ForwardedPort::open_for(port, target, |_| true)
+    }
+
+    /// Passes the connections whose first bytes it `admits`, and closes the others.
+    pub fn open_for(port: u16, target: u16, admits: fn(&str) -> bool) -> ForwardedPort {
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let call_count = Arc::new(AtomicUsize::new(0));
         let counter = Arc::downgrade(&call_count);
-        thread::spawn(move || {
+        let listener = thread::spawn(move || {
             for caller in listener.incoming().map_while(Result::ok) {
                 let Some(count) = counter.upgrade() else { return };
                 count.fetch_add(1, Ordering::Relaxed);
-                thread::spawn(move || pass(caller, target, start));
+                thread::spawn(move || pass(caller, target, admits));
             }
         });
-        ForwardedPort { port, call_count }
+        ForwardedPort { port, call_count, listener: Some(listener) }
     }
 
     pub fn call_count(&self) -> usize {
@@ -36,13 +41,15 @@ impl Drop for ForwardedPort {
     fn drop(&mut self) {
         self.call_count = Arc::default();
         drop(TcpStream::connect(("127.0.0.1", self.port)));
+        // Then the port is free.
+        self.listener.take().map(JoinHandle::join);
     }
 }
 
-fn pass(mut caller: TcpStream, target: u16, start: &str) -> io::Result<()> {
-    let mut head = [0; 64];
+fn pass(mut caller: TcpStream, target: u16, admits: fn(&str) -> bool) -> io::Result<()> {
+    let mut head = [0; 1024];
     let length = caller.peek(&mut head)?;
-    if head[..length].starts_with(start.as_bytes()) {
+    if admits(&String::from_utf8_lossy(&head[..length])) {
         let mut server = TcpStream::connect(("127.0.0.1", target))?;
         let (mut from, mut to) = (server.try_clone()?, caller.try_clone()?);
         thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
