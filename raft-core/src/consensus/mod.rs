@@ -17,6 +17,7 @@
 //! Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls in
 //! `docs/raft.md`.
 
+mod access;
 mod candidate;
 pub mod event;
 mod follower;

@@ -36,8 +36,8 @@ const FREED_ENTRIES_MAX: usize = 512;
 /// resulting effects ([`Raft::take_effects`]), and wakes the node in time ([`Raft::deadline`]).
 #[derive(Debug)]
 pub struct Raft {
-    pub(crate) common: CommonState,
-    pub(crate) role: Role,
+    pub(super) common: CommonState,
+    pub(super) role: Role,
 }
 
 /// The state that a node has in every role.

@@ -69,7 +69,7 @@ impl<S: StateMachine> Replica<S> {
         (healing.retry_at, healing.outdated_snapshot) = (self.now + healing.pause, Some(newest));
         // A snapshot is named by its last entry, so an idle cluster needs one more.
         match self.raft.leader().filter(|_| newest == self.raft.log().last()) {
-            Some(leader) if leader == self.raft.common.config.id => self.append_for_healing(newest),
+            Some(leader) if leader == self.raft.id() => self.append_for_healing(newest),
             Some(leader) if self.shares_acknowledgements() => {
                 self.send_notice(leader, 0, &Notice::WantsEntry(newest));
             }

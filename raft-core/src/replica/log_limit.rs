@@ -110,7 +110,7 @@ impl<S: StateMachine> Replica<S> {
         let limit = &mut self.log_limit;
         // The first is left out, so that one huge command does not make all others fail.
         let first_bytes = limit.waiting.front().map_or(0, |(_, command, _)| command.len() as u64);
-        let bytes_max = limit.bytes_max.unwrap_or(self.raft.common.config.uncommitted_bytes_max);
+        let bytes_max = limit.bytes_max.unwrap_or(self.raft.config().uncommitted_bytes_max);
         if bytes_max / 2 < limit.waiting_bytes - first_bytes
             || self.waiting_max <= limit.waiting.len()
         {
@@ -150,10 +150,10 @@ impl<S: StateMachine> Replica<S> {
     /// A message that is dropped or held back still shows that the leader is alive.
     pub(super) fn note_contact(&mut self, message: &Message) {
         if message.term == self.raft.term()
-            && message.to == self.raft.common.config.id
+            && message.to == self.raft.id()
             && message.from != message.to
         {
-            self.raft.common.now = self.now;
+            self.raft.advance_to(self.now);
             let _ = self.raft.accept_leader(message.from, message.id);
         }
     }
@@ -163,7 +163,7 @@ impl<S: StateMachine> Replica<S> {
         let Some(allowed_bytes) = self.log_limit.allowed_bytes else {
             return self.propose_waiting();
         };
-        let interval_bytes = self.raft.common.config.snapshot_bytes.max(self.state_bytes());
+        let interval_bytes = self.raft.config().snapshot_bytes.max(self.state_bytes());
         let bytes_max = interval_bytes.saturating_mul(2).max(SMALL_LOG_BYTES).min(allowed_bytes);
         self.log_limit.bytes_max = Some(bytes_max);
         if self.log_limit.applied_since.0 != self.applied {
@@ -171,10 +171,12 @@ impl<S: StateMachine> Replica<S> {
         }
         self.propose_waiting();
         while bytes_max < self.log_bytes() {
-            let log = &mut self.raft.common.log;
+            let log = self.raft.log();
             match log.size_between(log.start().index, log.snapshot().position.index) {
                 0 => break,
-                retained => log.discard_before_snapshot(retained.saturating_sub(bytes_max / 8 + 1)),
+                retained => {
+                    self.raft.discard_before_snapshot(retained.saturating_sub(bytes_max / 8 + 1))
+                }
             }
         }
     }
@@ -208,7 +210,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// After about how much of the log a snapshot is due.
     pub(super) fn snapshot_interval_bytes(&self) -> u64 {
-        let interval_bytes = self.raft.common.config.snapshot_bytes.max(self.state_bytes());
+        let interval_bytes = self.raft.config().snapshot_bytes.max(self.state_bytes());
         interval_bytes.min(self.log_limit.bytes_max.map_or(u64::MAX, |it| it / 2))
     }
 

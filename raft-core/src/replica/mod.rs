@@ -224,7 +224,7 @@ impl<S: StateMachine> Replica<S> {
                     return;
                 }
                 self.transfer_request = Some(id);
-                if to == Some(self.raft.common.config.id) {
+                if to == Some(self.raft.id()) {
                     self.hold_the_lead();
                 }
                 // What a leader knows ends with its term.
@@ -466,7 +466,7 @@ impl<S: StateMachine> Replica<S> {
             self.applied
         );
         self.applied = position.index;
-        self.raft.common.log.mark_applied(position.index);
+        self.raft.mark_applied(position.index);
         while let Some((id, is_own_entry)) = self.appended_proposals.take_decided(position) {
             let outcome = if is_own_entry {
                 let reply = reply.take().expect("only one proposal waits for a command's reply");

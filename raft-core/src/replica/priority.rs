@@ -83,7 +83,7 @@ impl<S: StateMachine> Replica<S> {
     pub(super) fn tend_priority(&mut self) {
         let Some(priority) = self.priorities.own else { return };
         let (now, term, priorities) = (self.now, self.raft.term(), &mut self.priorities);
-        let Some(leader) = self.raft.leader().filter(|it| *it != self.raft.common.config.id) else {
+        let Some(leader) = self.raft.leader().filter(|it| *it != self.raft.id()) else {
             priorities.fit_since = None;
             return;
         };
@@ -131,7 +131,7 @@ impl<S: StateMachine> Replica<S> {
     pub(super) fn receive_signal(&mut self, message: &Message) {
         let data = message.body.value_message().map_or(&[][..], |data| &data[1..]);
         let Ok(signal) = decode_value(data, "a signal") else {
-            return self.raft.common.drop_message(message, "it is malformed");
+            return self.raft.drop_message(message, "it is malformed");
         };
         if self.raft.term() != message.term {
             return;
@@ -168,13 +168,13 @@ impl<S: StateMachine> Replica<S> {
         if Some(priority) <= *own || !has_settled || is_held || membership.is_joint() {
             return;
         }
-        self.raft.common.now = now;
+        self.raft.advance_to(now);
         if !self.raft.is_silent_follower(from)
             && self.raft.start_transfer(Some(from), false).is_ok()
         {
             candidate.attempt_count = (candidate.attempt_count + 1).min(DOUBLINGS_MAX);
             candidate.attempted_at = Some(now);
-            self.raft.common.note_important_decision(|_| format!("{from} has priority {priority}"));
+            self.raft.note_important_decision(format!("{from} has priority {priority}"));
             self.rollback.share_at = now;
         }
     }
@@ -182,9 +182,9 @@ impl<S: StateMachine> Replica<S> {
     fn wants_the_lead(&self) -> bool {
         let is_full =
             !self.disk_has_room || self.disk_usage().is_some_and(|it| it.report().is_full());
-        let is_restoring = self.is_restoring() || self.raft.common.snapshots.is_installing();
+        let is_restoring = self.is_restoring() || self.raft.is_installing();
         Some(0) < self.priorities.own
-            && self.raft.log().membership().is_voter(self.raft.common.config.id)
+            && self.raft.log().membership().is_voter(self.raft.id())
             && !(is_full || is_restoring || self.is_damaged() || self.priorities.is_stopping)
     }
 

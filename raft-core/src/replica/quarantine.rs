@@ -30,7 +30,7 @@ impl Quarantine {
         from: NodeId,
         log: Option<(LogPosition, Vec<NodeId>)>,
     ) -> bool {
-        let (me, own) = (raft.common.config.id, raft.log());
+        let (me, own) = (raft.id(), raft.log());
         let has_kept_up =
             log.as_ref().is_some_and(|(last, voters)| own.last() <= *last && voters.contains(&me));
         if self.has_lost_table && own.membership().is_voter(me) && !has_kept_up {
@@ -46,7 +46,7 @@ impl Quarantine {
 
     /// Sets the end if a leader or a quorum has answered. This node makes no quorum with a suspect.
     pub fn count(&mut self, now: Time, raft: &Raft, answered: &BTreeSet<NodeId>, has_leader: bool) {
-        let config = &raft.common.config;
+        let config = raft.config();
         let has_enough = |voters: &[NodeId]| {
             let present = || voters.iter().filter(|id| answered.contains(id));
             let has_suspect = present().any(|id| self.suspects.contains(id));

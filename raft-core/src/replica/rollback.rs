@@ -68,7 +68,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     pub(crate) fn begin_guard(&mut self, stored: Option<Acknowledged>, has_lost_table: bool) {
-        let (me, last) = (self.raft.common.config.id, self.raft.log().last());
+        let (me, last) = (self.raft.id(), self.raft.log().last());
         let (may_ask, table) = (stored.is_some() || has_lost_table, stored.unwrap_or_default());
         let own = table.of(me);
         self.rollback = RollbackGuard {
@@ -76,7 +76,7 @@ impl<S: StateMachine> Replica<S> {
             is_unstored: has_lost_table,
             may_ask,
             replays_until: Some(last.index),
-            question_id: self.raft.common.last_request_id,
+            question_id: self.raft.last_request_id(),
             ask_at: self.now,
             quarantine: may_ask.then(|| Quarantine::begin(&self.raft, has_lost_table)),
             ..RollbackGuard::default()
@@ -106,13 +106,13 @@ impl<S: StateMachine> Replica<S> {
 
     /// Any other node in quarantine only asks for pre-votes, and takes no answer.
     pub(super) fn must_not_elect_itself(&self) -> bool {
-        self.is_in_quarantine() && self.raft.common.is_only_voter()
+        self.is_in_quarantine() && self.raft.is_only_voter()
     }
 
     /// Whether Raft may see this message.
     pub(super) fn passes_rollback_guard(&mut self, message: &Message) -> bool {
         let Message { from, to, term, ref body, .. } = *message;
-        if to != self.raft.common.config.id || from == to {
+        if to != self.raft.id() || from == to {
             return true;
         }
         if let Body::Heartbeat { commit_up_to, .. } = *body {
@@ -134,7 +134,7 @@ impl<S: StateMachine> Replica<S> {
             _ => body.is_from_leader() && term < self.raft.term(),
         };
         if !is_refused && self.avoids(from) {
-            self.raft.common.drop_message(message, "its sender has not vouched for this disk");
+            self.raft.drop_message(message, "its sender has not vouched for this disk");
             return false;
         }
         true
@@ -169,7 +169,7 @@ impl<S: StateMachine> Replica<S> {
             Notice::Table { acknowledged, is_leader, log } => {
                 self.check_not_behind(from, acknowledged.of(me));
                 // A sole voter has all that its learners have committed.
-                if self.raft.common.is_only_voter() && self.raft.log().membership().contains(from) {
+                if self.raft.is_only_voter() && self.raft.log().membership().contains(from) {
                     self.check_not_behind(from, acknowledged.of(from));
                 }
                 let is_rival = is_leader && self.is_rival(from, term);
@@ -209,7 +209,7 @@ impl<S: StateMachine> Replica<S> {
         guard.replays_until.take_if(|last| self.raft.log().last().index.min(*last) <= self.applied);
         guard.quarantine.take_if(|it| it.ends_at <= now);
         if guard.ask_at <= now {
-            guard.ask_at = now + self.raft.common.config.election_timeout_min / 4;
+            guard.ask_at = now + self.raft.config().election_timeout_min / 4;
             guard.asked.clear();
             if self.is_in_quarantine() {
                 self.other_members().into_iter().for_each(|member| self.ask(member));
@@ -220,7 +220,7 @@ impl<S: StateMachine> Replica<S> {
         if now < self.rollback.share_at {
             return;
         }
-        self.rollback.share_at = now + self.raft.common.config.heartbeat_interval;
+        self.rollback.share_at = now + self.raft.config().heartbeat_interval;
         if !self.sample_acknowledged() {
             return;
         }
@@ -239,7 +239,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     pub(super) fn send_beside_raft(&mut self, to: NodeId, id: u64, body: Body) {
-        let (from, term) = (self.raft.common.config.id, self.raft.term());
+        let (from, term) = (self.raft.id(), self.raft.term());
         self.rollback.notices.push(Message { from, to, term, id, body });
     }
 
@@ -247,13 +247,13 @@ impl<S: StateMachine> Replica<S> {
     fn is_rival(&self, peer: NodeId, term: Term) -> bool {
         match term == self.raft.term() {
             true => self.raft.leader().is_some_and(|leader| leader != peer),
-            false => self.raft.term() < term && self.raft.common.is_only_voter(),
+            false => self.raft.term() < term && self.raft.is_only_voter(),
         }
     }
 
     fn avoids(&self, peer: NodeId) -> bool {
         let guard = &self.rollback;
-        self.raft.common.is_only_voter()
+        self.raft.is_only_voter()
             && (guard.may_ask || guard.replays_until.is_some())
             && !guard.answered.contains(&peer)
     }
@@ -280,7 +280,7 @@ impl<S: StateMachine> Replica<S> {
 
     fn other_members(&self) -> Vec<NodeId> {
         let members = self.raft.log().membership().members().map(|(id, _)| id);
-        members.filter(|id| *id != self.raft.common.config.id).collect()
+        members.filter(|id| *id != self.raft.id()).collect()
     }
 
     fn share_table(&mut self) {
@@ -299,11 +299,11 @@ impl<S: StateMachine> Replica<S> {
 
     /// Returns whether this node leads, and shares a table.
     fn sample_acknowledged(&mut self) -> bool {
-        let (guard, raft, me) = (&mut self.rollback, &self.raft, self.raft.common.config.id);
+        let (guard, raft, me) = (&mut self.rollback, &self.raft, self.raft.id());
         let term = raft.term_if_ready_leader().filter(|_| guard.may_ask);
         let (Some(table), Some(term)) = (&mut guard.table, term) else { return false };
         // What a sole voter commits may be made up, and must not hide the evidence against it.
-        let is_recorded = |(id, _): &(NodeId, Index)| *id != me || !raft.common.is_only_voter();
+        let is_recorded = |(id, _): &(NodeId, Index)| *id != me || !raft.is_only_voter();
         for (id, durable) in raft.durable_indexes().filter(is_recorded) {
             // What is not committed may rightly be truncated.
             let index = durable.min(raft.log().committed());
@@ -315,8 +315,8 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn as_sole_voter(&self) -> Option<SoleVoter> {
-        let (id, since) = (self.raft.common.config.id, self.raft.log().membership_position());
-        let table = self.rollback.table.as_ref().filter(|_| self.raft.common.is_only_voter())?;
+        let (id, since) = (self.raft.id(), self.raft.log().membership_position());
+        let table = self.rollback.table.as_ref().filter(|_| self.raft.is_only_voter())?;
         Some(SoleVoter { id, since, acknowledged: table.of(id) })
     }
 

@@ -70,7 +70,7 @@ impl<S: StateMachine> Replica<S> {
     /// Makes the replica keep within its disk. `gauge` comes from its log writer.
     #[doc(hidden)]
     pub fn watch_space(&mut self, gauge: SpaceGauge) {
-        let interval_bytes = self.raft.common.config.snapshot_bytes.min(COUNTED_BYTES_MAX);
+        let interval_bytes = self.raft.config().snapshot_bytes.min(COUNTED_BYTES_MAX);
         self.space.demand.snapshot_interval_bytes = interval_bytes;
         self.space.demand.state_bytes = self.raft.log().snapshot().body_bytes;
         self.space.gauge = Some(gauge);
@@ -208,7 +208,7 @@ impl<S: StateMachine> Replica<S> {
         if fits || (message.term, Some(message.from)) != (self.raft.term(), self.raft.leader()) {
             return true;
         }
-        self.raft.common.now = self.now;
+        self.raft.advance_to(self.now);
         let _ = self.raft.accept_leader(message.from, message.id);
         false
     }
@@ -221,7 +221,7 @@ impl<S: StateMachine> Replica<S> {
         // The leader sends the entry again and has not committed it: it cannot do without us.
         let is_needed = self.space.refused == Some(first.position)
             && leader_commit < first.index()
-            && self.raft.log().membership().is_voter(self.raft.common.config.id);
+            && self.raft.log().membership().is_voter(self.raft.id());
         let priority_min =
             if is_needed { SpacePriority::FreesSpace } else { SpacePriority::Ordinary };
         let (unwritten_bytes, mut bytes, mut kept_count) = (self.unwritten_bytes(), 0, held_count);

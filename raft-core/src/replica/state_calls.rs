@@ -159,7 +159,7 @@ impl<S: StateMachine> Replica<S> {
     /// The last entry that the state may apply now.
     pub(super) fn applicable(&self) -> Index {
         let log = self.raft.log();
-        if self.raft.common.snapshots.is_restoring() {
+        if self.raft.is_restoring() {
             self.applied
         } else if self.is_state_kept {
             // Otherwise a crash could leave the state ahead of the log.
@@ -170,7 +170,7 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn copy_applicable(&self, entries: &mut Vec<Entry>) {
-        let (log, bytes_max) = (self.raft.log(), self.raft.common.config.apply_bytes_max);
+        let (log, bytes_max) = (self.raft.log(), self.raft.config().apply_bytes_max);
         log.copy_entries(self.applied.next(), self.applicable(), bytes_max, entries);
     }
 
@@ -198,7 +198,7 @@ impl<S: StateMachine> Replica<S> {
         if self.deferred.is_none() {
             return false;
         }
-        let (log, config) = (self.raft.log(), &self.raft.common.config);
+        let (log, config) = (self.raft.log(), self.raft.config());
         let exceeds = |first, bytes: u64| {
             bytes.saturating_add(config.uncommitted_bytes_max) < self.bytes_between(first, last)
         };
@@ -225,7 +225,7 @@ impl<S: StateMachine> Replica<S> {
 
     /// Called in each pass.
     pub(super) fn check_state(&mut self) {
-        let id = self.raft.common.config.id;
+        let id = self.raft.id();
         let has_backlog = self.has_backlog(self.raft.log().committed());
         let Some(calls) = &mut self.deferred else {
             return self.end_if_failed(self.state().failure().cloned());
@@ -241,7 +241,7 @@ impl<S: StateMachine> Replica<S> {
         if calls.hand_over_at.replace(self.now + HAND_OVER_INTERVAL).is_none() {
             log::warn!("the state machine of {id} has not returned for {STALL_TIMEOUT:?}");
         }
-        self.raft.common.now = self.now;
+        self.raft.advance_to(self.now);
         self.raft.hand_over_to_better_state();
     }
 
@@ -304,7 +304,7 @@ impl<S: StateMachine> Replica<S> {
     /// Does nothing if too many commands wait for their priority.
     pub(super) fn ask_priority(&mut self, command: &Bytes) {
         let Some(calls) = &mut self.deferred else { return };
-        if calls.unclassified_bytes <= self.raft.common.config.append_bytes_max
+        if calls.unclassified_bytes <= self.raft.config().append_bytes_max
             && !calls.priorities.contains_key(&hash(command))
         {
             calls.priorities.insert(hash(command), None);

@@ -86,7 +86,7 @@ impl Values {
             let is_due = is_short || since + SNAPSHOT_WAIT <= now;
             let unpacked_bytes = table.counts.unpacked_bytes - table.due_bytes;
             let is_outdated = is_due && wasteful.contains(&newest)
-                || raft.common.config.snapshot_bytes.max(state_bytes) < unpacked_bytes;
+                || raft.config().snapshot_bytes.max(state_bytes) < unpacked_bytes;
             collector.outdated_snapshot = is_outdated.then_some(newest);
             let (tried_for, retry_at) = collector.fallback_retry;
             drops_fallback = is_due

@@ -88,7 +88,7 @@ impl Values {
         let fetched_bytes = table.counts.fetched_bytes;
         drop(table);
 
-        let (peers, config) = (self.peers(raft), &raft.common.config);
+        let (peers, config) = (self.peers(raft), raft.config());
         let urgent = batch(urgent.iter(), u64::MAX);
         if !urgent.is_empty() {
             peers.iter().for_each(|peer| _ = self.request(raft, *peer, urgent.clone()));
@@ -123,7 +123,7 @@ impl Values {
     /// Sends the next requests. Returns `false` if the round is over.
     fn continue_round(&mut self, now: Time, raft: &Raft, round: &mut Round) -> bool {
         while round.in_flight.len() + self.accepting_count < REQUESTS_IN_FLIGHT_MAX {
-            let bytes_max = raft.common.config.chunk_bytes;
+            let bytes_max = raft.config().chunk_bytes;
             let ids = batch(self.store.table().wanted.range(after(round.last_asked)), bytes_max);
             let Some(last) = ids.last() else { break };
             (round.last_asked, round.silent_since) = (Some(*last), now);
@@ -161,7 +161,7 @@ impl Values {
         let members = membership.chain([raft.log().membership()]).flat_map(|it| it.members());
         let mut peers = Vec::new();
         for id in raft.leader().into_iter().chain(members.map(|(id, _)| id)) {
-            if id != raft.common.config.id && !peers.contains(&id) {
+            if id != raft.id() && !peers.contains(&id) {
                 peers.push(id);
             }
         }
@@ -171,7 +171,7 @@ impl Values {
     fn request(&mut self, raft: &Raft, to: NodeId, ids: Vec<ValueId>) -> u64 {
         self.fetcher.last_request_id += 1;
         let (id, body) = (self.fetcher.last_request_id, ValueMessage::Request(ids).encode());
-        self.send.push(Message { from: raft.common.config.id, to, term: raft.term(), id, body });
+        self.send.push(Message { from: raft.id(), to, term: raft.term(), id, body });
         id
     }
 }

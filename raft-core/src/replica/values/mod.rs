@@ -79,7 +79,7 @@ impl<S: StateMachine> Replica<S> {
 
     pub(super) fn receive(&mut self, mut message: Message) {
         if let Some(data) = message.body.value_message() {
-            let is_for_us = message.to == self.raft.common.config.id && message.from != message.to;
+            let is_for_us = message.to == self.raft.id() && message.from != message.to;
             if is_for_us && let Some(Ok(notice)) = Notice::decode(data) {
                 return self.receive_notice(&message, notice);
             }
@@ -90,7 +90,7 @@ impl<S: StateMachine> Replica<S> {
                 (Some(values), Ok(contents)) if is_for_us => {
                     values.receive(self.now, message, contents);
                 }
-                _ => self.raft.common.drop_message(&message, "it is malformed, or not for us"),
+                _ => self.raft.drop_message(&message, "it is malformed, or not for us"),
             }
             return;
         }
