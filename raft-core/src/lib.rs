@@ -127,6 +127,7 @@ pub mod proposals;
 #[doc(hidden)]
 pub mod repair;
 pub mod replica;
+mod side_message;
 #[doc(hidden)]
 pub mod space;
 pub mod state_machine;

@@ -26,6 +26,7 @@ const LAYERS: [Layers; 3] = [
             ("bootstrap", 1),
             ("level", 1),
             ("message", 1),
+            ("side_message", 1),
             ("write", 1),
             ("config", 1),
             ("codec", 1),
@@ -113,7 +114,7 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 28] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 29] = [
     ("raft-core/src/integrity", NONDETERMINISTIC_NAMES),
     ("raft-core/src/repair", NONDETERMINISTIC_NAMES),
     ("raft-core/src/cluster", NONDETERMINISTIC_NAMES),
@@ -121,6 +122,7 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 28] = [
     ("raft-core/src/membership", NONDETERMINISTIC_NAMES),
     ("raft-core/src/buffer", NONDETERMINISTIC_NAMES),
     ("raft-core/src/message", NONDETERMINISTIC_NAMES),
+    ("raft-core/src/side_message", NONDETERMINISTIC_NAMES),
     ("raft-core/src/write", NONDETERMINISTIC_NAMES),
     ("raft-core/src/config", NONDETERMINISTIC_NAMES),
     ("raft-core/src/codec", NONDETERMINISTIC_NAMES),

@@ -8,11 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{decode_value, encode_value};
 use crate::membership::MEMBERS_MAX;
 use crate::message::Body;
+use crate::side_message::NOTICE;
 use crate::state_machine::Malformed;
 use crate::types::{Index, LogPosition, NodeId, Term};
-
-/// The first byte of a notice. It travels like a value message, which begins with 1 or 2.
-const NOTICE: u8 = 3;
 
 /// For each member, the highest committed index that it has acknowledged, and the highest term in
 /// which it has acknowledged that index. A disk never falls below either.

@@ -9,11 +9,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::Replica;
-use crate::codec::{decode_value, encode_value};
 use crate::message::{Body, Message};
+use crate::side_message::{SideMessage, Signal};
 use crate::state_machine::StateMachine;
 use crate::types::{Index, NodeId, Term, Time};
 
@@ -26,20 +24,6 @@ const DOUBLINGS_MAX: u32 = 7;
 const ATTEMPTS_LIFETIME: Duration = Duration::from_secs(3600);
 /// How long a leader that an operator has chosen ignores offers.
 const HOLD_TIME: Duration = Duration::from_secs(600);
-
-/// The first byte of a [`Signal`]. It travels like a value message or a notice, which begin with 1 to 3.
-const SIGNAL: u8 = 4;
-
-#[derive(Clone, Copy, Serialize, Deserialize)]
-enum Signal {
-    Offer { priority: u32, fit_ms: u64 },
-    Hold,
-}
-
-/// Whether this message is about priorities. Version 0.2.0 and earlier ones cannot read it.
-pub fn is_priority_signal(body: &Body) -> bool {
-    body.value_message().is_some_and(|data| data.starts_with(&[SIGNAL]))
-}
 
 #[derive(Default)]
 pub(super) struct Priorities {
@@ -128,11 +112,7 @@ impl<S: StateMachine> Replica<S> {
         self.priorities.hold = Some((self.raft.term(), self.now + HOLD_TIME));
     }
 
-    pub(super) fn receive_signal(&mut self, message: &Message) {
-        let data = message.body.value_message().map_or(&[][..], |data| &data[1..]);
-        let Ok(signal) = decode_value(data, "a signal") else {
-            return self.raft.drop_message(message, "it is malformed");
-        };
+    pub(super) fn receive_signal(&mut self, message: &Message, signal: Signal) {
         if self.raft.term() != message.term {
             return;
         }
@@ -189,10 +169,6 @@ impl<S: StateMachine> Replica<S> {
     }
 
     fn send_signal(&mut self, to: NodeId, signal: Signal) {
-        self.send_beside_raft(
-            to,
-            0,
-            Body::of_value_message(encode_value(&(SIGNAL, signal)).freeze()),
-        );
+        self.send_beside_raft(to, 0, SideMessage::Priority(signal).encode());
     }
 }

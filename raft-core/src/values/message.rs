@@ -9,10 +9,8 @@ use bytes::{Buf, Bytes};
 
 use super::{VALUE_BYTES_MAX, ValueId};
 use crate::message::Body;
+use crate::side_message::{VALUE_ANSWER, VALUE_REQUEST};
 use crate::state_machine::Malformed;
-
-const REQUEST: u8 = 1;
-const ANSWER: u8 = 2;
 
 /// A request for values, or its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,12 +34,12 @@ impl ValueMessage {
         let mut data = Vec::new();
         match self {
             ValueMessage::Request(ids) => {
-                data.push(REQUEST);
+                data.push(VALUE_REQUEST);
                 ids.iter().for_each(|id| data.extend_from_slice(id.as_bytes()));
             }
             ValueMessage::Answer(values) => {
                 data.reserve(1 + values.iter().map(|value| 4 + value.len()).sum::<usize>());
-                data.push(ANSWER);
+                data.push(VALUE_ANSWER);
                 for value in values {
                     data.extend_from_slice(&(value.len() as u32).to_le_bytes());
                     data.extend_from_slice(value);
@@ -61,12 +59,12 @@ impl ValueMessage {
     fn parse(mut data: Bytes) -> Option<ValueMessage> {
         let fits = |count, bytes| count <= Self::VALUES_MAX && bytes <= VALUE_BYTES_MAX as u64;
         match data.try_get_u8().ok()? {
-            REQUEST if data.len().is_multiple_of(ValueId::BYTES) => {
+            VALUE_REQUEST if data.len().is_multiple_of(ValueId::BYTES) => {
                 let ids = ValueId::list(&data);
                 fits(ids.len(), ids.clone().map(|id| id.length() as u64).sum())
                     .then(|| ValueMessage::Request(ids.collect()))
             }
-            ANSWER => {
+            VALUE_ANSWER => {
                 let (mut values, mut bytes) = (Vec::new(), 0);
                 while !data.is_empty() {
                     let length = data.try_get_u32_le().ok()? as usize;

@@ -19,9 +19,9 @@ use self::fetch::Fetcher;
 use self::transfer::Transfers;
 use super::Replica;
 use crate::consensus::Raft;
-use crate::integrity::Notice;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
+use crate::side_message::SideMessage;
 use crate::state_machine::StateMachine;
 use crate::types::{LogPosition, Time};
 use crate::value_job::{Report, Task, ValueJob};
@@ -80,19 +80,14 @@ impl<S: StateMachine> Replica<S> {
     pub(super) fn receive(&mut self, mut message: Message) {
         if let Some(data) = message.body.value_message() {
             let is_for_us = message.to == self.raft.id() && message.from != message.to;
-            if is_for_us && let Some(Ok(notice)) = Notice::decode(data) {
-                return self.receive_notice(&message, notice);
-            }
-            if is_for_us && super::priority::is_priority_signal(&message.body) {
-                return self.receive_signal(&message);
-            }
-            match (&mut self.values, ValueMessage::decode(data)) {
-                (Some(values), Ok(contents)) if is_for_us => {
+            return match (SideMessage::decode(data).ok().filter(|_| is_for_us), &mut self.values) {
+                (Some(SideMessage::Notice(notice)), _) => self.receive_notice(&message, notice),
+                (Some(SideMessage::Priority(signal)), _) => self.receive_signal(&message, signal),
+                (Some(SideMessage::Values(contents)), Some(values)) => {
                     values.receive(self.now, message, contents);
                 }
                 _ => self.raft.drop_message(&message, "it is malformed, or not for us"),
-            }
-            return;
+            };
         }
         if !self.passes_rollback_guard(&message) || !self.fit_message(&mut message) {
             return;
