@@ -5,7 +5,7 @@
 //! | damage in a running node | `storage/scrub.rs` | `replica/healing.rs` |
 //! | a deleted file | `storage/presence.rs` | `replica/healing.rs` |
 //! | damage at a start | `storage/recovery.rs` | `repair/` |
-//! | an old copy of the disk | `replica/rollback.rs` | a new node |
+//! | an old copy of the disk | `replica/old_copy/` | a new node |
 
 mod acknowledged;
 mod evidence;

@@ -32,7 +32,7 @@ impl<S: StateMachine> Replica<S> {
         (confirmation, command): (&Confirmation, Bytes),
         deadline: Time,
     ) {
-        if !confirmation.covers(self.raft.log().membership()) {
+        if !confirmation.covers(self.cx.raft.log().membership()) {
             let refused = Outcome::Refused(ProposalRefusal::Busy);
             return self.work.proposal_outcomes.push((id, refused));
         }
@@ -51,18 +51,18 @@ impl<S: StateMachine> Replica<S> {
         (change, report): (MembershipChange, LevelReport),
         deadline: Time,
     ) {
-        self.now = self.now.max(now);
+        self.cx.advance_to(now);
         let adds_node = matches!(
             change,
-            MembershipChange::Add { id, .. } if !self.raft.log().membership().contains(id)
+            MembershipChange::Add { id, .. } if !self.cx.raft.log().membership().contains(id)
         );
         let refusal = if self.has_ended() {
             MembershipRefusal::Stopped
         } else if adds_node && report.prepared() < self.prepared_level {
             MembershipRefusal::NotReady
         } else {
-            self.membership_changes.insert(id, deadline);
-            return self.raft.step(self.now, Event::ChangeMembership { id, change });
+            self.requests.membership_changes.insert(id, deadline);
+            return self.cx.raft.step(self.cx.now, Event::ChangeMembership { id, change });
         };
         self.work.membership_results.push((id, Err(MembershipFailure::Refused(refusal))));
     }

@@ -9,10 +9,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Replica;
+use super::context::Context;
 use crate::message::{Body, Message};
 use crate::side_message::{SideMessage, Signal};
-use crate::state_machine::StateMachine;
 use crate::types::{Index, NodeId, Term, Time};
 
 const SEND_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,85 +51,96 @@ struct Candidate {
     attempted_at: Option<Time>,
 }
 
-impl<S: StateMachine> Replica<S> {
-    /// See [`Handle::set_leader_priority`](crate::node::Handle::set_leader_priority).
-    pub fn set_leader_priority(&mut self, priority: u32) {
-        self.priorities.own = Some(priority);
+impl Priorities {
+    pub fn set_own(&mut self, priority: u32) {
+        self.own = Some(priority);
     }
 
     /// From now on this node does not want the lead, and a transfer is not an operator's choice.
-    pub(crate) fn announce_stop(&mut self) {
-        self.priorities.is_stopping = true;
+    pub fn announce_stop(&mut self) {
+        self.is_stopping = true;
     }
 
-    /// Sends the offer and the request to hold, if they are due. Heartbeats cause enough passes.
-    pub(super) fn tend_priority(&mut self) {
-        let Some(priority) = self.priorities.own else { return };
-        let (now, term, priorities) = (self.now, self.raft.term(), &mut self.priorities);
-        let Some(leader) = self.raft.leader().filter(|it| *it != self.raft.id()) else {
-            priorities.fit_since = None;
-            return;
+    /// The leader, if it is time to [`signal`](Self::signal). Heartbeats cause enough passes.
+    pub fn due_leader(&mut self, cx: &Context) -> Option<NodeId> {
+        self.own?;
+        let Some(leader) = cx.raft.leader().filter(|it| *it != cx.raft.id()) else {
+            self.fit_since = None;
+            return None;
         };
-        if now < priorities.send_at {
-            return;
+        (self.send_at <= cx.now).then_some(leader)
+    }
+
+    /// Sends the offer and the request to hold, where they apply.
+    pub fn signal(&mut self, cx: &mut Context, leader: NodeId, is_healthy: bool) {
+        let (now, term) = (cx.now, cx.raft.term());
+        self.send_at = now + SEND_INTERVAL;
+        let is_caught_up = self.commit_to_reach <= cx.applied.min(cx.raft.log().durable());
+        self.commit_to_reach = cx.raft.leader_commit();
+        if self.hold_to_send.is_some_and(|(of, until)| of == term && now < until) {
+            cx.send(leader, 0, SideMessage::Priority(Signal::Hold));
         }
-        priorities.send_at = now + SEND_INTERVAL;
-        let reached = self.applied.min(self.raft.log().durable());
-        let is_caught_up = priorities.commit_to_reach <= reached;
-        priorities.commit_to_reach = self.raft.leader_commit();
-        if priorities.hold_to_send.is_some_and(|(of, until)| of == term && now < until) {
-            self.send_signal(leader, Signal::Hold);
-        }
-        let earlier = self.priorities.fit_since.take().filter(|(of, _)| *of == term);
-        if is_caught_up && self.wants_the_lead() {
-            let (_, since) = *self.priorities.fit_since.insert(earlier.unwrap_or((term, now)));
-            self.priorities.offered_until = now + SETTLE_TIME;
-            let fit_ms = now.since(since).as_millis() as u64;
-            self.send_signal(leader, Signal::Offer { priority, fit_ms });
+        let earlier = self.fit_since.take().filter(|(of, _)| *of == term);
+        if is_caught_up && is_healthy && self.wants_the_lead(cx) {
+            let (_, since) = *self.fit_since.insert(earlier.unwrap_or((term, now)));
+            self.offered_until = now + SETTLE_TIME;
+            let (priority, fit_ms) = (self.own.unwrap_or(0), now.since(since).as_millis() as u64);
+            cx.send(leader, 0, SideMessage::Priority(Signal::Offer { priority, fit_ms }));
         }
     }
 
     /// Whether this message hands over the lead for an offer that is no longer true.
-    pub(super) fn answers_outdated_offer(&self, message: &Message) -> bool {
+    pub fn answers_outdated_offer(
+        &self,
+        cx: &Context,
+        message: &Message,
+        is_healthy: impl FnOnce() -> bool,
+    ) -> bool {
         matches!(message.body, Body::TimeoutNow { .. })
-            && message.term == self.raft.term()
-            && self.now < self.priorities.offered_until
-            && !self.wants_the_lead()
+            && message.term == cx.raft.term()
+            && cx.now < self.offered_until
+            && !(self.wants_the_lead(cx) && is_healthy())
     }
 
-    /// A transfer that was requested has succeeded.
-    pub(super) fn ask_successor_to_hold(&mut self) {
-        if !self.priorities.is_stopping {
+    /// A transfer that was requested has succeeded. Returns whether a signal is due for that.
+    pub fn ask_successor_to_hold(&mut self, cx: &Context) -> bool {
+        if !self.is_stopping {
             // The successor acts on no offer before that time.
-            self.priorities.hold_to_send = Some((self.raft.term(), self.now + SETTLE_TIME));
-            self.priorities.send_at = self.now;
-            self.tend_priority();
+            self.hold_to_send = Some((cx.raft.term(), cx.now + SETTLE_TIME));
+            self.send_at = cx.now;
         }
+        !self.is_stopping
     }
 
-    pub(super) fn hold_the_lead(&mut self) {
-        self.priorities.hold = Some((self.raft.term(), self.now + HOLD_TIME));
+    pub fn hold_the_lead(&mut self, cx: &Context) {
+        self.hold = Some((cx.raft.term(), cx.now + HOLD_TIME));
     }
 
-    pub(super) fn receive_signal(&mut self, message: &Message, signal: Signal) {
-        if self.raft.term() != message.term {
-            return;
+    /// Returns whether this leader has begun to hand over.
+    pub fn receive(&mut self, cx: &mut Context, message: &Message, signal: Signal) -> bool {
+        if cx.raft.term() != message.term {
+            return false;
         }
-        self.priorities.own.get_or_insert(0);
-        match signal {
-            Signal::Hold => self.hold_the_lead(),
-            Signal::Offer { priority, fit_ms } => {
-                self.weigh_offer(message.from, priority, Duration::from_millis(fit_ms));
-            }
-        }
+        self.own.get_or_insert(0);
+        let Signal::Offer { priority, fit_ms } = signal else {
+            self.hold_the_lead(cx);
+            return false;
+        };
+        self.weigh_offer(cx, message.from, priority, Duration::from_millis(fit_ms))
     }
 
-    fn weigh_offer(&mut self, from: NodeId, priority: u32, fit_for: Duration) {
-        let (now, term, membership) = (self.now, self.raft.term(), self.raft.log().membership());
-        let Priorities { own, hold, candidates, .. } = &mut self.priorities;
+    fn weigh_offer(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        priority: u32,
+        fit_for: Duration,
+    ) -> bool {
+        let (now, term, membership) = (cx.now, cx.raft.term(), cx.raft.log().membership());
+        let Priorities { own, hold, candidates, .. } = self;
         candidates.retain(|id, _| membership.is_voter(*id));
-        if !membership.is_voter(from) || self.raft.term_if_ready_leader().is_none() {
-            return;
+        if !membership.is_voter(from) || cx.raft.term_if_ready_leader().is_none() {
+            return false;
         }
         let has_better = candidates.iter().any(|(id, it)| {
             *id != from && priority < it.priority && now < it.offered_at + 3 * SEND_INTERVAL
@@ -146,29 +156,19 @@ impl<S: StateMachine> Replica<S> {
         let has_settled = SETTLE_TIME * (1 << doublings) <= fit_for.min(since_attempt);
         let is_held = hold.is_some_and(|(of, until)| of == term && now < until);
         if Some(priority) <= *own || !has_settled || is_held || membership.is_joint() {
-            return;
+            return false;
         }
-        self.raft.advance_to(now);
-        if !self.raft.is_silent_follower(from)
-            && self.raft.start_transfer(Some(from), false).is_ok()
-        {
-            candidate.attempt_count = (candidate.attempt_count + 1).min(DOUBLINGS_MAX);
-            candidate.attempted_at = Some(now);
-            self.raft.note_important_decision(format!("{from} has priority {priority}"));
-            self.rollback.share_at = now;
+        cx.raft.advance_to(now);
+        if cx.raft.is_silent_follower(from) || cx.raft.start_transfer(Some(from), false).is_err() {
+            return false;
         }
+        candidate.attempt_count = (candidate.attempt_count + 1).min(DOUBLINGS_MAX);
+        candidate.attempted_at = Some(now);
+        cx.raft.note_important_decision(format!("{from} has priority {priority}"));
+        true
     }
 
-    fn wants_the_lead(&self) -> bool {
-        let is_full =
-            !self.disk_has_room || self.disk_usage().is_some_and(|it| it.report().is_full());
-        let is_restoring = self.is_restoring() || self.raft.is_installing();
-        Some(0) < self.priorities.own
-            && self.raft.log().membership().is_voter(self.raft.id())
-            && !(is_full || is_restoring || self.is_damaged() || self.priorities.is_stopping)
-    }
-
-    fn send_signal(&mut self, to: NodeId, signal: Signal) {
-        self.send_beside_raft(to, 0, SideMessage::Priority(signal).encode());
+    fn wants_the_lead(&self, cx: &Context) -> bool {
+        Some(0) < self.own && cx.raft.log().membership().is_voter(cx.raft.id()) && !self.is_stopping
     }
 }

@@ -13,10 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use twox_hash::XxHash64;
 
-use super::Replica;
-use super::state_job::{Done, Facts, StateJob, StateReport, Task, apply_entry};
+use super::context::Context;
+use super::state_job::{Done, Facts, StateJob, Task};
 use crate::message::Message;
-use crate::proposals::UnknownOutcomeCause;
 use crate::state_machine::{Malformed, RestoreStep, SpacePriority, StateMachine};
 use crate::types::{Entry, Index, Time};
 
@@ -32,8 +31,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the priority of a command is kept, so that its next attempt finds it.
 const PRIORITY_LIFETIME: Duration = Duration::from_secs(1);
 
+pub(super) struct StateCalls<S> {
+    /// `None` if another thread has it.
+    state: Option<S>,
+    deferred: Option<Box<DeferredCalls>>,
+    /// Whether the state keeps itself on disk.
+    is_state_kept: bool,
+    /// Why the state has ended the replica.
+    pub failure: Option<Malformed>,
+}
+
 #[derive(Default)]
-pub(super) struct DeferredCalls {
+struct DeferredCalls {
     facts: Facts,
     /// They come before everything else: at most a snapshot, its confirmation, and two steps of a
     /// restore.
@@ -57,34 +66,64 @@ pub(super) struct DeferredCalls {
     held_append: Option<Message>,
 }
 
-impl<S: StateMachine> Replica<S> {
+impl<S: StateMachine> StateCalls<S> {
+    pub fn new(state: S) -> StateCalls<S> {
+        let is_state_kept = state.applied_position().is_some();
+        StateCalls { state: Some(state), deferred: None, is_state_kept, failure: None }
+    }
+
     /// Makes a new replica hand out its calls as jobs.
-    pub(crate) fn defer_state_calls(&mut self) {
+    pub fn defer(&mut self) {
         let facts = Facts::of(self.state());
         self.deferred = Some(Box::new(DeferredCalls { facts, ..DeferredCalls::default() }));
     }
 
-    /// The state, for whoever runs the jobs.
-    pub(crate) fn deferred_state(&mut self) -> &mut Option<S> {
-        assert!(self.deferred.is_some(), "the replica calls its state itself");
+    pub fn are_deferred(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    pub fn state(&self) -> &S {
+        self.state.as_ref().expect("the state is on another thread")
+    }
+
+    /// The place of the state, from which another thread may take it.
+    pub fn state_mut(&mut self) -> &mut Option<S> {
         &mut self.state
     }
 
-    /// The next job, unless one is under way. Call it after each `take_work`.
-    pub(crate) fn take_state_job(&mut self, has_queries: bool) -> Option<StateJob> {
-        if self.has_ended() || self.deferred.as_ref()?.busy_since.is_some() {
+    /// Runs the task now, or queues it.
+    pub fn call(&mut self, task: Task) -> Option<Done<S::Reply>> {
+        if let Some(calls) = &mut self.deferred {
+            calls.tasks.push_back(task);
             return None;
         }
-        let task = self.next_task(has_queries)?;
-        self.deferred.as_mut()?.busy_since = Some(self.now);
-        let is_state_whole =
-            !self.is_restoring() || matches!(task, Task::Restore(_, RestoreStep::End));
+        Some(task.run(self.state.as_mut().expect("the state is here"), || false))
+    }
+
+    // Jobs.
+
+    pub fn has_job(&self) -> bool {
+        self.deferred.as_ref().is_some_and(|it| it.busy_since.is_some())
+    }
+
+    /// The next job, unless one is under way.
+    pub fn take_job(
+        &mut self,
+        cx: &Context,
+        is_restoring: bool,
+        has_queries: bool,
+    ) -> Option<StateJob> {
+        if self.deferred.as_ref()?.busy_since.is_some() {
+            return None;
+        }
+        let task = self.next_task(cx, has_queries && !is_restoring)?;
+        self.deferred.as_mut()?.busy_since = Some(cx.now);
+        let is_state_whole = !is_restoring || matches!(task, Task::Restore(_, RestoreStep::End));
         Some(StateJob { task, is_state_whole })
     }
 
-    fn next_task(&mut self, has_queries: bool) -> Option<Task> {
-        let (applied, applicable) = (self.applied, self.applicable());
-        let may_query = has_queries && !self.is_restoring();
+    fn next_task(&mut self, cx: &Context, may_query: bool) -> Option<Task> {
+        let applicable = self.applicable(cx);
         let calls = self.deferred.as_mut()?;
         if let Some(task) = calls.tasks.pop_front() {
             return Some(task);
@@ -97,70 +136,34 @@ impl<S: StateMachine> Replica<S> {
                     calls.unclassified_bytes = 0;
                     return Some(Task::Classify(mem::take(&mut calls.unclassified)));
                 }
-                2 if applied < applicable => {
+                2 if cx.applied < applicable => {
                     let mut entries = Vec::new();
-                    self.copy_applicable(&mut entries);
+                    self.copy_applicable(cx, &mut entries);
                     return Some(Task::Apply(entries));
                 }
                 _ => {}
             }
         }
-        (calls.idle_since + POLL_INTERVAL <= self.now).then_some(Task::Poll)
+        (calls.idle_since + POLL_INTERVAL <= cx.now).then_some(Task::Poll)
     }
 
-    /// Takes the result of the job under way, like an input.
-    pub(crate) fn finish_state_job(&mut self, now: Time, report: StateReport<S::Reply>) {
-        self.now = self.now.max(now);
+    pub fn finish_job(&mut self, now: Time, facts: Option<Facts>) {
         let calls = self.deferred.as_mut().expect("only a deferred call has a report");
         assert!(calls.busy_since.take().is_some(), "no job is under way");
-        (calls.idle_since, calls.hand_over_at) = (self.now, None);
-        calls.facts = report.facts.unwrap_or(calls.facts);
-        if calls.priorities_expire_at <= self.now {
+        (calls.idle_since, calls.hand_over_at) = (now, None);
+        calls.facts = facts.unwrap_or(calls.facts);
+        if calls.priorities_expire_at <= now {
             calls.priorities.retain(|_, priority| priority.is_none());
-        }
-        if !self.has_ended() {
-            self.finish_task(report.done);
-        }
-        self.end_if_failed(report.failure);
-    }
-
-    /// Runs the task now, or queues it.
-    pub(super) fn call_state(&mut self, task: Task) {
-        if let Some(calls) = &mut self.deferred {
-            return calls.tasks.push_back(task);
-        }
-        let done = task.run(self.state.as_mut().expect("the state is here"), || false);
-        self.finish_task(done);
-        self.check_state();
-    }
-
-    fn finish_task(&mut self, done: Done<S::Reply>) {
-        match done {
-            Done::Applied(entries) => {
-                entries.into_iter().for_each(|(at, reply)| self.record_applied(at, reply));
-            }
-            Done::Restored(position, step, result) => self.record_restored(position, &step, result),
-            Done::Snapshot(job) => self.work.snapshot_job = Some(job),
-            Done::SnapshotConfirmed => self.is_snapshot_confirmed = true,
-            Done::Classified(priorities) => {
-                let calls = self.deferred.as_mut().expect("only a deferred call classifies");
-                if calls.priorities_expire_at <= self.now {
-                    calls.priorities_expire_at = self.now + PRIORITY_LIFETIME;
-                }
-                calls.priorities.extend(priorities.iter().map(|(it, why)| (hash(it), Some(*why))));
-                calls.held_append.take().into_iter().for_each(|message| self.receive(message));
-            }
-            Done::Nothing => {}
         }
     }
 
     // Entries.
 
     /// The last entry that the state may apply now.
-    pub(super) fn applicable(&self) -> Index {
-        let log = self.raft.log();
-        if self.raft.is_restoring() {
-            self.applied
+    fn applicable(&self, cx: &Context) -> Index {
+        let log = cx.raft.log();
+        if cx.raft.is_restoring() {
+            cx.applied
         } else if self.is_state_kept {
             // Otherwise a crash could leave the state ahead of the log.
             log.committed().min(log.durable())
@@ -169,123 +172,57 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    fn copy_applicable(&self, entries: &mut Vec<Entry>) {
-        let (log, bytes_max) = (self.raft.log(), self.raft.config().apply_bytes_max);
-        log.copy_entries(self.applied.next(), self.applicable(), bytes_max, entries);
+    pub fn copy_applicable(&self, cx: &Context, entries: &mut Vec<Entry>) {
+        let (log, bytes_max) = (cx.raft.log(), cx.raft.config().apply_bytes_max);
+        log.copy_entries(cx.applied.next(), self.applicable(cx), bytes_max, entries);
     }
 
     /// Whether the replica has entries to apply by itself.
-    pub(super) fn is_apply_due(&self) -> bool {
-        self.deferred.is_none() && self.applied < self.applicable()
+    pub fn is_apply_due(&self, cx: &Context) -> bool {
+        self.deferred.is_none() && cx.applied < self.applicable(cx)
     }
 
-    /// Does what a job for [`Task::Apply`] does, but allocates nothing.
-    pub(super) fn apply_now(&mut self) {
-        let mut entries = mem::take(&mut self.raft.effects_mut().apply);
-        self.copy_applicable(&mut entries);
-        for entry in entries.drain(..) {
-            match apply_entry(self.state.as_mut().expect("the state is here"), &entry) {
-                Ok(reply) => self.record_applied(entry.position, reply),
-                Err(why) => return self.end_if_failed(Some(why)),
-            }
-        }
-        self.raft.effects_mut().apply = entries;
-    }
+    // Stalls.
 
-    /// Whether the log holds as much as it may of what the state has not applied, or of what no
-    /// snapshot can cover. A full disk is a bound of its own, and may need commands to get free.
-    pub(super) fn has_backlog(&self, last: Index) -> bool {
-        if self.deferred.is_none() {
-            return false;
-        }
-        let (log, config) = (self.raft.log(), self.raft.config());
-        let exceeds = |first, bytes: u64| {
-            bytes.saturating_add(config.uncommitted_bytes_max) < self.bytes_between(first, last)
-        };
-        let interval_bytes = config.snapshot_bytes.max(log.snapshot().body_bytes);
-        log.applied() < log.committed() && exceeds(log.applied(), 0)
-            || self.has_failed_snapshot()
-                && exceeds(log.snapshot().position.index, interval_bytes)
-                && self.disk_usage().is_none_or(|it| it.admits_proposal(SpacePriority::Ordinary, 0))
-    }
-
-    /// Whether the last snapshot has failed or hangs, so that the log is bounded until one succeeds.
-    pub(super) fn has_failed_snapshot(&self) -> bool {
-        self.deferred.as_ref().is_some_and(|calls| {
-            self.failed_after_snapshot == Some(self.raft.newest_snapshot())
-                || calls.source_busy_since.is_some_and(|since| since + STALL_TIMEOUT <= self.now)
-        })
-    }
-
-    pub(crate) fn set_source_busy_since(&mut self, since: Option<Time>) {
+    pub fn set_source_busy_since(&mut self, since: Option<Time>) {
         self.deferred.iter_mut().for_each(|calls| calls.source_busy_since = since);
     }
 
-    // Failures and stalls.
+    pub fn is_source_stalled(&self, now: Time) -> bool {
+        let since = self.deferred.as_ref().and_then(|calls| calls.source_busy_since);
+        since.is_some_and(|since| since + STALL_TIMEOUT <= now)
+    }
 
     /// Called in each pass.
-    pub(super) fn check_state(&mut self) {
-        let id = self.raft.id();
-        let has_backlog = self.has_backlog(self.raft.log().committed());
-        let Some(calls) = &mut self.deferred else {
-            return self.end_if_failed(self.state().failure().cloned());
-        };
-        if has_backlog && calls.backlog_note_at <= self.now {
-            calls.backlog_note_at = self.now + STALL_TIMEOUT;
+    pub fn check_stall(&mut self, cx: &mut Context, has_backlog: bool) {
+        let Some(calls) = &mut self.deferred else { return };
+        let (id, now) = (cx.raft.id(), cx.now);
+        if has_backlog && calls.backlog_note_at <= now {
+            calls.backlog_note_at = now + STALL_TIMEOUT;
             log::warn!("{id} takes no commands: too many wait to be applied, or for a snapshot");
         }
         let Some(busy_since) = calls.busy_since else { return };
-        if self.now < calls.hand_over_at.unwrap_or(busy_since + STALL_TIMEOUT) {
+        if now < calls.hand_over_at.unwrap_or(busy_since + STALL_TIMEOUT) {
             return;
         }
-        if calls.hand_over_at.replace(self.now + HAND_OVER_INTERVAL).is_none() {
+        if calls.hand_over_at.replace(now + HAND_OVER_INTERVAL).is_none() {
             log::warn!("the state machine of {id} has not returned for {STALL_TIMEOUT:?}");
         }
-        self.raft.advance_to(self.now);
-        self.raft.hand_over_to_better_state();
-    }
-
-    pub(super) fn end_if_failed(&mut self, failure: Option<Malformed>) {
-        if failure.is_some() && !self.has_ended() {
-            self.state_failure = failure;
-            self.end(UnknownOutcomeCause::Failed);
-        }
-    }
-
-    /// Why the state machine has ended the replica: its [`failure`](StateMachine::failure), or an
-    /// [`applied_position`](StateMachine::applied_position) that does not fit the log.
-    pub fn state_failure(&self) -> Option<&Malformed> {
-        self.state_failure.as_ref()
-    }
-
-    pub(crate) fn has_state_job(&self) -> bool {
-        self.deferred.as_ref().is_some_and(|it| it.busy_since.is_some())
-    }
-
-    /// Call this after the last piece of a snapshot, and publish the file only once it is
-    /// [confirmed](Replica::take_snapshot_confirmation). A source that has ended early might say so
-    /// only through [`StateMachine::failure`].
-    pub(crate) fn confirm_snapshot(&mut self) {
-        if !self.has_ended() {
-            self.call_state(Task::ConfirmSnapshot);
-        }
-    }
-
-    pub(crate) fn take_snapshot_confirmation(&mut self) -> bool {
-        mem::take(&mut self.is_snapshot_confirmed) && !self.has_ended()
+        cx.raft.advance_to(now);
+        cx.raft.hand_over_to_better_state();
     }
 
     // What the state says about itself.
 
-    pub(super) fn snapshot_bytes(&self) -> Option<u64> {
+    pub fn snapshot_bytes(&self) -> Option<u64> {
         self.fact(|it| it.snapshot_bytes, S::snapshot_bytes)
     }
 
-    pub(super) fn shares_acknowledgements(&self) -> bool {
+    pub fn shares_acknowledgements(&self) -> bool {
         self.fact(|it| it.shares_acknowledgements, S::shares_acknowledgements)
     }
 
-    pub(super) fn is_short_of_memory(&self) -> bool {
+    pub fn is_short_of_memory(&self) -> bool {
         self.fact(|it| it.is_short_of_memory, S::is_short_of_memory)
     }
 
@@ -293,8 +230,8 @@ impl<S: StateMachine> Replica<S> {
         self.deferred.as_ref().map_or_else(|| ask(self.state()), |it| known(&it.facts))
     }
 
-    /// `None` until the state has answered [`ask_priority`](Replica::ask_priority).
-    pub(super) fn priority_of(&self, command: &Bytes) -> Option<SpacePriority> {
+    /// `None` until the state has answered [`ask_priority`](Self::ask_priority).
+    pub fn priority_of(&self, command: &Bytes) -> Option<SpacePriority> {
         match &self.deferred {
             None => Some(self.state().space_priority(command)),
             Some(calls) => *calls.priorities.get(&hash(command))?,
@@ -302,9 +239,9 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// Does nothing if too many commands wait for their priority.
-    pub(super) fn ask_priority(&mut self, command: &Bytes) {
+    pub fn ask_priority(&mut self, cx: &Context, command: &Bytes) {
         let Some(calls) = &mut self.deferred else { return };
-        if calls.unclassified_bytes <= self.raft.config().append_bytes_max
+        if calls.unclassified_bytes <= cx.raft.config().append_bytes_max
             && !calls.priorities.contains_key(&hash(command))
         {
             calls.priorities.insert(hash(command), None);
@@ -314,10 +251,24 @@ impl<S: StateMachine> Replica<S> {
     }
 
     /// The append is received again after the next priorities have arrived.
-    pub(super) fn hold_append(&mut self, message: &Message) {
+    pub fn hold_append(&mut self, message: &Message) {
         if let Some(calls) = &mut self.deferred {
             calls.held_append.get_or_insert_with(|| message.clone());
         }
+    }
+
+    /// Returns the append that has waited for them.
+    pub fn record_priorities(
+        &mut self,
+        now: Time,
+        priorities: &[(Bytes, SpacePriority)],
+    ) -> Option<Message> {
+        let calls = self.deferred.as_mut().expect("only a deferred call classifies");
+        if calls.priorities_expire_at <= now {
+            calls.priorities_expire_at = now + PRIORITY_LIFETIME;
+        }
+        calls.priorities.extend(priorities.iter().map(|(it, why)| (hash(it), Some(*why))));
+        calls.held_append.take()
     }
 }
 

@@ -17,13 +17,11 @@ use std::time::Duration;
 use self::collect::Collector;
 use self::fetch::Fetcher;
 use self::transfer::Transfers;
-use super::Replica;
+use super::context::Context;
 use crate::consensus::Raft;
-use crate::membership::Membership;
-use crate::message::{Body, Message};
-use crate::side_message::SideMessage;
-use crate::state_machine::StateMachine;
-use crate::types::{LogPosition, Time};
+use crate::message::Message;
+use crate::space::DiskUsage;
+use crate::types::Time;
 use crate::value_job::{Report, Task, ValueJob};
 use crate::values::{ValueMessage, ValuePin, ValueStore, lock};
 
@@ -46,14 +44,13 @@ pub(super) struct Values {
     collector: Collector,
 }
 
-impl<S: StateMachine> Replica<S> {
-    /// Makes the replica look after its value files. `found` comes from `SnapshotStore::open_values`.
-    #[doc(hidden)]
-    pub fn keep_values(&mut self, found: ValuePin) {
+impl Values {
+    /// `found` comes from `SnapshotStore::open_values`.
+    pub(super) fn new(now: Time, found: ValuePin) -> Values {
         let store = found.store().clone();
         let is_empty = store.table().is_empty();
-        self.values = Some(Box::new(Values {
-            poll_at: if is_empty { Time::NEVER } else { self.now },
+        Values {
+            poll_at: if is_empty { Time::NEVER } else { now },
             store,
             jobs: Vec::new(),
             reports: Arc::default(),
@@ -63,105 +60,73 @@ impl<S: StateMachine> Replica<S> {
             fetcher: Fetcher::default(),
             transfers: Transfers::new(found),
             collector: Collector::default(),
-        }));
+        }
     }
 
-    /// The jobs that belong to the last [`take_work`](Replica::take_work).
-    #[doc(hidden)]
-    pub fn take_value_jobs(&mut self) -> Vec<ValueJob> {
-        let values = self.values.as_mut().filter(|_| self.end_cause.is_none());
-        values.map(|it| mem::take(&mut it.jobs)).unwrap_or_default()
+    pub(super) fn take_jobs(&mut self) -> Vec<ValueJob> {
+        mem::take(&mut self.jobs)
     }
 
-    pub(super) fn lacks_values(&self) -> bool {
-        self.values.as_ref().is_some_and(|it| !it.store.table().wanted.is_empty())
+    pub(super) fn lacks_any(&self) -> bool {
+        !self.store.table().wanted.is_empty()
     }
 
-    pub(super) fn receive(&mut self, mut message: Message) {
-        if let Some(data) = message.body.value_message() {
-            let is_for_us = message.to == self.raft.id() && message.from != message.to;
-            return match (SideMessage::decode(data).ok().filter(|_| is_for_us), &mut self.values) {
-                (Some(SideMessage::Notice(notice)), _) => self.receive_notice(&message, notice),
-                (Some(SideMessage::Priority(signal)), _) => self.receive_signal(&message, signal),
-                (Some(SideMessage::Values(contents)), Some(values)) => {
-                    values.receive(self.now, message, contents);
-                }
-                _ => self.raft.drop_message(&message, "it is malformed, or not for us"),
-            };
-        }
-        if !self.passes_rollback_guard(&message) || !self.fit_message(&mut message) {
-            return;
-        }
-        if self.answers_outdated_offer(&message) {
-            return self.note_contact(&message);
-        }
-        if let Body::InstallSnapshot { meta, .. } = &message.body
-            && self.raft.accepts_term(message.term)
-            && !self.holds(meta.position)
-            && let Some(values) = &mut self.values
-            && values.holds_back(self.now, &message)
-        {
-            return self.note_contact(&message);
-        }
-        self.receive_in_turn(message);
+    pub(super) fn is_due(&self, now: Time) -> bool {
+        self.store.take_news() || self.poll_at <= now
     }
 
-    /// Takes the results of jobs, and starts what is due.
-    pub(super) fn tend_values(&mut self) {
-        let (now, usage) = (self.now, self.are_values_due().then(|| self.disk_usage().copied()));
-        let Some(usage) = usage else { return };
+    /// Takes the results of jobs, and starts what is due. `state_bytes` is the size that a snapshot
+    /// would have, or `None` while one is being written or restored. Returns a chunk that was held
+    /// back, once its values are durable.
+    pub(super) fn poll(
+        &mut self,
+        cx: &Context,
+        usage: Option<&DiskUsage>,
+        state_bytes: Option<u64>,
+    ) -> Option<Message> {
+        let (now, raft) = (cx.now, &cx.raft);
+        self.take_reports(now, raft);
         // Until the state is restored, its values seem to have no references.
-        let snapshot = self.raft.log().snapshot();
-        let is_settled = snapshot.position.index <= self.applied
-            && snapshot.position == self.raft.newest_snapshot()
-            && !self.is_writing_snapshot;
-        let state_bytes = is_settled.then(|| self.snapshot_bytes().unwrap_or(snapshot.body_bytes));
-        let Some(values) = &mut self.values else { return };
-        let (raft, usage) = (&self.raft, usage.as_ref());
-        values.take_reports(now, raft);
-        if is_settled {
-            values.report_missing();
+        if state_bytes.is_some() {
+            self.report_missing();
         }
-        let ready_chunk = values.tend_transfers(now, raft, usage);
-        values.fetch(now, raft, usage);
-        if values.store.table().is_empty() {
-            values.poll_at = Time::NEVER;
-            values.collector.rest();
+        let ready_chunk = self.tend_transfers(now, raft, usage);
+        self.fetch(now, raft, usage);
+        if self.store.table().is_empty() {
+            self.poll_at = Time::NEVER;
+            self.collector.rest();
         } else {
-            values.poll_at = now + POLL_INTERVAL;
-            values.collect(now, raft, usage, state_bytes);
+            self.poll_at = now + POLL_INTERVAL;
+            self.collect(now, raft, usage, state_bytes);
         }
-        if let Some(chunk) = ready_chunk {
-            self.receive(chunk);
+        ready_chunk
+    }
+
+    /// Whether a snapshot is needed to pack values, or to let dead ones go.
+    pub(super) fn needs_snapshot(&self, cx: &Context) -> bool {
+        self.collector.outdated_snapshot == Some(cx.raft.newest_snapshot())
+    }
+
+    /// Whether a log of values would need a snapshot before its current segment is closed. That one
+    /// would have to copy the values of the segment, while closed ones become packs.
+    pub(super) fn needs_early_snapshot(
+        &self,
+        cx: &Context,
+        usage: &DiskUsage,
+        interval_bytes: u64,
+    ) -> bool {
+        let (files, newest) = (&usage.files, cx.raft.newest_snapshot().index);
+        if files.closed_through <= newest
+            || cx.applied < files.closed_through
+            || !self.store.may_link()
+        {
+            return false;
         }
+        let closed_bytes = cx.bytes_between(newest, files.closed_through);
+        interval_bytes < closed_bytes + files.current_bytes
+            && files.current_bytes.max(closed_bytes) < 2 * self.demand().0
     }
 
-    fn are_values_due(&self) -> bool {
-        self.values.as_ref().is_some_and(|it| it.store.take_news() || it.poll_at <= self.now)
-    }
-
-    /// The position of a snapshot, if one is needed to pack values or to let dead ones go.
-    pub(super) fn snapshot_for_values(&self) -> Option<(LogPosition, Membership)> {
-        let outdated = self.values.as_ref()?.collector.outdated_snapshot?;
-        if outdated == self.raft.newest_snapshot() { self.raft.snapshot_point() } else { None }
-    }
-
-    /// The position of a snapshot, if a log of values would need one before its current segment is
-    /// closed. It would have to copy the values of that segment, while closed ones become packs.
-    pub(super) fn snapshot_at_end_of_segment(&self) -> Option<(LogPosition, Membership)> {
-        let values = self.values.as_ref().filter(|it| it.store.may_link())?;
-        let (files, newest) = (&self.disk_usage()?.files, self.raft.newest_snapshot().index);
-        if files.closed_through <= newest || self.applied < files.closed_through {
-            return None;
-        }
-        let closed_bytes = self.bytes_between(newest, files.closed_through);
-        let is_due = self.snapshot_interval_bytes() < closed_bytes + files.current_bytes
-            && files.current_bytes.max(closed_bytes) < 2 * values.demand().0;
-        if is_due { self.raft.snapshot_point() } else { None }
-    }
-}
-
-impl Values {
     pub(super) fn deadline(&self, now: Time) -> Time {
         if self.store.has_news() { now } else { self.poll_at }
     }
@@ -183,7 +148,7 @@ impl Values {
         (table.counts.unpacked_bytes - table.duplicate_bytes, self.collector.demanded_bytes)
     }
 
-    fn receive(&mut self, now: Time, message: Message, contents: ValueMessage) {
+    pub(super) fn receive(&mut self, now: Time, message: Message, contents: ValueMessage) {
         match contents {
             ValueMessage::Request(ids) if self.serving_count < WAITING_MESSAGES_MAX => {
                 self.note_request(&message, &ids);

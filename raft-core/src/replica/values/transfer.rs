@@ -83,7 +83,7 @@ impl Values {
     }
 
     /// Looks at a chunk of the leader's snapshot. Returns whether it has to wait for values.
-    pub(super) fn holds_back(&mut self, now: Time, message: &Message) -> bool {
+    pub(in crate::replica) fn holds_back(&mut self, now: Time, message: &Message) -> bool {
         let Body::InstallSnapshot { meta, offset, data } = &message.body else { return false };
         let Transfers { incoming, earlier, quiet_since, .. } = &mut self.transfers;
         *quiet_since = Some(now);
