@@ -12,8 +12,9 @@ pub use crate::node::sources::{Exclusion, Sources};
 use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
-use crate::replica::Replica;
+pub use crate::replica::jobs::{Jobs, ReplicaDriver};
 pub use crate::replica::priority::SETTLE_TIME;
+pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
 pub use crate::side_message::is_priority_signal;
@@ -27,17 +28,7 @@ pub use crate::storage::ownership::is_wrong_place;
 pub use crate::storage::presence::check_presence;
 use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
-use crate::storage::snapshot::SnapshotStore;
-use crate::types::Time;
 use crate::values::{ValueId, ValueStore, lock};
-
-/// Makes a new replica watch out for damage in its directory, and for being an old copy.
-pub fn guard_disk<S: StateMachine>(
-    replica: &mut Replica<S>,
-    snapshots: &SnapshotStore,
-) -> Result<(), StorageError> {
-    replica.guard_disk(snapshots)
-}
 
 /// Lets the passes of the node call its state machine, which must never block. That spares each
 /// request a change of threads.
@@ -83,50 +74,6 @@ pub fn creation_error(disk: &dyn Disk, path: &str, error: std::io::Error) -> Sto
 /// Opens a data directory, and creates it if need be.
 pub fn open_file_disk(dir: &std::path::Path) -> Result<FileDisk, StorageError> {
     FileDisk::open_or_explain(dir)
-}
-
-/// What the simulator needs to drive a replica as a node does. See `replica/state_calls.rs`.
-pub trait ReplicaDriver {
-    /// Makes a new replica hand out its calls into the state machine as jobs.
-    fn use_state_jobs(&mut self);
-    /// The next job, unless one is under way.
-    fn next_state_job(&mut self) -> Option<StateJob>;
-    /// Runs and finishes the job under way.
-    fn run_state_job(&mut self, now: Time, job: StateJob, should_pause: impl FnMut() -> bool);
-    /// Asks whether the snapshot whose pieces are written may be published.
-    fn ask_to_publish_snapshot(&mut self);
-    /// Whether that is confirmed by now.
-    fn may_publish_snapshot(&mut self) -> bool;
-    /// Tells the replica that it is about to be stopped.
-    fn begin_stop(&mut self);
-}
-
-impl<S: StateMachine> ReplicaDriver for Replica<S> {
-    fn use_state_jobs(&mut self) {
-        self.defer_state_calls();
-    }
-
-    fn next_state_job(&mut self) -> Option<StateJob> {
-        self.take_state_job(false)
-    }
-
-    fn run_state_job(&mut self, now: Time, job: StateJob, should_pause: impl FnMut() -> bool) {
-        let state = self.deferred_state().as_mut().expect("the state is here");
-        let report = job.run(state, should_pause);
-        self.finish_state_job(now, report);
-    }
-
-    fn ask_to_publish_snapshot(&mut self) {
-        self.confirm_snapshot();
-    }
-
-    fn may_publish_snapshot(&mut self) -> bool {
-        self.take_snapshot_confirmation()
-    }
-
-    fn begin_stop(&mut self) {
-        self.announce_stop();
-    }
 }
 
 /// The next piece, or whatever is wrong with the source.

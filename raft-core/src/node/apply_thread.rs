@@ -14,7 +14,7 @@ use super::handle::NodeShared;
 use super::inbox::{ReadFn, StateEvent};
 use super::{lock, worker};
 use crate::consensus::event::ReadRefusal;
-use crate::replica::{Replica, STALL_TIMEOUT, StateJob};
+use crate::replica::{STALL_TIMEOUT, StateJob};
 use crate::state_machine::{STACK_BYTES, StateMachine, catch_panic};
 use crate::types::Time;
 
@@ -111,13 +111,13 @@ impl<S: StateMachine> ApplyQueue<S> {
         expired.into_iter().map(|(_, query)| query).collect()
     }
 
-    /// Hands the replica's next job to the thread.
-    pub(super) fn dispatch(&self, replica: &mut Replica<S>) {
-        let has_queries = !lock(&self.queries).is_empty();
-        if let Some(job) = replica.take_state_job(has_queries) {
-            // This fails only after a panic, which ends the node.
-            let _ = self.jobs.send(job);
-        }
+    pub(super) fn has_queries(&self) -> bool {
+        !lock(&self.queries).is_empty()
+    }
+
+    pub(super) fn run(&self, job: StateJob) {
+        // This fails only after a panic, which ends the node.
+        let _ = self.jobs.send(job);
     }
 }
 

@@ -3,10 +3,10 @@
 use std::mem;
 
 use super::Replica;
-use super::state_job::{Done, StateReport, Task, apply_entry};
+use super::state_job::{Done, Task, apply_entry};
 use crate::proposals::UnknownOutcomeCause;
 use crate::state_machine::{Malformed, StateMachine};
-use crate::types::{LogPosition, Time};
+use crate::types::LogPosition;
 
 impl<S: StateMachine> Replica<S> {
     /// Applies the committed entries, and begins to restore a snapshot if the core asks for that.
@@ -60,17 +60,7 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// Takes the result of the job under way, like an input.
-    pub(crate) fn finish_state_job(&mut self, now: Time, report: StateReport<S::Reply>) {
-        self.cx.advance_to(now);
-        self.calls.finish_job(self.cx.now, report.facts);
-        if !self.has_ended() {
-            self.finish_task(report.done);
-        }
-        self.end_if_failed(report.failure);
-    }
-
-    fn finish_task(&mut self, done: Done<S::Reply>) {
+    pub(super) fn finish_task(&mut self, done: Done<S::Reply>) {
         match done {
             Done::Applied(entries) => {
                 entries.into_iter().for_each(|(at, reply)| self.record_applied(at, reply));

@@ -21,6 +21,7 @@ mod apply;
 mod context;
 mod healing;
 mod inbound;
+pub(crate) mod jobs;
 mod levels;
 mod log_limit;
 mod membership_changes;
@@ -28,6 +29,7 @@ mod old_copy;
 pub(crate) mod priority;
 mod released;
 mod requests;
+pub(crate) mod setup;
 mod snapshots;
 mod space;
 pub(crate) mod state_calls;
@@ -60,9 +62,6 @@ use crate::consensus::event::{
 use crate::level::LevelReport;
 use crate::proposals::{Outcome, UnknownOutcomeCause};
 use crate::state_machine::{Malformed, StateMachine};
-use crate::storage::error::StorageError;
-use crate::storage::snapshot::SnapshotStore;
-use crate::storage::trust;
 use crate::types::{AdminRequestId, Index, LogPosition, NodeId, Time};
 use crate::write::RecoveredState;
 
@@ -410,64 +409,5 @@ impl<S: StateMachine> Replica<S> {
             }
             _ => {}
         }
-    }
-}
-
-impl<S: StateMachine> Replica<S> {
-    /// Makes a new replica watch out for damage in its directory, and for being an old copy.
-    pub(crate) fn guard_disk(&mut self, snapshots: &SnapshotStore) -> Result<(), StorageError> {
-        self.watch_findings(snapshots.findings().clone());
-        match trust::load_acknowledged(snapshots.disk()) {
-            Err(damage) if damage.is_damage() => {
-                snapshots.findings().note(format!(
-                    "{}; it is fetched from the other members, and this node does not vote until \
-                     then. If it keeps waiting for one that is gone, and none runs on an old copy \
-                     of its disk, delete the file and restart this node",
-                    damage.message_without_advice()
-                ));
-                self.guard = RollbackGuard::begin(&self.cx, None, true);
-            }
-            stored => self.keep_acknowledged(stored?),
-        }
-        Ok(())
-    }
-
-    pub(crate) fn defer_state_calls(&mut self) {
-        self.calls.defer();
-    }
-
-    pub(crate) fn deferred_state(&mut self) -> &mut Option<S> {
-        self.calls.state_mut()
-    }
-
-    pub(crate) fn take_state_job(&mut self, has_queries: bool) -> Option<StateJob> {
-        let is_restoring = self.is_restoring();
-        (!self.has_ended()).then(|| self.calls.take_job(&self.cx, is_restoring, has_queries))?
-    }
-
-    pub(crate) fn has_state_job(&self) -> bool {
-        self.calls.has_job()
-    }
-
-    pub(crate) fn set_source_busy_since(&mut self, since: Option<Time>) {
-        self.calls.set_source_busy_since(since);
-    }
-
-    pub(crate) fn confirm_snapshot(&mut self) {
-        if !self.has_ended() {
-            self.call_state(state_job::Task::ConfirmSnapshot);
-        }
-    }
-
-    pub(crate) fn take_snapshot_confirmation(&mut self) -> bool {
-        mem::take(&mut self.snapshots.is_confirmed) && !self.has_ended()
-    }
-
-    pub(crate) fn announce_stop(&mut self) {
-        self.priorities.announce_stop();
-    }
-
-    pub(crate) fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)> {
-        self.requests.take_unclaimed_replies()
     }
 }

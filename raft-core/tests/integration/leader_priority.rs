@@ -50,7 +50,7 @@ fn the_highest_priority_gets_the_lead_with_one_transfer_and_keeps_it() {
 fn a_node_that_is_full_stopping_or_behind_does_not_get_the_lead() {
     let harms: [fn(&mut Cluster, NodeId); 3] = [
         |cluster, id| cluster.step(id, Input::DiskHasRoom(false)),
-        |cluster, id| replica(cluster, id).begin_stop(),
+        |cluster, id| replica(cluster, id).announce_stop(),
         |cluster, id| cluster.node(id).set_held(&[Hold::Sync], true),
     ];
     for harm in harms {
@@ -125,7 +125,7 @@ fn the_choice_of_an_operator_holds_for_ten_minutes_and_that_of_a_stopping_node_d
     assert_eq!(leader_after(&mut cluster, 599), chosen);
     assert_eq!(leader_after(&mut cluster, 10), best);
 
-    replica(&mut cluster, best).begin_stop();
+    replica(&mut cluster, best).announce_stop();
     cluster.admin_request(best, |id| Input::Transfer { id, to: None });
     assert_ne!(leader_after(&mut cluster, 1), best);
     cluster.crash(best);

@@ -342,8 +342,6 @@ pub(super) struct SnapshotJob {
     pub(super) hasher: XxHash64,
     /// Whether all pieces of the state are written, so that only the file's footer is missing.
     pub(super) has_written_all_pieces: bool,
-    /// Whether the job waits until the replica lets it publish the file.
-    pub(super) awaits_confirmation: bool,
     pub(super) is_spoiled: bool,
 }
 
@@ -527,7 +525,6 @@ impl SnapshotJob {
             packing_steps: None,
             hasher,
             has_written_all_pieces: false,
-            awaits_confirmation: false,
             is_spoiled: false,
         }
     }

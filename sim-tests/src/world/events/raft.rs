@@ -10,10 +10,12 @@ use bytes::BytesMut;
 use raft_core::cluster::{self, ChangeInput, Contact};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::consensus::event::RoleName;
+use raft_core::internal::{Jobs, ReplicaDriver};
 use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
 use raft_core::state_machine::StateMachine;
+use raft_core::storage::trust;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{ClusterId, Payload, Time};
 use raft_core::write::{SnapshotWrite, Write};
@@ -318,9 +320,7 @@ impl<A: App> World<A> {
         {
             self.begin_snapshot_jobs(machine, work);
         }
-        self.begin_value_jobs(machine);
-        self.begin_state_job(machine);
-        self.publish_snapshot_if_confirmed(machine);
+        self.begin_jobs(machine);
         self.tend_trust(machine, &work.send);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
@@ -364,6 +364,20 @@ impl<A: App> World<A> {
         }
         self.resume_waiting_calls(machine);
         self.schedule_raft_wake(machine);
+    }
+
+    fn begin_jobs(&mut self, machine: Machine) {
+        let Some(running) = self.hosts[machine].running_mut() else { return };
+        let Jobs { state, values, acknowledged, may_publish_snapshot } =
+            running.replica.take_jobs(false);
+        values.into_iter().for_each(|job| self.begin_value_job(machine, job));
+        state.into_iter().for_each(|job| self.begin_state_job(machine, job));
+        if may_publish_snapshot {
+            self.schedule_snapshot_step(machine, true);
+        }
+        if let Some((table, dir)) = acknowledged.zip(self.hosts[machine].dir()) {
+            trust::store_acknowledged(&**dir.disk(), &table);
+        }
     }
 
     /// Hands jobs to the threads that read and write snapshots.

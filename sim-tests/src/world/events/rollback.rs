@@ -35,8 +35,7 @@ impl<A: App> World<A> {
     pub(super) fn tend_trust(&mut self, machine: Machine, sent: &[Message]) {
         let is_astray = self.hosts[machine].is_astray;
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        let (replica, disk) = (&mut running.replica, &**running.dir.disk());
-        replica.take_acknowledged().inspect(|table| trust::store_acknowledged(disk, table));
+        let (replica, disk) = (&running.replica, &**running.dir.disk());
         running.quarantine.take_if(|it| it.may_end() && !replica.is_in_quarantine());
         let result = running.quarantine.as_mut().map(|it| it.check_pass(replica.raft(), sent));
         self.violation = self.violation.take().or(result.and_then(Result::err));

@@ -9,9 +9,8 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{ReplicaDriver, guard_disk};
-use raft_core::log_writer::{LogWriter, SnapshotFileReader};
-use raft_core::replica::Replica;
+use raft_core::internal::Setup;
+use raft_core::log_writer::SnapshotFileReader;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
@@ -142,48 +141,35 @@ impl<A: App> World<A> {
         let snapshot_store = storage.snapshots().clone();
         let recovered_copy = recovered.clone();
         let settings = self.plan.settings_of(machine);
-        let config = raft_config(&settings, id, seed);
-        let pending_requests_max = settings.waiting_max as usize;
         let levels = dir.level_mark().report();
         let state = ObservedState::<A>::up_to_level(levels.level_max());
-        let found_values = state.value_store().map(|store| {
-            if let Some(settings) = self.values {
-                store.set_pack_bytes(settings.pack_bytes);
-                store.set_cache_bytes(settings.cache_bytes);
-            }
-            snapshot_store.open_values(store)
-        });
-        let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
-        let mut replica = Replica::new(config, recovered, state, pending_requests_max, local_time);
-        if self.has_apply_threads() {
-            replica.use_state_jobs();
+        if let Some((store, settings)) = state.value_store().zip(self.values) {
+            store.set_pack_bytes(settings.pack_bytes);
+            store.set_cache_bytes(settings.cache_bytes);
         }
+        let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let host = &self.hosts[machine];
         let has_table =
             !host.has_first_program() && host.disk.contents(trust::ACKED_FILE).is_some();
+        let setup = Setup {
+            config: raft_config(&settings, id, seed),
+            waiting_max: settings.waiting_max as usize,
+            defers_state_calls: self.has_apply_threads(),
+            log_bytes_max: self.plan.log_bytes_max(),
+            guards_disk: !host.has_first_program(),
+            watches_space: self.space.is_limited(),
+        };
+        let (mut replica, log_writer) =
+            match setup.assemble((storage, recovered), state, local_time) {
+                Ok(assembled) => assembled,
+                Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
+            };
         let quarantine = has_table.then(|| Quarantine::begin(id, replica.raft()));
-        if !host.has_first_program()
-            && let Err(error) = guard_disk(&mut replica, &snapshot_store)
-        {
-            return self.exit_process(machine, Exit::from_storage_error(&error));
-        }
-        match found_values {
-            Some(Ok(found)) => replica.keep_values(found),
-            Some(Err(error)) => {
-                return self.exit_process(machine, Exit::from_storage_error(&error));
-            }
-            None => {}
-        }
         replica.set_prepared_level(levels.prepared());
-        if let Some(bytes_max) = self.plan.log_bytes_max() {
-            replica.limit_log(bytes_max);
-        }
         self.leader_priority_at_start(machine).inspect(|it| replica.set_leader_priority(*it));
         replica.set_tracing(self.is_traced);
-        let log_writer = LogWriter::new(storage);
         let mut limiter = None;
         if self.space.is_limited() {
-            replica.watch_space(log_writer.space_gauge().clone());
             let quota_bytes = self.space.quota_bytes.unwrap_or(u64::MAX);
             limiter = A::limiter(replica.state().inner(), &self.plan, quota_bytes);
         }

@@ -222,9 +222,8 @@ impl<A: App> World<A> {
         let position = job.position;
         match job.step(&running.snapshot_store) {
             Ok(None) if job.has_written_all_pieces => {
-                job.awaits_confirmation = true;
                 running.snapshot_job = Some(job);
-                running.replica.ask_to_publish_snapshot();
+                running.replica.confirm_snapshot();
                 self.wake_raft_thread(machine);
             }
             Ok(Some(_)) if job.is_spoiled => {
@@ -251,16 +250,6 @@ impl<A: App> World<A> {
                 self.emit_on_machine(machine, MachineEvent::SnapshotFailed(position));
                 self.wake_raft_thread(machine);
             }
-        }
-    }
-
-    pub(super) fn publish_snapshot_if_confirmed(&mut self, machine: Machine) {
-        if let Some(running) = self.hosts[machine].running_mut()
-            && let Some(job) = running.snapshot_job.as_mut().filter(|it| it.awaits_confirmation)
-            && running.replica.may_publish_snapshot()
-        {
-            job.awaits_confirmation = false;
-            self.schedule_snapshot_step(machine, true);
         }
     }
 

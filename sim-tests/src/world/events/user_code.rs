@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::internal::ReplicaDriver;
+use raft_core::internal::{ReplicaDriver, StateJob};
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
 use raft_core::values::ValueId;
 
@@ -31,11 +31,8 @@ impl<A: App> World<A> {
         })
     }
 
-    pub(super) fn begin_state_job(&mut self, machine: Machine) {
+    pub(super) fn begin_state_job(&mut self, machine: Machine, job: StateJob) {
         let host = &mut self.hosts[machine];
-        let Some(job) = host.running_mut().and_then(|it| it.replica.next_state_job()) else {
-            return;
-        };
         let usual = host.rng.uniform_duration(Duration::from_micros(5), Duration::from_micros(200));
         let ends_at = self.now + host.faults.call_time;
         host.running_mut().expect("the node runs").state_job = Some((job, ends_at));
@@ -63,10 +60,11 @@ impl<A: App> World<A> {
         let mut entries_left = host.rng.log_uniform(1, 200);
         let replica = &mut host.running_mut().expect("the node runs").replica;
         let (applied, was_restoring) = (replica.applied(), replica.is_restoring());
-        replica.run_state_job(local_now, job, || {
+        let report = job.run(replica.deferred_state().as_mut().expect("the state is here"), || {
             entries_left -= 1;
             entries_left == 0
         });
+        replica.finish_state_job(local_now, report);
         if was_restoring && replica.is_restoring() && applied < replica.applied() {
             self.marks.hit_added(AddedMark::SnapshotOvertookApply);
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raft_core::replica::Input;
+use raft_core::value_job::ValueJob;
 
 use crate::app::App;
 use crate::plan::Machine;
@@ -10,18 +11,15 @@ use crate::world::World;
 use crate::world::queue::ProcessEvent;
 
 impl<A: App> World<A> {
-    pub(super) fn begin_value_jobs(&mut self, machine: Machine) {
-        let Some(running) = self.hosts[machine].running_mut() else { return };
-        for job in running.replica.take_value_jobs() {
-            let running = self.hosts[machine].running_mut().expect("the node still runs");
-            let (thread, event) = match job.is_upkeep() {
-                true => (&mut running.value_writer, ProcessEvent::PacksChanged),
-                false => (&mut running.value_reader, ProcessEvent::ValuesRead),
-            };
-            thread.jobs.push_back(job);
-            if thread.jobs.len() == 1 {
-                self.schedule_value_step(machine, event);
-            }
+    pub(super) fn begin_value_job(&mut self, machine: Machine, job: ValueJob) {
+        let running = self.hosts[machine].running_mut().expect("the node runs");
+        let (thread, event) = match job.is_upkeep() {
+            true => (&mut running.value_writer, ProcessEvent::PacksChanged),
+            false => (&mut running.value_reader, ProcessEvent::ValuesRead),
+        };
+        thread.jobs.push_back(job);
+        if thread.jobs.len() == 1 {
+            self.schedule_value_step(machine, event);
         }
     }
 

@@ -1,0 +1,93 @@
+//! What a node and the simulator exchange with a replica beside [`Input`](super::Input) and
+//! [`Work`](super::Work), which are released and cannot grow.
+
+use std::mem;
+
+use super::Replica;
+use super::state_job::{StateJob, StateReport, Task};
+use crate::integrity::Acknowledged;
+use crate::state_machine::StateMachine;
+use crate::types::{LogPosition, Time};
+use crate::value_job::ValueJob;
+
+/// The work of a pass that is not in [`Work`](super::Work).
+pub struct Jobs {
+    /// Calls into the state machine; answer with [`ReplicaDriver::finish_state_job`].
+    pub state: Option<StateJob>,
+    /// Work on the files of values. These jobs report by themselves.
+    pub values: Vec<ValueJob>,
+    /// A table to store.
+    pub acknowledged: Option<Acknowledged>,
+    /// The answer to [`ReplicaDriver::confirm_snapshot`].
+    pub may_publish_snapshot: bool,
+}
+
+/// A trait, so that these methods of a [`Replica`] stay out of its public interface.
+pub trait ReplicaDriver<S: StateMachine> {
+    /// Call this after each `take_work`. `has_queries` says whether reads wait to see the state.
+    fn take_jobs(&mut self, has_queries: bool) -> Jobs;
+    /// The state, for whoever runs its jobs.
+    fn deferred_state(&mut self) -> &mut Option<S>;
+    /// Whether a job of the state machine is under way.
+    fn has_state_job(&self) -> bool;
+    /// Takes the result of that job, like an input.
+    fn finish_state_job(&mut self, now: Time, report: StateReport<S::Reply>);
+    /// Says when the source of a snapshot was asked for a piece that it has not returned yet.
+    fn set_source_busy_since(&mut self, since: Option<Time>);
+    /// Call this after the last piece of a snapshot, and publish the file only once that is allowed.
+    /// A source that has ended early might say so only through [`StateMachine::failure`].
+    fn confirm_snapshot(&mut self);
+    /// From now on this node does not want the lead, and a transfer is not an operator's choice.
+    fn announce_stop(&mut self);
+    /// Takes the replies to commands that were not proposed here. They are kept from the first call on.
+    fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)>;
+}
+
+impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
+    fn take_jobs(&mut self, has_queries: bool) -> Jobs {
+        let (is_running, is_restoring) = (!self.has_ended(), self.is_restoring());
+        let state = is_running.then(|| self.calls.take_job(&self.cx, is_restoring, has_queries));
+        Jobs {
+            state: state.flatten(),
+            values: self.take_value_jobs(),
+            acknowledged: self.guard.take_unstored(),
+            may_publish_snapshot: mem::take(&mut self.snapshots.is_confirmed) && is_running,
+        }
+    }
+
+    fn deferred_state(&mut self) -> &mut Option<S> {
+        assert!(self.calls.are_deferred(), "the replica calls its state itself");
+        self.calls.state_mut()
+    }
+
+    fn has_state_job(&self) -> bool {
+        self.calls.has_job()
+    }
+
+    fn finish_state_job(&mut self, now: Time, report: StateReport<S::Reply>) {
+        self.cx.advance_to(now);
+        self.calls.finish_job(self.cx.now, report.facts);
+        if !self.has_ended() {
+            self.finish_task(report.done);
+        }
+        self.end_if_failed(report.failure);
+    }
+
+    fn set_source_busy_since(&mut self, since: Option<Time>) {
+        self.calls.set_source_busy_since(since);
+    }
+
+    fn confirm_snapshot(&mut self) {
+        if !self.has_ended() {
+            self.call_state(Task::ConfirmSnapshot);
+        }
+    }
+
+    fn announce_stop(&mut self) {
+        self.priorities.announce_stop();
+    }
+
+    fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)> {
+        self.requests.take_unclaimed_replies()
+    }
+}
