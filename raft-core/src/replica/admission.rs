@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use super::log_limit::Load;
 use super::{Replica, Work};
-use crate::consensus::event::{Event, ProposalRefusal};
+use crate::consensus::event::ProposalRefusal;
 use crate::proposals::Outcome;
 use crate::state_machine::{SpacePriority, StateMachine};
-use crate::types::{Index, ProposalId, Time};
+use crate::types::{Index, LogPosition, ProposalId, Time};
 
 /// How often waiting proposals are looked at if nothing else happens.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -76,40 +76,44 @@ impl<S: StateMachine> Replica<S> {
         match self.check_proposal(&proposal, rate) {
             _ if !self.queue.waiting.is_empty() => self.enqueue(proposal),
             Err(Obstacle::Temporary) => self.enqueue(proposal),
-            verdict => self.decide(proposal, verdict, rate),
+            verdict => _ = self.append_or_refuse(proposal, verdict, rate),
         }
     }
 
-    /// Like [`Input::Propose`](super::Input::Propose), but the command is appended or refused at once.
-    pub(crate) fn propose_now(
+    /// Like `propose`, but the command is appended or refused at once.
+    pub(super) fn propose_now(
         &mut self,
-        now: Time,
-        id: ProposalId,
-        command: Bytes,
-        deadline: Time,
-    ) {
-        let proposal = Proposal { id, command, deadline };
-        self.cx.advance_to(now);
+        proposal: Proposal,
+    ) -> Result<LogPosition, ProposalRefusal> {
         let verdict = match self.has_ended() {
             true => Err(Obstacle::Refusal(ProposalRefusal::Stopped)),
             false => self.check_proposal(&proposal, None),
         };
-        self.decide(proposal, verdict, None);
+        self.append_or_refuse(proposal, verdict, None)
     }
 
-    fn decide(&mut self, proposal: Proposal, verdict: Result<(), Obstacle>, rate: Option<u64>) {
-        let Proposal { id, command, deadline } = proposal;
-        let refusal = match verdict {
+    fn append_or_refuse(
+        &mut self,
+        Proposal { id, command, deadline }: Proposal,
+        verdict: Result<(), Obstacle>,
+        rate: Option<u64>,
+    ) -> Result<LogPosition, ProposalRefusal> {
+        let result = match verdict {
             Ok(()) => {
-                let last = self.cx.raft.log().last().index;
-                self.requests.add_proposal(id, deadline);
-                self.cx.raft.step(self.cx.now, Event::Propose { id, command });
-                return self.log_limit.count_growth(&self.cx, last, rate);
+                self.cx.raft.advance_to(self.cx.now);
+                self.cx.raft.append_command(command)
             }
-            Err(Obstacle::Temporary) => ProposalRefusal::Busy,
-            Err(Obstacle::Refusal(refusal)) => refusal,
+            Err(Obstacle::Temporary) => Err(ProposalRefusal::Busy),
+            Err(Obstacle::Refusal(refusal)) => Err(refusal),
         };
-        self.work.proposal_outcomes.push((id, Outcome::Refused(refusal)));
+        match result {
+            Ok(at) => {
+                self.requests.add_proposal(id, at, deadline);
+                self.log_limit.count_growth(&self.cx, at.index.prev(), rate);
+            }
+            Err(refusal) => self.work.proposal_outcomes.push((id, Outcome::Refused(refusal))),
+        }
+        result
     }
 
     fn enqueue(&mut self, proposal: Proposal) {
@@ -119,7 +123,8 @@ impl<S: StateMachine> Replica<S> {
         let bytes_max =
             self.log_limit.bytes_max().unwrap_or(self.cx.raft.config().uncommitted_bytes_max);
         if bytes_max / 2 < *bytes - first_bytes || self.requests.waiting_max() <= waiting.len() {
-            return self.decide(proposal, Err(Obstacle::Temporary), None);
+            let refused = Outcome::Refused(ProposalRefusal::Busy);
+            return self.work.proposal_outcomes.push((proposal.id, refused));
         }
         *bytes += proposal.command.len() as u64;
         waiting.push_back(proposal);
@@ -141,7 +146,7 @@ impl<S: StateMachine> Replica<S> {
             }
             self.queue.waiting.pop_front();
             self.queue.bytes -= proposal.command.len() as u64;
-            self.decide(proposal, verdict, rate);
+            let _ = self.append_or_refuse(proposal, verdict, rate);
         }
     }
 

@@ -3,11 +3,15 @@
 
 use std::mem;
 
+use bytes::Bytes;
+
 use super::Replica;
+use super::admission::Proposal;
 use super::state_job::{StateJob, StateReport, Task};
+use crate::consensus::event::ProposalRefusal;
 use crate::integrity::Acknowledged;
 use crate::state_machine::StateMachine;
-use crate::types::{LogPosition, Time};
+use crate::types::{LogPosition, ProposalId, Time};
 use crate::value_job::ValueJob;
 
 /// The work of a pass that is not in [`Work`](super::Work).
@@ -26,6 +30,13 @@ pub struct Jobs {
 pub trait ReplicaDriver<S: StateMachine> {
     /// Call this after each `take_work`. `has_queries` says whether reads wait to see the state.
     fn take_jobs(&mut self, has_queries: bool) -> Jobs;
+    /// Proposes a command that has no deadline and cannot wait. Its outcome comes as usual.
+    fn append_command(
+        &mut self,
+        now: Time,
+        id: ProposalId,
+        command: Bytes,
+    ) -> Result<LogPosition, ProposalRefusal>;
     /// The state, for whoever runs its jobs.
     fn deferred_state(&mut self) -> &mut Option<S>;
     /// Whether a job of the state machine is under way.
@@ -53,6 +64,16 @@ impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
             acknowledged: self.guard.take_unstored(),
             may_publish_snapshot: mem::take(&mut self.snapshots.is_confirmed) && is_running,
         }
+    }
+
+    fn append_command(
+        &mut self,
+        now: Time,
+        id: ProposalId,
+        command: Bytes,
+    ) -> Result<LogPosition, ProposalRefusal> {
+        self.cx.advance_to(now);
+        self.propose_now(Proposal { id, command, deadline: Time::NEVER })
     }
 
     fn deferred_state(&mut self) -> &mut Option<S> {

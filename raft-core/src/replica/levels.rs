@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 
+use super::admission::Proposal;
 use super::{MembershipFailure, Replica};
 use crate::consensus::event::{Event, MembershipChange, MembershipRefusal, ProposalRefusal};
 use crate::level::{Confirmation, LevelReport};
@@ -39,7 +40,8 @@ impl<S: StateMachine> Replica<S> {
         // A leader that is being removed is not among the members that were asked.
         self.set_prepared_level(confirmation.level());
         // The command must not wait for room in the log: a member could join meanwhile.
-        self.propose_now(now, id, command, deadline);
+        self.cx.advance_to(now);
+        let _ = self.propose_now(Proposal { id, command, deadline });
     }
 
     /// Like [`Input::ChangeMembership`](super::Input::ChangeMembership), with the `report` of the node that the change adds. If that

@@ -1,9 +1,6 @@
 //! The requests that wait for their answer. Each gets exactly one: when its entry is applied or can
 //! no longer be, at its deadline, or when the replica ends.
 
-use std::collections::BTreeMap;
-use std::mem;
-
 use super::Work;
 use super::context::Context;
 use super::membership_changes::MembershipChanges;
@@ -14,9 +11,6 @@ use crate::types::{AdminRequestId, Index, LogPosition, ProposalId, ReadId, Time}
 pub(super) struct Requests<R> {
     /// The maximum number of waiting proposals. The same limit applies separately to reads.
     waiting_max: usize,
-    /// The deadline of each proposal that was passed to the core and has no position in the log
-    /// yet.
-    unappended_proposals: BTreeMap<ProposalId, Time>,
     appended_proposals: WaitingProposals,
     /// The replies that no proposal has waited for; `None` if they are dropped.
     unclaimed_replies: Option<Vec<(LogPosition, R)>>,
@@ -30,7 +24,6 @@ impl<R> Requests<R> {
     pub fn new(waiting_max: usize) -> Requests<R> {
         Requests {
             waiting_max,
-            unappended_proposals: BTreeMap::new(),
             appended_proposals: WaitingProposals::default(),
             unclaimed_replies: None,
             reads: WaitingReads::default(),
@@ -45,7 +38,7 @@ impl<R> Requests<R> {
 
     /// The number of unanswered proposals, and the number of unanswered reads.
     pub fn counts(&self) -> (usize, usize) {
-        (self.unappended_proposals.len() + self.appended_proposals.len(), self.reads.len())
+        (self.appended_proposals.len(), self.reads.len())
     }
 
     pub fn has_too_many_proposals(&self) -> bool {
@@ -57,8 +50,8 @@ impl<R> Requests<R> {
         clients.min(self.membership_changes.next_deadline())
     }
 
-    pub fn add_proposal(&mut self, id: ProposalId, deadline: Time) {
-        self.unappended_proposals.insert(id, deadline);
+    pub fn add_proposal(&mut self, id: ProposalId, at: LogPosition, deadline: Time) {
+        self.appended_proposals.insert(id, at, deadline);
     }
 
     pub fn read(&mut self, cx: &mut Context, id: ReadId, deadline: Time, work: &mut Work<R>) {
@@ -80,18 +73,10 @@ impl<R> Requests<R> {
         is_first
     }
 
-    /// Takes the core's answers to proposals, reads and transfers.
+    /// Takes the core's answers to reads and transfers.
     pub fn take_core_answers(&mut self, effects: &mut Effects, work: &mut Work<R>) {
         for result in effects.transfers.drain(..) {
             work.transfer_results.extend(self.transfer.take().map(|id| (id, result)));
-        }
-        for (id, result) in effects.proposals.drain(..) {
-            let deadline =
-                self.unappended_proposals.remove(&id).expect("a proposal was answered twice");
-            match result {
-                Ok(at) => self.appended_proposals.insert(id, at, deadline),
-                Err(refusal) => work.proposal_outcomes.push((id, Outcome::Refused(refusal))),
-            }
         }
         for (id, result) in effects.reads.drain(..) {
             match result {
@@ -162,10 +147,8 @@ impl<R> Requests<R> {
 
     /// Answers all requests, because the replica ends.
     pub fn end(&mut self, cause: UnknownOutcomeCause, work: &mut Work<R>) {
-        let not_appended = mem::take(&mut self.unappended_proposals).into_keys();
-        let appended = std::iter::from_fn(|| self.appended_proposals.take_any());
-        work.proposal_outcomes
-            .extend(not_appended.chain(appended).map(|id| (id, Outcome::Unknown(cause))));
+        let proposals = std::iter::from_fn(|| self.appended_proposals.take_any());
+        work.proposal_outcomes.extend(proposals.map(|id| (id, Outcome::Unknown(cause))));
         let reads = std::iter::from_fn(|| self.reads.take_any());
         work.read_results.extend(reads.map(|id| (id, Err(ReadRefusal::Stopped))));
         if let Some(id) = self.transfer.take() {
