@@ -14,6 +14,7 @@ use crate::repair::Source;
 pub use crate::repair::witness::Witness;
 pub use crate::replica::jobs::{Jobs, ReplicaDriver};
 pub use crate::replica::priority::SETTLE_TIME;
+pub use crate::replica::requests::ReadKind;
 pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;

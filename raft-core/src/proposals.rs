@@ -144,6 +144,7 @@ pub(crate) struct WaitingReads {
 struct WaitingRead {
     deadline: Time,
     read_index: Option<Index>,
+    waits_for_leader: bool,
 }
 
 impl WaitingReads {
@@ -153,8 +154,9 @@ impl WaitingReads {
     }
 
     /// Adds a read that the core has not confirmed yet.
-    pub(crate) fn insert(&mut self, id: ReadId, deadline: Time) {
-        let replaced = self.reads.insert(id, WaitingRead { deadline, read_index: None });
+    pub(crate) fn insert(&mut self, id: ReadId, deadline: Time, waits_for_leader: bool) {
+        let read = WaitingRead { deadline, read_index: None, waits_for_leader };
+        let replaced = self.reads.insert(id, read);
         assert!(replaced.is_none(), "the read id {} is used twice", id.0);
         if deadline < Time::NEVER {
             self.by_deadline.insert((deadline, id));
@@ -168,6 +170,11 @@ impl WaitingReads {
             read.read_index = Some(index);
             self.by_index.insert((index, id));
         }
+    }
+
+    /// Whether this read has not ended, and goes on while there is no leader.
+    pub(crate) fn waits_for_leader(&self, id: ReadId) -> bool {
+        self.reads.get(&id).is_some_and(|read| read.waits_for_leader)
     }
 
     /// Removes a read that the core refused. Returns whether it was still waiting.
@@ -264,8 +271,8 @@ mod tests {
     #[test]
     fn a_read_is_ready_when_confirmed_and_applied() {
         let mut waiting = WaitingReads::default();
-        waiting.insert(ReadId(1), Time(10));
-        waiting.insert(ReadId(2), Time::NEVER);
+        waiting.insert(ReadId(1), Time(10), false);
+        waiting.insert(ReadId(2), Time::NEVER, false);
         assert_eq!(waiting.take_ready(Index(9)), None, "nothing is confirmed yet");
         waiting.confirm(ReadId(2), Index(7));
         waiting.confirm(ReadId(1), Index(8));

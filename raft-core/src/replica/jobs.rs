@@ -7,11 +7,12 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::admission::Proposal;
+use super::requests::ReadKind;
 use super::state_job::{StateJob, StateReport, Task};
-use crate::consensus::event::ProposalRefusal;
+use crate::consensus::event::{ProposalRefusal, ReadRefusal};
 use crate::integrity::Acknowledged;
 use crate::state_machine::StateMachine;
-use crate::types::{LogPosition, ProposalId, Time};
+use crate::types::{LogPosition, ProposalId, ReadId, Time};
 use crate::value_job::ValueJob;
 
 /// The work of a pass that is not in [`Work`](super::Work).
@@ -37,6 +38,8 @@ pub trait ReplicaDriver<S: StateMachine> {
         id: ProposalId,
         command: Bytes,
     ) -> Result<LogPosition, ProposalRefusal>;
+    /// Like [`Input::Read`](super::Input::Read), for any kind of read.
+    fn read(&mut self, now: Time, id: ReadId, kind: ReadKind, deadline: Time);
     /// The state, for whoever runs its jobs.
     fn deferred_state(&mut self) -> &mut Option<S>;
     /// Whether a job of the state machine is under way.
@@ -74,6 +77,15 @@ impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
     ) -> Result<LogPosition, ProposalRefusal> {
         self.cx.advance_to(now);
         self.propose_now(Proposal { id, command, deadline: Time::NEVER })
+    }
+
+    fn read(&mut self, now: Time, id: ReadId, kind: ReadKind, deadline: Time) {
+        self.cx.advance_to(now);
+        let result = match self.has_ended() {
+            true => Err(ReadRefusal::Stopped),
+            false => self.requests.read(&mut self.cx, id, kind, deadline),
+        };
+        self.work.read_results.extend(result.err().map(|refusal| (id, Err(refusal))));
     }
 
     fn deferred_state(&mut self) -> &mut Option<S> {

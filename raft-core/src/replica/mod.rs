@@ -28,7 +28,7 @@ mod membership_changes;
 mod old_copy;
 pub(crate) mod priority;
 mod released;
-mod requests;
+pub(crate) mod requests;
 pub(crate) mod setup;
 mod snapshots;
 mod space;
@@ -42,10 +42,11 @@ use std::mem;
 use admission::{Proposal, ProposalQueue};
 use context::Context;
 use healing::Healing;
+use jobs::ReplicaDriver;
 use log_limit::LogLimit;
 use old_copy::RollbackGuard;
 use priority::Priorities;
-use requests::Requests;
+use requests::{ReadKind, Requests};
 use snapshots::Snapshots;
 use space::SpaceWatch;
 pub(crate) use state_calls::STALL_TIMEOUT;
@@ -154,9 +155,7 @@ impl<S: StateMachine> Replica<S> {
             Input::Propose { id, command, deadline } => {
                 self.propose(Proposal { id, command, deadline })
             }
-            Input::Read { id, deadline } => {
-                self.requests.read(&mut self.cx, id, deadline, &mut self.work)
-            }
+            Input::Read { id, deadline } => self.read(now, id, ReadKind::Barrier, deadline),
             Input::Persisted(id) => {
                 self.cx.raft.step(now, Event::Persisted(id));
                 self.read_gauge();
@@ -209,6 +208,7 @@ impl<S: StateMachine> Replica<S> {
         if self.end_cause.is_some() {
             return;
         }
+        self.requests.retry_reads(&mut self.cx);
         self.poll_values();
         self.heal();
         self.guard.poll(&mut self.cx, || self.calls.shares_acknowledgements());
@@ -229,7 +229,7 @@ impl<S: StateMachine> Replica<S> {
             work.decision_notes.append(&mut effects.decision_notes);
         }
         let has_handed_over = effects.transfers.iter().any(Result::is_ok);
-        self.requests.take_core_answers(effects, work);
+        self.requests.take_core_answers(self.cx.now, effects, work);
         let has_more = !effects.membership_changes.is_empty() || effects.restore.is_some();
 
         if has_handed_over && self.priorities.ask_successor_to_hold(&self.cx) {

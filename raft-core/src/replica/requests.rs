@@ -1,12 +1,28 @@
 //! The requests that wait for their answer. Each gets exactly one: when its entry is applied or can
 //! no longer be, at its deadline, or when the replica ends.
 
+use std::time::Duration;
+
 use super::Work;
 use super::context::Context;
 use super::membership_changes::MembershipChanges;
 use crate::consensus::event::{Effects, Event, ReadRefusal, TransferFailure};
 use crate::proposals::{Outcome, UnknownOutcomeCause, WaitingProposals, WaitingReads};
 use crate::types::{AdminRequestId, Index, LogPosition, ProposalId, ReadId, Time};
+
+/// How often a read that waits for a leader is tried again.
+const READ_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// What a read needs before it may see the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadKind {
+    /// The leader's confirmation. Without a leader, the read is refused.
+    Barrier,
+    /// The same, but the read waits for a leader.
+    Linearizable,
+    /// Only that the state is not being restored.
+    Stale,
+}
 
 pub(super) struct Requests<R> {
     /// The maximum number of waiting proposals. The same limit applies separately to reads.
@@ -15,6 +31,9 @@ pub(super) struct Requests<R> {
     /// The replies that no proposal has waited for; `None` if they are dropped.
     unclaimed_replies: Option<Vec<(LogPosition, R)>>,
     reads: WaitingReads,
+    /// The reads that wait for a leader, and when the core is asked for them again.
+    refused_reads: Vec<ReadId>,
+    retry_at: Time,
     /// An operator's request for a leadership transfer. The core handles one at a time.
     transfer: Option<AdminRequestId>,
     pub membership_changes: MembershipChanges,
@@ -27,6 +46,8 @@ impl<R> Requests<R> {
             appended_proposals: WaitingProposals::default(),
             unclaimed_replies: None,
             reads: WaitingReads::default(),
+            refused_reads: Vec::new(),
+            retry_at: Time::NEVER,
             transfer: None,
             membership_changes: MembershipChanges::default(),
         }
@@ -47,23 +68,42 @@ impl<R> Requests<R> {
 
     pub fn deadline(&self) -> Time {
         let clients = self.appended_proposals.next_deadline().min(self.reads.next_deadline());
-        clients.min(self.membership_changes.next_deadline())
+        clients.min(self.retry_at).min(self.membership_changes.next_deadline())
     }
 
     pub fn add_proposal(&mut self, id: ProposalId, at: LogPosition, deadline: Time) {
         self.appended_proposals.insert(id, at, deadline);
     }
 
-    pub fn read(&mut self, cx: &mut Context, id: ReadId, deadline: Time, work: &mut Work<R>) {
-        let refusal = if deadline <= cx.now {
-            ReadRefusal::Deadline
-        } else if self.waiting_max <= self.reads.len() {
-            ReadRefusal::Busy
-        } else {
-            self.reads.insert(id, deadline);
-            return cx.raft.step(cx.now, Event::Read { id });
-        };
-        work.read_results.push((id, Err(refusal)));
+    pub fn read(
+        &mut self,
+        cx: &mut Context,
+        id: ReadId,
+        kind: ReadKind,
+        deadline: Time,
+    ) -> Result<(), ReadRefusal> {
+        if deadline <= cx.now {
+            return Err(ReadRefusal::Deadline);
+        }
+        if self.waiting_max <= self.reads.len() {
+            return Err(ReadRefusal::Busy);
+        }
+        self.reads.insert(id, deadline, kind == ReadKind::Linearizable);
+        match kind {
+            ReadKind::Barrier | ReadKind::Linearizable => cx.raft.step(cx.now, Event::Read { id }),
+            ReadKind::Stale => self.reads.confirm(id, Index::ZERO),
+        }
+        Ok(())
+    }
+
+    pub fn retry_reads(&mut self, cx: &mut Context) {
+        if cx.now < self.retry_at {
+            return;
+        }
+        self.retry_at = Time::NEVER;
+        for id in self.refused_reads.drain(..).filter(|id| self.reads.waits_for_leader(*id)) {
+            cx.raft.step(cx.now, Event::Read { id });
+        }
     }
 
     /// Returns `false` if another transfer is in progress.
@@ -74,13 +114,17 @@ impl<R> Requests<R> {
     }
 
     /// Takes the core's answers to reads and transfers.
-    pub fn take_core_answers(&mut self, effects: &mut Effects, work: &mut Work<R>) {
+    pub fn take_core_answers(&mut self, now: Time, effects: &mut Effects, work: &mut Work<R>) {
         for result in effects.transfers.drain(..) {
             work.transfer_results.extend(self.transfer.take().map(|id| (id, result)));
         }
         for (id, result) in effects.reads.drain(..) {
             match result {
                 Ok(index) => self.reads.confirm(id, index),
+                Err(ReadRefusal::NotLeader { .. }) if self.reads.waits_for_leader(id) => {
+                    self.refused_reads.push(id);
+                    self.retry_at = self.retry_at.min(now + READ_RETRY_INTERVAL);
+                }
                 Err(refusal) if self.reads.refuse(id) => work.read_results.push((id, Err(refusal))),
                 // The read was already answered when its deadline passed.
                 Err(_) => {}
