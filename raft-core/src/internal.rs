@@ -18,6 +18,7 @@ pub use crate::replica::requests::ReadKind;
 pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
+pub use crate::replica::submit::{Batch, BatchResult, SubmissionId, Submissions, Update};
 pub use crate::side_message::is_priority_signal;
 use crate::space::DiskUsage;
 pub use crate::space::shortage::Shortage;

@@ -54,7 +54,7 @@ mod status;
 mod step_loop;
 mod stepper;
 mod submission;
-mod submit;
+mod submit_thread;
 mod throttle;
 mod ticket;
 mod upgrade;

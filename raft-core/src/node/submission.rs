@@ -1,5 +1,5 @@
 //! The caller's side of a submitted command: how it is submitted, its progress, and its result.
-//! `submit.rs` takes the command to the leader.
+//! `replica/submit.rs` takes the command to the leader.
 
 use std::fmt;
 use std::future::Future;

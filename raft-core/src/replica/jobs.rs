@@ -53,8 +53,6 @@ pub trait ReplicaDriver<S: StateMachine> {
     fn confirm_snapshot(&mut self);
     /// From now on this node does not want the lead, and a transfer is not an operator's choice.
     fn announce_stop(&mut self);
-    /// Takes the replies to commands that were not proposed here. They are kept from the first call on.
-    fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)>;
 }
 
 impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
@@ -118,9 +116,5 @@ impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
 
     fn announce_stop(&mut self) {
         self.priorities.announce_stop();
-    }
-
-    fn take_unclaimed_replies(&mut self) -> Vec<(LogPosition, S::Reply)> {
-        self.requests.take_unclaimed_replies()
     }
 }

@@ -34,6 +34,7 @@ mod snapshots;
 mod space;
 pub(crate) mod state_calls;
 pub(crate) mod state_job;
+pub(crate) mod submit;
 mod values;
 mod work;
 

@@ -32,7 +32,7 @@ use super::clock::Clock;
 use super::errors::{RemoveError, STOPPED, UpgradeError};
 use super::handle::Handle;
 use super::open::Node;
-use super::submit::BatchAnswer;
+use super::submit_thread::BatchAnswer;
 use super::{lock, upgrade};
 use crate::bootstrap::{Hello, Identity};
 use crate::cluster::{Driver, Standing};

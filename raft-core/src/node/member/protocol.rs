@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::bootstrap::{Hello, Identity, NodeState};
 use crate::codec::{decode_leading_value, decode_value, encode_value};
 use crate::consensus::event::ProposalRefusal;
-use crate::node::submit::BATCH_COMMANDS_MAX;
+use crate::replica::submit::BATCH_COMMANDS_MAX;
 use crate::state_machine::Malformed;
 use crate::typed::StoredTypes;
 use crate::types::{ClusterId, LogPosition, NodeId};
