@@ -44,6 +44,8 @@ impl StateMachine for Bank {
 }
 
 impl SimpleApp for Bank {
+    const USES_SUBMIT: bool = true;
+
     /// Turns each simulated write into a transfer of three bytes: from, to and amount. Any numbers
     /// will do, so they are taken from the operation's key, id and size.
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes> {

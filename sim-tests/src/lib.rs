@@ -35,6 +35,8 @@ pub mod app;
 mod checkers;
 #[doc(hidden)]
 pub mod disk;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "kv")]
 #[doc(hidden)]
 pub mod kv;

@@ -6,6 +6,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "progress and speed are measured in real time")]
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;
 use std::io::{self, Write};
@@ -19,11 +20,14 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
+use sim_tests::internal::{Journal, library_script};
 use sim_tests::kv::Kv;
 use sim_tests::observers::report::Report;
+use sim_tests::observers::summary::RunSummary;
 use sim_tests::observers::transcript;
 use sim_tests::plan::{Script, ShrunkScript};
 use sim_tests::rules::Violation;
+use sim_tests::run::CheckedApp;
 
 /// A fast allocator, because a run makes millions of small allocations; see
 /// `docs/decisions/allocator.md`.
@@ -45,6 +49,10 @@ struct Args {
     /// Runs only the seeds that have several clusters, so that slots move in every run.
     #[arg(long, conflicts_with = "one run")]
     several_clusters: bool,
+    /// Runs a small state machine as a program that embeds the library would, in place of the
+    /// key-value service. Without this option, every third of many seeds runs both.
+    #[arg(long, conflicts_with = "several_clusters")]
+    library: bool,
     /// Begins no new seeds after this many seconds.
     #[arg(long)]
     seconds: Option<u64>,
@@ -98,8 +106,9 @@ fn main() -> ExitCode {
     if args.trace {
         transcript::install_library_logger(runs_one_plan);
     }
+    let run_one = if args.library { run_one::<Journal> } else { run_one::<Kv> };
     let result = match (&args.seed, &args.plan) {
-        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), Script::generate(*seed)),
+        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), script_of(*seed, args.library)),
         (None, Some(file)) => match read_plan(file) {
             Ok(plan) => run_one(&args, &file.display().to_string(), plan),
             Err(why) => Err(why.into()),
@@ -116,6 +125,14 @@ fn main() -> ExitCode {
     }
 }
 
+fn script_of(seed: u64, is_for_library: bool) -> Script {
+    if is_for_library { library_script(seed) } else { Script::generate(seed) }
+}
+
+fn replay_option(is_for_library: bool) -> &'static str {
+    if is_for_library { " --library" } else { "" }
+}
+
 fn read_plan(file: &PathBuf) -> Result<Script, String> {
     let text = fs::File::open(file).and_then(kv_service::text::json::read);
     let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
@@ -128,23 +145,23 @@ fn read_plan(file: &PathBuf) -> Result<Script, String> {
 
 /// Runs one plan, or prints it (`--show`) or shrinks it (`--shrink`). Returns `false` if the run
 /// broke a rule or was not deterministic.
-fn run_one(args: &Args, name: &str, plan: Script) -> Result<bool, Box<dyn Error>> {
+fn run_one<A: CheckedApp>(args: &Args, name: &str, plan: Script) -> Result<bool, Box<dyn Error>> {
     if args.show {
         write!(io::stdout(), "{plan}")?;
         return Ok(true);
     }
     if args.shrink {
-        return shrink_plan(args, name, &plan);
+        return shrink_plan::<A>(args, name, &plan);
     }
-    let second_run = args.twice.then(|| plan.clone().run::<Kv>());
+    let second_run = args.twice.then(|| plan.clone().run::<A>());
     let summary = match &args.html {
         Some(file) => {
-            let (summary, page) = plan.run_with_html_page::<Kv>(name);
+            let (summary, page) = plan.run_with_html_page::<A>(name);
             fs::write(file, page).map_err(|error| format!("{}: {error}", file.display()))?;
             summary
         }
-        None if args.trace => plan.run_with_transcript::<Kv>(),
-        None => plan.run::<Kv>(),
+        None if args.trace => plan.run_with_transcript::<A>(),
+        None => plan.run::<A>(),
     };
     let mut out = io::stdout().lock();
     match &summary.failure {
@@ -169,12 +186,16 @@ const SHRINK_TIME_MAX: Duration = Duration::from_secs(55);
 
 /// Searches for a smaller plan that breaks the same rule, and writes it to a file. Returns `true`
 /// if the original plan breaks no rule, so that there is nothing to shrink.
-fn shrink_plan(args: &Args, name: &str, plan: &Script) -> Result<bool, Box<dyn Error>> {
+fn shrink_plan<A: CheckedApp>(
+    args: &Args,
+    name: &str,
+    plan: &Script,
+) -> Result<bool, Box<dyn Error>> {
     // Silence panics: many of the smaller plans may panic, and only the final violation matters.
     std::panic::set_hook(Box::new(|_| {}));
     let start = Instant::now();
     let run = |plan: &Script| {
-        let summary = plan.clone().run::<Kv>();
+        let summary = plan.clone().run::<A>();
         (summary.failure, Duration::from_nanos(summary.ended_at.0))
     };
     let shrunk = plan.shrink(run, || SHRINK_TIME_MAX < start.elapsed());
@@ -193,7 +214,12 @@ fn shrink_plan(args: &Args, name: &str, plan: &Script) -> Result<bool, Box<dyn E
         "{name}: {events_before} events shrunk to {events_after} in {seconds:.0} s, {run_count} runs"
     )?;
     writeln!(out, "{:?}: {}", violation.rule, violation.details)?;
-    writeln!(out, "replay: cargo sim --plan {} --trace", file.display())?;
+    writeln!(
+        out,
+        "replay: cargo sim --plan {}{} --trace",
+        file.display(),
+        replay_option(args.library)
+    )?;
     Ok(false)
 }
 
@@ -211,6 +237,7 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
     bar.set_style(ProgressStyle::with_template(style)?);
     let (next_seed_offset, has_enough_failures) = (AtomicU64::new(0), AtomicBool::new(false));
     let report = Mutex::new(Report::default());
+    let library_failures = Mutex::new(BTreeSet::new());
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -224,20 +251,26 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         return;
                     }
                     let seed = first_seed.wrapping_add(seed_offset);
-                    let plan = Script::generate(seed);
+                    let plan = script_of(seed, args.library);
                     if args.several_clusters && plan.cluster_count() == 1 {
                         bar.inc(1);
                         continue;
                     }
                     let cpu_time_before = thread_cpu_time();
-                    let run = if args.trace {
-                        Script::run_with_silent_tracing::<Kv>
-                    } else {
-                        Script::run::<Kv>
-                    };
-                    let summary = run(plan.clone());
+                    let run = if args.library { run_seed::<Journal> } else { run_seed::<Kv> };
+                    let (mut summary, mut is_deterministic) = run(args, &plan);
                     let cpu_time = thread_cpu_time() - cpu_time_before;
-                    let is_deterministic = !args.twice || plan.clone().run::<Kv>() == summary;
+                    let runs_both = !args.library && !args.several_clusters && seed % 3 == 0;
+                    if runs_both && summary.failure.is_none() && is_deterministic {
+                        let second;
+                        (second, is_deterministic) =
+                            run_seed::<Journal>(args, &library_script(seed));
+                        summary.marks.merge(second.marks);
+                        if second.failure.is_some() || !is_deterministic {
+                            (summary.failure, summary.ended_at) = (second.failure, second.ended_at);
+                            library_failures.lock().expect("not poisoned").insert(seed);
+                        }
+                    }
                     let mut report = report.lock().expect("the report's lock is not poisoned");
                     report.add_script(&plan, summary, cpu_time);
                     if !is_deterministic {
@@ -254,7 +287,17 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
     });
     bar.finish_and_clear();
     let report = report.into_inner().expect("the report's lock is not poisoned");
-    Ok(print_report(args, first_seed, &report, start.elapsed())?)
+    let library_failures = library_failures.into_inner().expect("not poisoned");
+    let is_of_library = |seed| args.library || library_failures.contains(&seed);
+    Ok(print_report(args, first_seed, &report, is_of_library, start.elapsed())?)
+}
+
+/// Also returns whether a second run had the same result, if one is asked for.
+fn run_seed<A: CheckedApp>(args: &Args, plan: &Script) -> (RunSummary, bool) {
+    let run = if args.trace { Script::run_with_silent_tracing::<A> } else { Script::run::<A> };
+    let summary = run(plan.clone());
+    let is_deterministic = !args.twice || plan.clone().run::<A>() == summary;
+    (summary, is_deterministic)
 }
 
 /// Prints the results of many runs, and writes the plans of those that failed. Returns whether all
@@ -263,6 +306,7 @@ fn print_report(
     args: &Args,
     first_seed: u64,
     report: &Report,
+    is_of_library: impl Fn(u64) -> bool,
     elapsed_time: Duration,
 ) -> io::Result<bool> {
     let mut out = io::stdout().lock();
@@ -272,20 +316,26 @@ fn print_report(
     if args.marks {
         report.print_marks(&mut out)?;
     }
-    let coverage_gaps = report.coverage_gaps();
+    // Most marks belong to the key-value service.
+    let coverage_gaps = if args.library { Vec::new() } else { report.coverage_gaps() };
     for gap in &coverage_gaps {
         writeln!(out, "{gap}")?;
     }
     for seed in &report.nondeterministic_seeds {
-        writeln!(out, "seed {seed}: two runs had different results: cargo sim {seed} --twice")?;
+        let option = replay_option(is_of_library(*seed));
+        writeln!(
+            out,
+            "seed {seed}: two runs had different results: cargo sim {seed}{option} --twice"
+        )?;
     }
     for (seed, Violation { rule, details }, at) in &report.failures {
         let file = args.out.join(format!("{seed}.plan"));
         fs::create_dir_all(&args.out)?;
-        fs::write(&file, Script::generate(*seed).to_string())?;
+        fs::write(&file, script_of(*seed, is_of_library(*seed)).to_string())?;
         let at = at.as_secs_f64();
         writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{details}")?;
-        writeln!(out, "plan {}\nreplay: cargo sim {seed} --trace", file.display())?;
+        let option = replay_option(is_of_library(*seed));
+        writeln!(out, "plan {}\nreplay: cargo sim {seed}{option} --trace", file.display())?;
     }
     let has_enough_coverage = args.at_least.is_none() || coverage_gaps.is_empty();
     Ok(report.failure_count() == 0 && has_enough_coverage)

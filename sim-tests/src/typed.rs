@@ -59,6 +59,11 @@ pub enum SimulationError {
 /// [`Simulated::check`]. It also checks that all replicas have the same states and replies, and
 /// that a snapshot restores the same state.
 ///
+/// The nodes run the code behind `submit`, `read` and `read_stale`, with its batches and retries. No
+/// command may be applied twice or after its refusal, none that was acknowledged may be lost, and
+/// `read` must be linearizable. In half of the runs, the state keeps itself on disk like a database:
+/// after a crash it resumes from what it has stored, instead of from a snapshot.
+///
 /// ```
 /// use raft_core::prelude::*;
 /// use sim_tests::{Simulated, simulate};
@@ -113,6 +118,8 @@ pub fn simulate<T: Simulated>(voters: u8, runs: usize) -> Result<u64, Simulation
 }
 
 impl<T: Simulated> SimpleApp for Typed<T> {
+    const USES_SUBMIT: bool = true;
+
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes> {
         let random =
             XxHash64::oneshot(u64::from(op.size) << 16 | u64::from(op.key), &id.0.to_le_bytes());

@@ -92,6 +92,7 @@ const LAYERS: [Layers; 3] = [
             ("world", 7),
             ("run", 8),
             ("typed", 9),
+            ("internal", 9),
             ("kv", 9),
             ("lib", 10),
             ("main", 10),

@@ -4,6 +4,7 @@
 //! To simulate your own state machine, implement [`simple::SimpleApp`]; it takes only a few lines.
 
 pub(crate) mod comparison;
+pub(crate) mod database;
 #[doc(hidden)]
 pub mod limits;
 pub mod observed;
@@ -75,6 +76,11 @@ pub trait App: Sized + fmt::Debug + 'static {
 
     /// The highest level (`raft_core::level`) that the newest program supports.
     const LEVEL_MAX: u32 = 0;
+
+    /// Whether nodes run as the library runs them: a call's commands go through `submit` on any node,
+    /// its reads wait for a leader, and the state has a thread of its own.
+    #[doc(hidden)]
+    const IS_EMBEDDED: bool = false;
 
     /// An empty state.
     fn empty_state() -> Self::State;

@@ -13,6 +13,7 @@ use raft_core::state_machine::{
 use raft_core::types::{Index, LogPosition};
 use raft_core::values::ValueStore;
 
+use super::database::{Database, FLUSH_INTERVAL_ENTRIES, Replies};
 use super::{App, whole_state_digest};
 
 /// The states of different nodes are compared only at log indexes that are multiples of this
@@ -51,8 +52,11 @@ impl StateDigest {
 /// The state machine of an application, and a record of its events.
 pub struct ObservedState<A: App> {
     inner: A::State,
-    /// Digest of all replies since the last restore.
-    replies_digest: u64,
+    /// All replies since the last restore.
+    replies: Replies,
+    is_restoring: bool,
+    /// `None` if the state begins empty at each start.
+    database: Option<Database>,
     /// Each event, with the digest of its reply if it has one.
     events: RefCell<VecDeque<(StateEvent, u64)>>,
     taken_reply_digest: Cell<u64>,
@@ -94,12 +98,29 @@ impl<A: App> ObservedState<A> {
         let (inner, events) = (A::empty_state_up_to_level(level_max), RefCell::default());
         ObservedState {
             inner,
-            replies_digest: 0,
+            replies: Replies::default(),
+            is_restoring: false,
+            database: None,
             events,
             taken_reply_digest: Cell::new(0),
             restore_error: None,
             injected_failure: Arc::default(),
         }
+    }
+
+    /// Makes an empty state keep itself in `database`, and go on from what that holds.
+    pub(crate) fn keep_in(&mut self, database: Database) -> Result<(), Malformed> {
+        self.replies = database.replies;
+        self.database.insert(database).load(&mut self.inner)
+    }
+
+    pub(crate) fn database(&self) -> Option<&Database> {
+        self.database.as_ref()
+    }
+
+    /// Whether the state is incomplete, because it is being replaced by a snapshot.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.is_restoring
     }
 
     /// Why the state machine has refused an entry or a snapshot.
@@ -148,17 +169,31 @@ impl<A: App> StateMachine for ObservedState<A> {
         let reply = self.inner.apply(at, command);
         assert_eq!(self.value_read_count(), read_count, "`apply` has read the disk at {at}");
         let reply_digest = A::digest_reply(&reply);
-        self.replies_digest =
-            self.replies_digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ reply_digest;
+        self.replies.digest =
+            self.replies.digest.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ reply_digest;
         let is_digest_due = at.index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES);
         let state_digest = is_digest_due.then(|| StateDigest::at_index::<A>(at.index, &self.inner));
-        let (command, replies_digest) = (command.clone(), self.replies_digest);
+        let (command, replies_digest) = (command.clone(), self.replies.digest);
         let applied = StateEvent::Applied { at, command, replies_digest, state_digest };
         self.events.get_mut().push_back((applied, reply_digest));
         if is_digest_due && let Err(reason) = A::validate(&self.inner) {
             self.events.get_mut().push_back((StateEvent::Invalid { at, reason }, 0));
         }
+        if at.index.0.is_multiple_of(FLUSH_INTERVAL_ENTRIES) {
+            self.set_applied_position(at);
+        }
         reply
+    }
+
+    fn applied_position(&self) -> Option<LogPosition> {
+        self.database.as_ref().map(|it| it.position)
+    }
+
+    fn set_applied_position(&mut self, at: LogPosition) {
+        if std::mem::take(&mut self.is_restoring) {
+            self.replies = Replies { after: at.index, digest: 0 };
+        }
+        self.database.iter_mut().for_each(|it| it.store(&self.inner, at, self.replies));
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
@@ -187,9 +222,11 @@ impl<A: App> StateMachine for ObservedState<A> {
 
     fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
         let is_last_step = step == RestoreStep::End;
+        self.is_restoring = true;
+        self.database.iter_mut().for_each(|it| *it = Database::default());
         self.inner.restore(step).inspect_err(|why| self.restore_error = Some(why.clone()))?;
         if is_last_step {
-            self.replies_digest = 0;
+            self.replies.digest = 0;
             let state_digest = StateDigest::with_whole_digest::<A>(&self.inner);
             self.events.get_mut().push_back((StateEvent::Restored { state_digest }, 0));
         }

@@ -15,6 +15,10 @@ use crate::plan::ClientOp;
 
 /// A state machine that can be simulated. Every `SimpleApp` is an [`App`].
 pub trait SimpleApp: StateMachine<Reply: Hash> + Default + fmt::Debug {
+    /// Whether clients use `Handle::submit`, `read` and `read_stale`, and half of the runs keep the
+    /// state on disk. If not, commands are proposed at the leader, and nothing is retried.
+    const USES_SUBMIT: bool = false;
+
     /// The command for a simulated client operation; `None` for a read. `id` is unique.
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes>;
 
@@ -40,6 +44,8 @@ impl<S: SimpleApp> App for S {
     /// A digest of the reply to a command, or of the state that was read.
     type Answer = Result<u64, SimpleFailure>;
     type Call = SimpleCall<S>;
+
+    const IS_EMBEDDED: bool = S::USES_SUBMIT;
 
     fn empty_state() -> S {
         S::default()
@@ -74,7 +80,8 @@ impl<S: SimpleApp> App for S {
 
 /// The request handling of a [`SimpleApp`]. The leader proposes a command itself. Any other node
 /// forwards the command to the leader, but a command is forwarded at most once. A read waits until
-/// the state of its node is fresh enough for a linearizable read. Nothing is retried.
+/// the state of its node is fresh enough for a linearizable read. Nothing is retried. With
+/// [`SimpleApp::USES_SUBMIT`], the library takes each command to the leader instead.
 pub struct SimpleCall<S> {
     /// The command; `None` for a read.
     request: Option<Bytes>,
@@ -107,6 +114,9 @@ impl<S: SimpleApp> Call<S> for SimpleCall<S> {
         let not_applied = CallStep::End(Err(SimpleFailure::NotApplied));
         match (input, &self.request) {
             (CallInput::Begin, None) => CallStep::ReadBarrier,
+            (CallInput::Begin, Some(command)) if S::USES_SUBMIT => {
+                CallStep::Propose(command.clone())
+            }
             (CallInput::Begin, Some(command)) => match view.leader {
                 Some(leader) if leader == view.me => CallStep::Propose(command.clone()),
                 Some(to) if self.hops == 0 => CallStep::Forward { to, hops: 1 },

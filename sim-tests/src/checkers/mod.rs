@@ -3,3 +3,4 @@
 
 pub(crate) mod invariants;
 pub(crate) mod liveness;
+pub(crate) mod submissions;

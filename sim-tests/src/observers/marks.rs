@@ -489,6 +489,22 @@ described_enum! {
     SeveralClustersForgotten,
     /// a cluster restarted empty, and was forgotten
     EmptiedClusterForgotten,
+    /// a submitted command was sent again after a refusal
+    SubmissionRetried,
+    /// a submitted command was sent again because another entry had taken its place
+    SubmissionReplaced,
+    /// a submitted command was applied before the leader had named its position
+    AppliedBeforeAnswer,
+    /// a submitted command was in the log, and its outcome stayed unknown
+    AppendedSubmissionUnknown,
+    /// a read had to wait for a leader
+    ReadWaitedForLeader,
+    /// a stale read began without a leader
+    StaleReadWithoutLeader,
+    /// a state resumed from its database
+    DatabaseResumed,
+    /// a database was older than the snapshot, and was restored
+    DatabaseOutdated,
 }
 
 /// A bit set of the marks that one or more runs have hit.

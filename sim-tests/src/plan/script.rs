@@ -37,6 +37,13 @@ impl Script {
         script
     }
 
+    /// The plan for `seed`, with those added faults that need no key-value service.
+    pub(crate) fn generate_for_library(seed: u64) -> Script {
+        let mut script = Script::from(generate(seed));
+        add_user_code_faults(&mut script);
+        script
+    }
+
     /// See [`Plan::seed`].
     pub fn seed(&self) -> u64 {
         self.plan.seed

@@ -44,10 +44,12 @@ use twox_hash::XxHash64;
 use super::call::CallId;
 use super::clock::Clock;
 use super::cluster_packet::PendingChange;
+use super::embedded::Embedded;
 use super::events::Filler;
 use super::node_config::node_name;
 use super::survey::{LevelQuestion, Survey, SurveyResult};
 use super::task::LateProposal;
+use crate::app::database::Database;
 use crate::app::limits::Limiter;
 use crate::app::observed::ObservedState;
 use crate::app::uploads::{Upload, Uploader};
@@ -66,6 +68,8 @@ pub(super) struct Host<A: App> {
     /// The node id on the disk; 0 until a process has read or created it.
     pub(super) id: NodeId,
     pub(super) disk: MachineDisk,
+    /// What the last process has left of its state, if that keeps itself on disk, and its node id.
+    pub(super) database: Option<(NodeId, Database)>,
     pub(super) clock: Clock,
     /// A counter that is incremented when a process starts and when it ends. An event that was
     /// scheduled under an earlier value is ignored, because its process no longer exists.
@@ -233,6 +237,8 @@ pub(super) struct RunningNode<A: App> {
     pub(super) log_writer: LogWriter,
     pub(super) decoder: FrameDecoder,
     pub(super) inbox: Inbox,
+    /// Unused unless [`App::IS_EMBEDDED`].
+    pub(super) embedded: Embedded<<A::State as StateMachine>::Reply>,
     pub(super) started_at: Time,
     /// The time from which the raft thread can begin its next pass (one round of work).
     pub(super) busy_until: Time,
@@ -358,6 +364,7 @@ impl<A: App> Host<A> {
         Host {
             id: NodeId(0),
             disk,
+            database: None,
             clock: Clock::new(clock_start, drift_ppm),
             incarnation: 0,
             process: Process::Down,

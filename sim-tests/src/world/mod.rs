@@ -13,6 +13,7 @@ mod call;
 mod client;
 mod clock;
 mod cluster_packet;
+mod embedded;
 mod events;
 mod foreign_peer;
 mod hash;
@@ -41,6 +42,7 @@ use raft_core::types::{ClusterId, NodeId, Time};
 
 use crate::app::{App, OpId, whole_state_digest};
 use crate::checkers::invariants::Invariants;
+use crate::checkers::submissions::SubmissionChecker;
 use crate::disk::MachineDisk;
 use crate::observers::Observer;
 use crate::observers::mark_detector::MarkDetector;
@@ -136,6 +138,7 @@ pub struct World<A: App> {
     /// This field and the next are the built-in observers. They see each event before `observers`.
     invariants: Invariants<A>,
     mark_detector: MarkDetector,
+    submission_checker: SubmissionChecker,
     /// Those of the application. They end before the drills.
     checkers: Vec<Box<dyn Observer<A>>>,
     observers: Vec<Box<dyn Observer<A>>>,
@@ -241,6 +244,7 @@ impl<A: App> World<A> {
             spare_frame_buffers: Vec::new(),
             invariants: Invariants::new(&plan),
             mark_detector: MarkDetector::default(),
+            submission_checker: SubmissionChecker::default(),
             checkers: Vec::new(),
             observers: Vec::new(),
             violation: None,
@@ -431,6 +435,7 @@ impl<A: App> World<A> {
             ProcessEvent::SnapshotRead => self.finish_snapshot_read(machine),
             ProcessEvent::RepairStep => self.step_repair(machine),
             ProcessEvent::StateJobStep => self.step_state_job(machine),
+            ProcessEvent::SubmitTimer => self.on_submit_timer(machine),
             ProcessEvent::ScrubStep => self.step_scrubber(machine),
             ProcessEvent::StopNode => self.stop_node(machine),
             ProcessEvent::Resume => self.emit_on_machine(machine, MachineEvent::Resumed),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use raft_core::internal::BatchResult;
 use raft_core::level::LevelReport;
 use raft_core::space::DiskReport;
 use raft_core::types::{NodeId, Time};
@@ -10,6 +11,7 @@ use raft_core::types::{NodeId, Time};
 use super::call::CallId;
 use super::client::Response;
 use super::cluster_packet::ClusterPacket;
+use super::embedded::SentBatch;
 use super::survey::LevelQuestion;
 use crate::app::{App, OpId};
 use crate::observers::trace::DeliveryId;
@@ -47,6 +49,10 @@ pub(super) enum Packet<A: App> {
     },
     /// The response to a `Forward`.
     ForwardResponse { call: CallId, response: Box<Response<A>> },
+    /// Submitted commands, for the leader.
+    Batch { to: Machine, batch: Box<SentBatch> },
+    /// The answer to the batch with this number, or the end of the wait for one.
+    BatchResult { to: Machine, number: CallId, result: BatchResult },
     /// Machine `to` notices that the process of `node`, on `down_machine`, has ended.
     PeerDown { to: Machine, down_machine: Machine, node: NodeId },
 }
@@ -61,6 +67,8 @@ impl<A: App> Packet<A> {
             | Packet::LevelRequest { to, .. }
             | Packet::Request { to, .. }
             | Packet::Forward { to, .. }
+            | Packet::Batch { to, .. }
+            | Packet::BatchResult { to, .. }
             | Packet::PeerDown { to, .. } => Some(*to),
             Packet::LevelReply { question, .. } => Some(question.from),
             Packet::Response { .. } | Packet::ForwardResponse { .. } => None,

@@ -105,6 +105,8 @@ pub(super) enum ProcessEvent {
     ScrubStep = 42,
     /// A job of the state machine may have ended.
     StateJobStep = 43,
+    /// The thread that sends submitted commands may have something to do.
+    SubmitTimer = 44,
 }
 
 impl Event {

@@ -10,6 +10,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition};
 
 use crate::app::App;
+use crate::app::database::Database;
 use crate::app::observed::{DIGEST_INTERVAL_ENTRIES, StateDigest};
 use crate::plan::{Machine, PerMachine};
 use crate::rules::{CheckResult, Rule, ensure};
@@ -61,6 +62,12 @@ impl<A: App> StateChecker<A> {
     /// A process has started with an empty state.
     pub fn on_started(&mut self, machine: Machine) {
         self.applied_ranges[machine] = AppliedRange::default();
+    }
+
+    /// The process that has just started goes on from this database.
+    pub(super) fn on_resumed(&mut self, machine: Machine, database: &Database) {
+        let (snapshot_index, last_applied) = (database.replies.after, database.position.index);
+        self.applied_ranges[machine] = AppliedRange { snapshot_index, last_applied };
     }
 
     /// A node has applied a command. `replies_digest` covers all its replies since the last

@@ -103,6 +103,11 @@ impl<A: App> World<A> {
             }
         }
         match step {
+            CallStep::Propose(command) if A::IS_EMBEDDED => {
+                let deadline = active.deadline;
+                self.submit(machine, id, command, deadline);
+            }
+            CallStep::ReadBarrier if A::IS_EMBEDDED => self.begin_read(machine, id),
             CallStep::Propose(command) => {
                 let limiter = running.limiter.as_ref();
                 if let Some(refusal) = limiter.and_then(|it| it.refusal(active.call.request())) {

@@ -6,6 +6,7 @@
 //! packets                                          everything sent between machines
 //! clients, calls                                   requests, at the client and in a node
 //! proposals                                        commands that take one entry or several
+//! embedded                                         `submit` and `read`, as the library runs them
 //! values, value_checks                             the threads for values in files, and their rules
 //! user_code                                        slow state machines, and snapshots that fail
 //! cluster                                          the requests of `raft_core::cluster`
@@ -29,6 +30,7 @@ mod checks_between_faults;
 mod clients;
 mod cluster;
 mod drills;
+mod embedded;
 mod faults;
 mod final_checks;
 mod forming;

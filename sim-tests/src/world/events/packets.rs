@@ -103,6 +103,8 @@ impl<A: App> World<A> {
                 self.on_forward(call, from, to, leader, *request, (hops, timeout));
             }
             Packet::ForwardResponse { call, response } => self.on_forward_response(call, *response),
+            Packet::Batch { to, batch } => self.on_batch(to, *batch),
+            Packet::BatchResult { to, number, result } => self.on_batch_result(to, number, result),
             Packet::PeerDown { to, down_machine, node } => {
                 self.on_peer_down(to, down_machine, node)
             }

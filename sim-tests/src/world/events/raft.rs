@@ -278,8 +278,12 @@ impl<A: App> World<A> {
         {
             running.replica.step(local_now, input);
         }
-        if running.stop_deadline.is_none() && !running.inbox.survey_results.is_empty() {
+        let is_serving = running.stop_deadline.is_none();
+        if is_serving && !running.inbox.survey_results.is_empty() {
             self.step_survey_results(machine);
+        }
+        if is_serving && A::IS_EMBEDDED {
+            self.step_embedded_requests(machine);
         }
         let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
         if running.replica.deadline() <= local_now {
@@ -319,6 +323,9 @@ impl<A: App> World<A> {
             || work.snapshot_job.is_some()
         {
             self.begin_snapshot_jobs(machine, work);
+        }
+        if A::IS_EMBEDDED {
+            self.finish_embedded_pass(machine, work);
         }
         self.begin_jobs(machine);
         self.tend_trust(machine, &work.send);
@@ -369,7 +376,7 @@ impl<A: App> World<A> {
     fn begin_jobs(&mut self, machine: Machine) {
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let Jobs { state, values, acknowledged, may_publish_snapshot } =
-            running.replica.take_jobs(false);
+            running.replica.take_jobs(!running.embedded.queries.is_empty());
         values.into_iter().for_each(|job| self.begin_value_job(machine, job));
         state.into_iter().for_each(|job| self.begin_state_job(machine, job));
         if may_publish_snapshot {
@@ -495,6 +502,9 @@ impl<A: App> World<A> {
             match event {
                 StateEvent::Applied { at, command, replies_digest, state_digest } => {
                     self.machines_with_new_commands.insert(machine);
+                    if A::IS_EMBEDDED {
+                        self.check_applied_submission(machine, at);
+                    }
                     let command = &command;
                     let applied =
                         MachineEvent::Applied { at, command, replies_digest, state_digest };

@@ -15,7 +15,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
 use raft_core::storage::{FileRemover, Founding, Storage, trust};
-use raft_core::types::{LogPosition, Term, Time};
+use raft_core::types::{Index, LogPosition, Term, Time};
 use raft_core::write::RecoveredState;
 
 use crate::app::App;
@@ -27,6 +27,7 @@ use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Machine, PeerListError};
 use crate::rules::Rule;
 use crate::world::World;
+use crate::world::embedded::Embedded;
 use crate::world::host::{
     FormingProcess, Inbox, LogThread, Process, ProposedCluster, RunningNode, StartFlags,
     ValueThread,
@@ -142,7 +143,11 @@ impl<A: App> World<A> {
         let recovered_copy = recovered.clone();
         let settings = self.plan.settings_of(machine);
         let levels = dir.level_mark().report();
-        let state = ObservedState::<A>::up_to_level(levels.level_max());
+        let mut state = ObservedState::<A>::up_to_level(levels.level_max());
+        if let Some(Err(why)) = self.database_at_start(machine).map(|it| state.keep_in(it)) {
+            return self
+                .record_violation(Rule::I14, format!("{machine} cannot load its state: {why}"));
+        }
         if let Some((store, settings)) = state.value_store().zip(self.values) {
             store.set_pack_bytes(settings.pack_bytes);
             store.set_cache_bytes(settings.cache_bytes);
@@ -155,7 +160,7 @@ impl<A: App> World<A> {
             config: raft_config(&settings, id, seed),
             waiting_max: settings.waiting_max as usize,
             defers_state_calls: self.has_apply_threads(),
-            log_bytes_max: self.plan.log_bytes_max(),
+            log_bytes_max: self.plan.log_bytes_max().filter(|_| !A::IS_EMBEDDED),
             guards_disk: !host.has_first_program(),
             watches_space: self.space.is_limited(),
         };
@@ -164,6 +169,15 @@ impl<A: App> World<A> {
                 Ok(assembled) => assembled,
                 Err(error) => return self.exit_process(machine, Exit::from_storage_error(&error)),
             };
+        if let Some(why) = replica.state_failure() {
+            return self.record_violation(Rule::I14, format!("{machine} cannot start: {why}"));
+        }
+        if replica.state().applied_position().is_some_and(|it| it != LogPosition::ORIGIN) {
+            self.marks.hit_added(match replica.applied() {
+                Index::ZERO => AddedMark::DatabaseOutdated,
+                _ => AddedMark::DatabaseResumed,
+            });
+        }
         let quarantine = has_table.then(|| Quarantine::begin(id, replica.raft()));
         replica.set_prepared_level(levels.prepared());
         self.leader_priority_at_start(machine).inspect(|it| replica.set_leader_priority(*it));
@@ -188,6 +202,7 @@ impl<A: App> World<A> {
             log_writer,
             decoder: FrameDecoder::new(FRAME_BYTES_MAX),
             inbox: Inbox::default(),
+            embedded: Embedded::new(settings.waiting_max as usize),
             late_proposals: Vec::new(),
             past_steps: Vec::new(),
             started_at: self.now,

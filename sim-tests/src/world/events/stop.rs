@@ -339,6 +339,9 @@ impl<A: App> World<A> {
     fn end_process(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let node_id = host.id;
+        if let Some(database) = host.running().and_then(|it| it.replica.state().database()) {
+            host.database = Some((node_id, database.clone()));
+        }
         host.incarnation += 1;
         host.process = Process::Down;
         (host.driver, host.driver_wake_at) = (None, Time::NEVER);

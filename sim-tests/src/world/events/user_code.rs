@@ -1,7 +1,7 @@
 //! The thread that calls the state machine, and the faults of that machine's code.
 //!
-//! Nodes have that thread, as in the library, if the script has a slow state. Otherwise their passes
-//! make the calls, as in the server. A job takes effect at the end of its simulated duration.
+//! Nodes have that thread, as in the library, if the application is embedded or the script has a slow
+//! state. Otherwise their passes make the calls, as in the server. A job takes effect at the end of its simulated duration.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,12 +23,13 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(100);
 impl<A: App> World<A> {
     pub(super) fn has_apply_threads(&self) -> bool {
         use AddedFault::{Drill as InDrill, SlowState};
-        self.faults.iter().any(|fault| {
-            matches!(
-                fault.what,
-                AnyFault::Added(SlowState { .. } | InDrill { drill: Drill::HungState })
-            )
-        })
+        A::IS_EMBEDDED
+            || self.faults.iter().any(|fault| {
+                matches!(
+                    fault.what,
+                    AnyFault::Added(SlowState { .. } | InDrill { drill: Drill::HungState })
+                )
+            })
     }
 
     pub(super) fn begin_state_job(&mut self, machine: Machine, job: StateJob) {
@@ -57,6 +58,10 @@ impl<A: App> World<A> {
         let local_now = self.local_time(machine);
         let host = &mut self.hosts[machine];
         let Some(job) = host.running_mut().and_then(|it| it.inbox.state_job.take()) else { return };
+        if job.admits_queries() {
+            self.run_queries(machine);
+        }
+        let host = &mut self.hosts[machine];
         let mut entries_left = host.rng.log_uniform(1, 200);
         let replica = &mut host.running_mut().expect("the node runs").replica;
         let (applied, was_restoring) = (replica.applied(), replica.is_restoring());

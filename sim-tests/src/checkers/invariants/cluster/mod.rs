@@ -30,7 +30,7 @@ use crate::plan::{
     AddedFault, AnyFault, CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine,
     TriggeredFault,
 };
-use crate::rules::CheckResult;
+use crate::rules::{CheckResult, Rule, ensure};
 
 /// Checking rule I19 (queues, logs and files have a bounded size) is slow, so it is done only once
 /// in this many steps of a cluster.
@@ -173,7 +173,11 @@ impl<A: App> ClusterRules<A> {
                 }
                 match (recovered, replica) {
                     (Some(recovered), Some(replica)) => {
-                        self.on_started(machine, *node, recovered, replica.raft())
+                        self.on_started(machine, *node, recovered, replica.raft())?;
+                        if let Some(database) = replica.state().database() {
+                            self.state_checker.on_resumed(machine, database);
+                        }
+                        Ok(())
                     }
                     _ => Ok(()),
                 }
@@ -254,6 +258,13 @@ impl<A: App> ClusterRules<A> {
             }
             (MachineEvent::Applied { at, command, replies_digest, state_digest }, _) => {
                 self.log_history.check_committed(*at)?;
+                if let Some(kept) = replica.filter(|it| it.state().database().is_some()) {
+                    ensure(at.index <= kept.raft().log().durable(), Rule::I9, || {
+                        format!(
+                            "the database of {machine} gets {at} before its log has synced that"
+                        )
+                    })?;
+                }
                 self.state_checker.on_applied(machine, *at, command, *replies_digest, *state_digest)
             }
             (MachineEvent::SnapshotBegun(position), Some(replica)) => {
