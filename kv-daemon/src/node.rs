@@ -33,12 +33,12 @@ use crate::config::memory::Shares;
 use crate::node::quota::Quota;
 use crate::node::uploads::Uploads;
 use crate::node::value_reader::ValueReader;
-use crate::node::watches::Watches;
 use crate::sharding::ShardingState;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
 use kv_client::tls::ClientTls;
 use kv_service::internal::Turns;
+use kv_service::internal::Watches;
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::files::Layout;
@@ -250,11 +250,19 @@ impl KvNode {
         self.sharding.remote_clusters.set_store(raft.store.clone());
         let pins = Arc::clone(raft.store.pins());
         let (watches, pinned_bytes_max) = (Arc::clone(&self.watches), self.shares.pinned);
+        let store_changed = Arc::new(tokio::sync::Notify::new());
+        let notifier = Arc::clone(&store_changed);
         raft.store.set_listener(move |notice| {
-            watches.on_store_notice(notice, pins.compacted_bytes(), pinned_bytes_max)
+            if watches.on_store_notice(notice, pins.compacted_bytes(), pinned_bytes_max) {
+                notifier.notify_one();
+            }
         });
-        let waking =
-            watches::run(Arc::clone(&self.watches), raft.handle.clone(), raft.store.clone());
+        let waking = watches::run(
+            Arc::clone(&self.watches),
+            store_changed,
+            raft.handle.clone(),
+            raft.store.clone(),
+        );
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
         self.spawn_watched(
             "follow elections",

@@ -26,6 +26,7 @@ pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
+pub use crate::watch::registry::{WatchDispatcher, WatchRegistration, Watches};
 pub use crate::watch::subscription::*;
 
 /// The next bytes of a backup. May wait for the disk, and can be called again after an error.

@@ -50,7 +50,8 @@ impl Observer<Kv> for HistoryRecorder {
         view: &dyn View<Kv>,
     ) -> CheckResult {
         match event {
-            TraceEvent::OpBegun { planned, request, .. } => {
+            TraceEvent::OpBegun { planned, request, to, .. } => {
+                self.watches.poll(now, *to, view);
                 self.history.begin(now, planned.client.into(), (*request).clone());
             }
             TraceEvent::OpEnded { op, end, .. } => {
@@ -71,16 +72,19 @@ impl Observer<Kv> for HistoryRecorder {
                 machine,
                 MachineEvent::Crashed | MachineEvent::Exited(_) | MachineEvent::Paused,
             ) => self.watches.on_machine_failed(*machine, view.plan()),
+            TraceEvent::OnMachine(machine, MachineEvent::Started { .. }) => {
+                self.watches.on_started(*machine)
+            }
             TraceEvent::OnMachine(machine, MachineEvent::Restored { .. }) => {
                 if let Some((move_checker, replica)) =
                     self.move_checker.as_mut().zip(view.replica(*machine))
                 {
                     move_checker.record_restore(replica.state().inner());
                 }
-                self.watches.on_store_changed(*machine, view);
+                self.watches.poll(now, *machine, view);
             }
             TraceEvent::OnMachine(machine, MachineEvent::Applied { at, command, .. }) => {
-                self.watches.on_store_changed(*machine, view);
+                self.watches.poll(now, *machine, view);
                 self.record_entry(now, *machine, *at, command, view)?;
             }
             TraceEvent::RequestHeld { machine, request, applied_at_arrival } => {

@@ -7,21 +7,29 @@
 //! compacted (discarded) the changes that a watch needs next, the watch continues with the oldest
 //! remaining change.
 //!
+//! Watches are registered and woken as in the server. While faults strike, the dispatcher and the
+//! watches are often late, so that they meet compactions, moves and restores.
+//!
 //! A watch whose keys all lie in one slot (a group of keys that move together) follows the slot
 //! from cluster to cluster, and has to return the changes made in each cluster. A watch of several
 //! slots stays in the first cluster, and returns only the changes made there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Wake;
+use std::time::Duration;
 
 use kv_service::internal::{
-    Batching, Subscription, WatchEnd, WatchOptions, WatchSource, WatchStep,
+    Batching, Subscription, WatchDispatcher, WatchEnd, WatchOptions, WatchRegistration, WatchStep,
+    Watches as Registry,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
 use kv_service::request::{Event, EventId};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
+use kv_service::store::shared::SharedStore;
 use kv_service::watch::{Interruption, Watch};
 use raft_core::types::Time;
 
@@ -30,6 +38,7 @@ use super::app::Kv;
 use super::sharding::cluster_of;
 use crate::observers::View;
 use crate::plan::{Cluster, Machine, Plan};
+use crate::rng::Rng;
 
 /// After this many reads, a watch continues on the next machine, as if its client had reconnected.
 const READS_PER_MACHINE: u32 = 50;
@@ -38,11 +47,38 @@ const READS_PER_MACHINE: u32 = 50;
 #[derive(Default)]
 pub(super) struct Watches {
     watches: Vec<OpenWatch>,
+    servers: BTreeMap<Machine, Server>,
+}
+
+/// What a process has for its watches.
+struct Server {
+    registry: Arc<Registry>,
+    dispatcher: WatchDispatcher,
+    store_changed: Arc<Flag>,
+    rng: Rng,
+}
+
+#[derive(Default)]
+struct Flag(AtomicBool);
+
+impl Flag {
+    fn take(&self) -> bool {
+        self.0.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Wake for Flag {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 /// A watch and what it has returned.
 struct OpenWatch {
-    subscription: Subscription,
+    /// The position, from which the next subscription begins.
+    watch: Watch,
+    /// `None` until the watch is registered on `machine`.
+    subscription: Option<(Subscription, Arc<Flag>)>,
     batching: Batching,
     machine: Machine,
     read_count: u32,
@@ -51,11 +87,6 @@ struct OpenWatch {
     /// The returned events. A new `Part` begins whenever the watch skips compacted changes.
     parts: Vec<Part>,
 }
-
-/// A simulated machine neither wakes nor ends its watches.
-struct StoreOnly;
-
-impl WatchSource for StoreOnly {}
 
 /// A sequence of events that a watch has returned without skipping any.
 struct Part {
@@ -67,9 +98,9 @@ struct Part {
 }
 
 impl Watches {
-    /// Lets the watches on this machine read the machine's store, which might have changed. The
-    /// first call for a machine of the first cluster opens the watches.
-    pub fn on_store_changed(&mut self, machine: Machine, view: &dyn View<Kv>) {
+    /// Lets the dispatcher and the watches on this machine run. The first call for a machine of the
+    /// first cluster opens the watches.
+    pub fn poll(&mut self, now: Time, machine: Machine, view: &dyn View<Kv>) {
         if self.watches.is_empty() && view.plan().cluster_of(machine) == Cluster(0) {
             let mut ranges =
                 vec![KeyRange::default(), KeyRange::with_prefix(b"k1"), KeyRange::of_key(b"k0")];
@@ -81,7 +112,8 @@ impl Watches {
                 .into_iter()
                 .zip([Batching::Revisions, Batching::Events].into_iter().cycle())
                 .map(|(range, batching)| OpenWatch {
-                    subscription: subscribe(range, start, batching),
+                    watch: Watch::starting_at(range, start),
+                    subscription: None,
                     batching,
                     machine,
                     read_count: 0,
@@ -90,9 +122,31 @@ impl Watches {
                 })
                 .collect();
         }
-        for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
-            open.read_events(view);
+        let Some(replica) = view.replica(machine) else { return };
+        let (store, plan) = (replica.state().inner(), view.plan());
+        let server = self.servers.entry(machine).or_insert_with(|| Server::new(store, plan, now));
+        let may_be_late = now < Time(0) + plan.fault_phase;
+        let mut is_late = || may_be_late && server.rng.below(3) == 0;
+        if !is_late() {
+            match server.store_changed.take() {
+                true => server.dispatcher.on_changes(now, store),
+                false => server.dispatcher.on_idle(now, replica.raft().leader().is_some()),
+            }
         }
+        for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
+            if !is_late() {
+                open.read_events(&server.registry, store, plan);
+            }
+        }
+        if !may_be_late {
+            // No later call may come, and copies of the history would keep dead values on the disk.
+            server.dispatcher.on_idle(now + Duration::from_secs(60), true);
+        }
+    }
+
+    /// A new process has a new store.
+    pub fn on_started(&mut self, machine: Machine) {
+        self.servers.remove(&machine);
     }
 
     /// Moves the watches on this machine to the next machine, because the process ended or is
@@ -110,8 +164,7 @@ impl Watches {
 
     /// Compares all events with the correct ones. `changes` has the correct events of each cluster.
     pub fn check(&self, changes: &BTreeMap<Cluster, Vec<Event>>) -> Result<(), Inconsistency> {
-        for OpenWatch { subscription, parts, .. } in &self.watches {
-            let watch = subscription.watch();
+        for OpenWatch { watch, parts, .. } in &self.watches {
             let follows_slot = routing_key(watch.range()).is_some();
             let relevant_changes =
                 changes.iter().filter(|(it, _)| follows_slot || **it == Cluster(0));
@@ -143,74 +196,103 @@ impl Watches {
     }
 }
 
-impl OpenWatch {
-    fn read_events(&mut self, view: &dyn View<Kv>) {
-        let Some(replica) = view.replica(self.machine) else { return };
-        if replica.is_restoring() {
-            return;
+impl Server {
+    fn new(store: &SharedStore, plan: &Plan, now: Time) -> Server {
+        let (registry, store_changed) = (Arc::<Registry>::default(), Arc::<Flag>::default());
+        // The copies of the history in the registry must not keep the store alive.
+        let (listener, flag) = (Arc::downgrade(&registry), Arc::clone(&store_changed));
+        store.set_listener(move |notice| {
+            if listener.upgrade().is_some_and(|it| it.on_store_notice(notice, 0, 0)) {
+                flag.wake_by_ref();
+            }
+        });
+        let dispatcher = WatchDispatcher::new(Arc::clone(&registry), store);
+        Server {
+            registry,
+            dispatcher,
+            store_changed,
+            rng: Rng::stream(plan.seed, "watches", now.0),
         }
-        let store = replica.state().inner();
-        loop {
-            let step = self.subscription.step(Time(0), store, u64::MAX, |_| true);
-            let watch = self.subscription.watch();
+    }
+}
+
+impl OpenWatch {
+    /// Reads if the watch is new, or was woken.
+    fn read_events(&mut self, registry: &Arc<Registry>, store: &SharedStore, plan: &Plan) {
+        self.read_count += 1;
+        let mut must_move = self.read_count.is_multiple_of(READS_PER_MACHINE);
+        while self.subscription.as_ref().is_none_or(|(_, woken)| woken.take()) {
+            let (subscription, _) = self
+                .subscription
+                .get_or_insert_with(|| subscribe(registry, self.watch.clone(), self.batching));
+            let mut step = subscription.step(Time(0), store, u64::MAX, |_| true);
+            if step == Ok(WatchStep::ReadRevision) {
+                subscription.read_revision(store).expect("the store has not changed");
+                step = subscription.step(Time(0), store, u64::MAX, |_| true);
+            }
+            self.watch = subscription.watch().clone();
             match step {
                 Ok(WatchStep::Send(mut events)) => {
                     if events.load(store.values()).is_err() {
-                        self.subscription.rewind(events[0].id);
-                        return self.move_to_next_machine(view.plan());
+                        self.watch = Watch::starting_at(self.watch.range().clone(), events[0].id);
+                        must_move = true;
+                        break;
                     }
                     let segment = self.parts.last_mut().expect("a watch has at least one segment");
                     segment.events.extend(events);
                 }
-                Ok(WatchStep::ReadRevision) => {
-                    self.subscription.read_revision(store).expect("the store has not changed");
-                    continue;
-                }
                 Ok(_) => {}
                 Err(WatchEnd::Interrupted(Interruption::Moved)) => {
-                    let ownership = store.ownership().expect("only a shard map moves keys");
-                    let key = routing_key(watch.range()).expect("the keys are in one slot");
-                    let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
-                    let machines = view.plan().machines_of(cluster_of(&owner.id));
-                    self.read_count += 1;
-                    self.has_followed_key |=
-                        self.parts.iter().any(|segment| !segment.events.is_empty());
-                    let machine_count = machines.clone().count();
-                    let next = machines.clone().nth(self.read_count as usize % machine_count);
-                    self.machine = next.expect("a cluster has machines");
-                    return;
+                    return self.follow_key(store, plan);
                 }
                 Err(WatchEnd::Interrupted(Interruption::Compacted(Compacted {
                     oldest_revision,
                 }))) => {
                     let (start, previous_end) =
-                        (EventId { revision: oldest_revision, number: 0 }, watch.next_id());
-                    self.subscription = subscribe(watch.range().clone(), start, self.batching);
+                        (EventId { revision: oldest_revision, number: 0 }, self.watch.next_id());
+                    self.watch = Watch::starting_at(self.watch.range().clone(), start);
+                    self.subscription = None;
                     self.parts.push(Part { start, events: Vec::new(), previous_end });
                 }
-                Err(WatchEnd::Unavailable) => return,
+                Err(WatchEnd::Unavailable) => {
+                    must_move = true;
+                    break;
+                }
                 Err(end) => panic!("a watch with enough memory has ended: {end:?}"),
             }
-            if !self.subscription.is_behind(store, u64::MAX) {
-                break;
-            }
         }
-        self.read_count += 1;
-        if self.read_count.is_multiple_of(READS_PER_MACHINE) {
-            self.move_to_next_machine(view.plan());
+        if must_move {
+            self.move_to_next_machine(plan);
         }
+    }
+
+    fn follow_key(&mut self, store: &SharedStore, plan: &Plan) {
+        let ownership = store.ownership().expect("only a shard map moves keys");
+        let key = routing_key(self.watch.range()).expect("the keys are in one slot");
+        let (owner, _) = ownership.owner(ownership.shard_map().slot(key));
+        let machines = plan.machines_of(cluster_of(&owner.id));
+        self.has_followed_key |= self.parts.iter().any(|segment| !segment.events.is_empty());
+        let next = machines.clone().nth(self.read_count as usize % machines.count());
+        (self.machine, self.subscription) = (next.expect("a cluster has machines"), None);
     }
 
     fn move_to_next_machine(&mut self, plan: &Plan) {
         let machines = plan.machines_of(plan.cluster_of(self.machine));
         let next = machines.cycle().skip_while(|it| *it != self.machine).nth(1);
-        self.machine = next.expect("the machine belongs to its cluster");
+        (self.machine, self.subscription) =
+            (next.expect("the machine belongs to its cluster"), None);
     }
 }
 
-fn subscribe(range: KeyRange, start: EventId, batching: Batching) -> Subscription {
+fn subscribe(
+    registry: &Arc<Registry>,
+    watch: Watch,
+    batching: Batching,
+) -> (Subscription, Arc<Flag>) {
     let options = WatchOptions { batching, wants_previous_record: true, ..WatchOptions::default() };
-    Subscription::new(Arc::new(StoreOnly), Watch::starting_at(range, start), options, Time(0))
+    let (woken, range) = (Arc::<Flag>::default(), watch.range().clone());
+    let source = WatchRegistration::new(Arc::clone(registry), range, Arc::clone(&woken).into());
+    (Subscription::new(Arc::new(source), watch, options, Time(0)), woken)
 }
 
 #[cfg(test)]
@@ -258,9 +340,9 @@ mod tests {
     fn watches_begin_in_the_first_cluster() {
         let view = ViewWithoutProcesses(Plan { clusters: 2, voters: 1, ..Plan::default() });
         let mut watches = Watches::default();
-        watches.on_store_changed(Machine(1), &view);
+        watches.poll(Time(0), Machine(1), &view);
         assert!(watches.watches.is_empty());
-        watches.on_store_changed(Machine(0), &view);
+        watches.poll(Time(0), Machine(0), &view);
         assert!(watches.watches.iter().all(|open| open.machine == Machine(0)));
         assert_eq!(watches.watches.len(), 5);
     }

@@ -11,6 +11,10 @@
 //! position. A watch of several slots returns the changes that happen in this cluster.
 
 pub(crate) mod batching;
+mod index;
+mod pre_compaction_copies;
+pub(crate) mod registry;
+mod signal;
 pub(crate) mod subscription;
 
 use crate::key_range::KeyRange;

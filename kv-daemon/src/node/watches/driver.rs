@@ -31,10 +31,10 @@ impl WatchDriver {
         start: EventId,
         options: WatchOptions,
     ) -> Self {
-        let watch = Watch::starting_at(registration.range.clone(), start);
+        let watch = Watch::starting_at(registration.source.range().clone(), start);
         let registration = Arc::new(registration);
         let subscription =
-            Subscription::new(registration.clone(), watch, options, raft.handle.now());
+            Subscription::new(registration.source.clone(), watch, options, raft.handle.now());
         WatchDriver { subscription, registration }
     }
 

@@ -1,297 +1,68 @@
-//! Tracks the open watches of this node, and wakes them when their keys change.
-//!
-//! A watch is a position in the history of the store ([`kv_service::watch::Watch`]), so no events
-//! are queued for it. One task looks at each change once, and wakes the watches whose range might
-//! contain the key. Each woken watch then reads the history itself. While there are no watches, the
-//! overhead per write is one atomic load.
+//! Connects the open watches of this node to tokio. `kv_service` decides whom to wake, and what a
+//! woken watch reads.
 
 mod driver;
-mod index;
-mod pre_compaction_copies;
-mod signal;
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::task::Wake;
+use std::time::Duration;
 
 use raft_core::node::Handle;
 use tokio::sync::Notify;
 
 pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
-use self::index::WatchIndex;
-use self::pre_compaction_copies::PreCompactionCopies;
-use self::signal::Signal;
 use crate::connection::batched_wake::with_batched_wake;
-use kv_service::internal::WatchSource;
+use kv_service::internal::{WatchDispatcher, WatchRegistration as Registration, Watches};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId};
-use kv_service::store::shared::{SharedStore, StoreNotice};
-use kv_service::watch::{Interruption, Watch};
+use kv_service::store::shared::SharedStore;
 
-/// How many changes are processed each time the store is locked.
-const CHANGES_PER_LOCK_MAX: usize = 1000;
-
-/// A node that has had no leader for this long ends its watches, so that their clients look for
-/// another node.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
-
-#[derive(Debug, Default)]
-pub struct Watches {
-    index: Mutex<WatchIndex>,
-    /// The number of open watches.
-    count: AtomicU64,
-    /// The counter that gives each watch a unique id.
-    next_id: AtomicU64,
-    /// `end_all` increments this number. A watch has ended if the number has changed since the
-    /// watch was opened.
-    generation: AtomicU64,
-    is_closed: AtomicBool,
-    /// For every change up to this revision, the affected watches have been woken.
-    woken_up_to_revision: AtomicU64,
-    /// Notified when the store has changed and there are watches.
-    store_changed: Notify,
-    /// Changes that the store has just compacted (removed from its history). They are kept here for
-    /// watches that have not read them yet.
-    pre_compaction_copies: PreCompactionCopies,
-}
-
-/// The registration that lets a watch be woken. The watch's position is kept separately, in a
-/// [`Watch`]. Dropping this value ends the watch.
+/// The registration that lets a watch be woken. Dropping this value ends the watch.
 pub struct WatchRegistration {
-    watches: Arc<Watches>,
-    range: KeyRange,
-    id: u64,
-    /// The value of `Watches::generation` when this watch was opened.
-    generation: u64,
-    opened_at: Instant,
-    signal: Arc<Signal>,
+    pub source: Arc<Registration>,
+    woken: Arc<Woken>,
 }
 
-impl Watches {
-    pub fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+#[derive(Default)]
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
     }
 
-    /// Handles a notice from the store that it has changed or is about to compact its history.
-    /// The sizes are those of [`PreCompactionCopies::keep`].
-    pub fn on_store_notice(&self, notice: StoreNotice<'_>, compacted_bytes: u64, bytes_max: u64) {
-        match notice {
-            _ if self.count() == 0 => {}
-            StoreNotice::Changed => self.store_changed.notify_one(),
-            StoreNotice::Compacting(store) => {
-                self.pre_compaction_copies.keep(store.history_only(), compacted_bytes, bytes_max)
-            }
-        }
-    }
-
-    /// Ends all watches, also those that are opened later.
-    pub fn close(&self) {
-        self.is_closed.store(true, Ordering::Relaxed);
-        self.end_all();
-    }
-
-    /// Ends all watches.
-    pub fn end_all(&self) {
-        self.generation.fetch_add(1, Ordering::Relaxed);
-        self.lock_index().wake_all();
-    }
-
-    fn lock_index(&self) -> std::sync::MutexGuard<'_, WatchIndex> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.0.notify_one();
     }
 }
 
 impl WatchRegistration {
-    /// Registers a watch. Only later changes wake the watch, so register first and read the store
-    /// afterwards.
+    /// Only later changes wake the watch, so register first and read the store afterwards.
     pub fn new(watches: Arc<Watches>, range: KeyRange) -> WatchRegistration {
-        let id = watches.next_id.fetch_add(1, Ordering::Relaxed);
-        let (signal, generation) = (Arc::default(), watches.generation.load(Ordering::Relaxed));
-        watches.lock_index().add(&range, id, Arc::clone(&signal));
-        watches.count.fetch_add(1, Ordering::Relaxed);
-        WatchRegistration { watches, range, id, generation, opened_at: Instant::now(), signal }
+        let woken = Arc::new(Woken::default());
+        let source = Arc::new(Registration::new(watches, range, Arc::clone(&woken).into()));
+        WatchRegistration { source, woken }
     }
 
     /// Waits until a key of the range might have changed, or the watch has ended.
     pub async fn changed(&self) {
-        with_batched_wake(pin!(self.signal.wait_until_raised())).await;
+        with_batched_wake(pin!(self.woken.0.notified())).await;
     }
 }
 
-impl WatchSource for WatchRegistration {
-    /// Reads the next events, like [`Watch::read`], but first skips the revisions that are known to
-    /// have changed only other keys. So an idle watch does not fail when such revisions are
-    /// compacted (removed from the history). If changes remain unread, the watch is woken again.
-    fn read(&self, watch: &mut Watch, store: &SharedStore) -> Result<Vec<Event>, Interruption> {
-        // Skip to the first revision that might concern this watch. That is the lower of:
-        // - the first revision for which `run` has raised this watch's signal;
-        // - the first revision that `run` has not looked at yet, `woken_up_to_revision + 1`.
-        //
-        // Load `woken_up_to_revision` before taking the signal. In the opposite order, `run` could
-        // raise the signal and advance the revision in between, and the watch would miss a change.
-        let woken_up_to_revision = self.watches.woken_up_to_revision.load(Ordering::Acquire);
-        watch.skip_to(EventId {
-            revision: self.signal.take_first_unread_revision().min(woken_up_to_revision + 1),
-            number: 0,
-        });
-        let events = watch.read(store).or_else(|interruption| {
-            let Interruption::Compacted(_) = interruption else { return Err(interruption) };
-            let history =
-                self.watches.pre_compaction_copies.find(watch.next_id().revision, self.opened_at);
-            watch.read_view(&history.ok_or(interruption)?)
-        });
-        if watch.next_id().revision <= store.revision() {
-            // More changes remain, so wake the watch again. The next read may skip up to the
-            // revision passed to `raise`, so pass 0 to let it skip nothing.
-            self.signal.raise(0);
-        }
-        events
-    }
-
-    fn wake(&self) {
-        self.signal.raise(0);
-    }
-
-    fn has_ended(&self) -> bool {
-        self.generation != self.watches.generation.load(Ordering::Relaxed)
-            || self.watches.is_closed.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for WatchRegistration {
-    fn drop(&mut self) {
-        self.watches.lock_index().remove(&self.range, self.id);
-        self.watches.count.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Wakes the watches whose keys have changed.
-pub async fn run(watches: Arc<Watches>, raft: Handle<SharedStore>, store: SharedStore) {
-    let started_at = Instant::now();
-    let mut next_change = EventId { revision: store.revision() + 1, number: 0 };
-    // This task skips the changes before `next_change`. A watch that is already open may be waiting
-    // for one of those changes, so wake all watches once.
-    watches.lock_index().wake_all();
-    let mut leaderless_since = None;
+/// Wakes the watches whenever `store_changed` is notified.
+pub async fn run(
+    watches: Arc<Watches>,
+    store_changed: Arc<Notify>,
+    raft: Handle<SharedStore>,
+    store: SharedStore,
+) {
+    let mut dispatcher = WatchDispatcher::new(Arc::clone(&watches), &store);
     while !raft.status().is_stop_requested {
-        watches.pre_compaction_copies.drop_expired();
-        let changed = watches.store_changed.notified();
-        if tokio::time::timeout(Duration::from_secs(1), changed).await.is_ok() {
-            next_change = wake_for_changes(&watches, started_at, &store, next_change);
-            watches.woken_up_to_revision.store(next_change.revision - 1, Ordering::Release);
-            leaderless_since = None;
-            continue;
-        }
-        // Nothing has changed for a second. Check whether this node is cut off from the leader.
-        let since = match raft.status().leader() {
-            Some(_) => None,
-            None => leaderless_since.or_else(|| Some(Instant::now())),
-        };
-        leaderless_since = since;
-        if since.is_some_and(|since| LEADERLESS_TIMEOUT < since.elapsed()) && watches.count() != 0 {
-            watches.end_all();
+        match tokio::time::timeout(Duration::from_secs(1), store_changed.notified()).await {
+            Ok(()) => dispatcher.on_changes(raft.now(), &store),
+            Err(_) => dispatcher.on_idle(raft.now(), raft.status().leader().is_some()),
         }
     }
     watches.end_all();
-}
-
-/// Wakes the watches for all changes from `next` on. Returns the id of the first change that has
-/// not been processed yet.
-fn wake_for_changes(
-    watches: &Watches,
-    started_at: Instant,
-    store: &SharedStore,
-    mut next: EventId,
-) -> EventId {
-    loop {
-        let index = watches.lock_index();
-        let wake = |key: &[u8]| index.wake(key, next);
-        let visit_result =
-            store.visit_changes(next, CHANGES_PER_LOCK_MAX, wake).or_else(|compacted| {
-                let history = watches.pre_compaction_copies.find(next.revision, started_at);
-                history.ok_or(compacted)?.visit_changes(next, CHANGES_PER_LOCK_MAX, wake)
-            });
-        // The history does not record that keys have moved to another cluster, so the affected
-        // watches are unknown. Wake all watches to let them notice the move.
-        if next.revision <= store.last_move_revision() {
-            index.wake_all();
-        }
-        match visit_result {
-            Ok(first_unvisited) if first_unvisited.revision <= store.revision() => {
-                next = first_unvisited
-            }
-            Ok(first_unvisited) => return first_unvisited,
-            // The history was compacted or replaced, so the changed keys are unknown. Wake all
-            // watches, and continue after the store's current revision. Read that revision before
-            // waking: otherwise a change between the two steps would wake no watch.
-            Err(_) => {
-                let next = EventId { revision: store.revision() + 1, number: 0 };
-                index.wake_all();
-                return next;
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use futures_util::FutureExt;
-    use raft_core::state_machine::StateMachine;
-    use raft_core::types::LogPosition;
-
-    use super::*;
-    use kv_service::request::{Condition, Request};
-    use kv_service::store::Compacted;
-    use kv_service::store::command::Command;
-
-    /// The encoded command that removes the changes before revision 3 from the history.
-    const COMPACT_TO_3: Bytes = Bytes::from_static(&[4, 3]);
-
-    fn put(key: &'static str) -> Bytes {
-        let (value, condition) = (Bytes::new(), Condition::default());
-        Command::encode_request(&Request::Put { key: key.into(), value, condition }).unwrap()
-    }
-
-    #[test]
-    fn a_watch_gets_writes_that_were_compacted_before_it_was_woken() {
-        let (watches, started_at) = (Arc::new(Watches::default()), Instant::now());
-        let (mut store, listener) = (SharedStore::new(), Arc::clone(&watches));
-        store.set_listener(move |notice| listener.on_store_notice(notice, 0, 0));
-        let start = EventId { revision: 2, number: 0 };
-        let open_watch = |key: &[u8]| {
-            let range = KeyRange::of_key(key);
-            (
-                WatchRegistration::new(Arc::clone(&watches), range.clone()),
-                Watch::starting_at(range, start),
-            )
-        };
-        let ((registration_a, mut watch), (registration_c, _)) =
-            (open_watch(b"a"), open_watch(b"c"));
-
-        for command in [put("a"), put("b"), COMPACT_TO_3] {
-            store.apply(LogPosition::default(), &command);
-        }
-        assert_eq!(store.view().oldest_revision(), 3);
-
-        wake_for_changes(&watches, started_at, &store, start);
-        assert!(registration_a.changed().now_or_never().is_some());
-        assert!(
-            registration_c.changed().now_or_never().is_none(),
-            "a watch of another key is not woken"
-        );
-        let events = registration_a.read(&mut watch, &store).unwrap();
-        assert_eq!(Vec::from_iter(events.iter().map(|it| it.id)), [start]);
-        assert_eq!(registration_a.read(&mut watch, &store), Ok(Vec::new()));
-
-        // A watch that is opened after the compaction does not get the compacted writes. Sleep, so
-        // that its opening time is strictly later than the time of the compaction.
-        std::thread::sleep(Duration::from_millis(1));
-        let (late_registration, mut watch) = open_watch(b"a");
-        assert_eq!(
-            late_registration.read(&mut watch, &store),
-            Err(Interruption::Compacted(Compacted { oldest_revision: 3 }))
-        );
-    }
 }

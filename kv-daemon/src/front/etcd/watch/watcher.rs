@@ -120,7 +120,7 @@ impl Watcher {
         call: &mut Call<'_>,
         last_revision: u64,
     ) -> Result<SendProgress, Status> {
-        if self.driver.registration.has_ended() {
+        if self.driver.registration.source.has_ended() {
             return Err(Status::NO_LEADER);
         }
         let (context, transport) = (&*call.context, &mut *call.transport);

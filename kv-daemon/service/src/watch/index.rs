@@ -5,15 +5,15 @@
 //! but it never misses a key inside the range.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::signal::Signal;
-use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
+use crate::key_range::KeyRange;
+use crate::request::EventId;
 
 /// The watches of one key or prefix. Each is stored as the signal that wakes it, under its id.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ struct WatchGroup {
 /// All open watches, indexed by the key or key prefix that they watch.
 #[derive(Debug, Default)]
 pub struct WatchIndex {
-    by_key: HashMap<Bytes, WatchGroup>,
+    by_key: BTreeMap<Bytes, WatchGroup>,
     by_prefix: BTreeMap<Bytes, WatchGroup>,
 }
 
@@ -107,19 +107,26 @@ impl WatchIndex {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
+    use std::task::Waker;
+
     use proptest::prelude::*;
 
     use super::*;
 
     fn was_woken(signal: &Signal) -> bool {
-        signal.wait_until_raised().now_or_never().is_some()
+        signal.take_first_unread_revision() != u64::MAX
+    }
+
+    fn quiet_signal() -> Arc<Signal> {
+        let signal = Arc::new(Signal::new(Waker::noop().clone()));
+        signal.take_first_unread_revision();
+        signal
     }
 
     #[test]
     fn a_watch_of_a_key_is_not_woken_by_longer_keys() {
         let mut index = WatchIndex::default();
-        let signal = Arc::new(Signal::default());
+        let signal = quiet_signal();
         let range = KeyRange::of_key(b"a");
         index.add(&range, 1, Arc::clone(&signal));
         index.wake(b"ab", EventId::default());
@@ -148,7 +155,7 @@ mod tests {
             let watches: Vec<_> = (0..)
                 .zip(ranges)
                 .map(|(watch_id, (start, end))| {
-                    let (range, signal) = (KeyRange { start, end }, Arc::new(Signal::default()));
+                    let (range, signal) = (KeyRange { start, end }, quiet_signal());
                     index.add(&range, watch_id, Arc::clone(&signal));
                     (range, signal)
                 })

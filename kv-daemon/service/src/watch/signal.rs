@@ -1,12 +1,11 @@
 //! Tells a watch that it has changes to read, and from which revision on.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Waker;
 
-use tokio::sync::Notify;
-
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Signal {
-    notify: Notify,
+    waker: Waker,
     /// The lowest revision that was given to `raise` since the last call of
     /// `take_first_unread_revision`; `u64::MAX` if there is none. It starts at 0, so that a new
     /// watch skips no changes.
@@ -14,14 +13,14 @@ pub struct Signal {
 }
 
 impl Signal {
+    pub fn new(waker: Waker) -> Signal {
+        Signal { waker, first_unread_revision: AtomicU64::new(0) }
+    }
+
     /// Wakes the watch and tells it that there might be changes at `revision` or later.
     pub fn raise(&self, revision: u64) {
         self.first_unread_revision.fetch_min(revision, Ordering::AcqRel);
-        self.notify.notify_one();
-    }
-
-    pub async fn wait_until_raised(&self) {
-        self.notify.notified().await;
+        self.waker.wake_by_ref();
     }
 
     /// Returns the revision from which the watch has to read (`u64::MAX` if there were no changes),
