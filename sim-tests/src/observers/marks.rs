@@ -505,6 +505,8 @@ described_enum! {
     DatabaseResumed,
     /// a database was older than the snapshot, and was restored
     DatabaseOutdated,
+    /// a client won a lock again after it had resigned
+    LockWonAgain,
 }
 
 /// A bit set of the marks that one or more runs have hit.

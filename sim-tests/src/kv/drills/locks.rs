@@ -1,5 +1,5 @@
 //! Clients contend for one lock, or leadership, while faults strike. Some call twice with one lease,
-//! give up, or go away. There are never two holders, a leader that has resigned cannot proclaim, and in
+//! give up, come back after their turn, or go away. There are never two holders, a leader that has resigned cannot proclaim, and in
 //! the end the queue is empty.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -32,7 +32,10 @@ struct Client {
     /// For the first action.
     response: Option<Response<Kv>>,
     calls: Vec<Call>,
+    /// The calls since its last turn.
     call_count: u32,
+    /// How often it contends again after it has resigned.
+    turns_left: u64,
     /// The places that it has won and not begun to release.
     held: Vec<Place>,
     released: BTreeSet<u64>,
@@ -47,6 +50,7 @@ enum Action {
     Proclaim(Place),
     Resign(Place),
     ProclaimAfterResigning(Place),
+    CallAgain,
     Revoke,
 }
 
@@ -109,6 +113,7 @@ impl Client {
             response: None,
             calls: Vec::new(),
             call_count: 0,
+            turns_left: if number % 4 == 1 { 2 } else { 0 },
             held: Vec::new(),
             released: BTreeSet::new(),
             must_revoke: false,
@@ -143,6 +148,12 @@ impl Client {
             let request = match action {
                 Action::SleepUntil(until) => return Some(*until <= bed.now()),
                 Action::Call => return Some(self.begin_call(bed)),
+                Action::CallAgain if !self.calls.is_empty() => return Some(false),
+                Action::CallAgain => {
+                    self.call_count = 0;
+                    self.todo.push_back(Action::Call);
+                    return Some(true);
+                }
                 Action::Grant => on_lease(LeaseAction::Grant { id, ttl_ms }),
                 Action::Revoke => on_lease(LeaseAction::Revoke { id }),
                 Action::Proclaim(place) | Action::ProclaimAfterResigning(place) => {
@@ -270,6 +281,9 @@ impl Client {
             return;
         }
         self.held.push(place.clone());
+        if !self.released.is_empty() {
+            bed.hit(AddedMark::LockWonAgain);
+        }
         if self.ttl == LONG_TTL || bed.rng.coin() {
             self.todo.extend([
                 Action::SleepUntil(bed.now() + bed.draw_time(1) / 2),
@@ -277,6 +291,10 @@ impl Client {
                 Action::Resign(place.clone()),
                 Action::ProclaimAfterResigning(place),
             ]);
+            if 0 < self.turns_left {
+                self.turns_left -= 1;
+                self.todo.push_back(Action::CallAgain);
+            }
         }
     }
 }
