@@ -32,7 +32,9 @@
 //! [`Node`] starts and stops the threads, [`Handle`] is what the rest of the program uses, and a
 //! [`Ticket`] lets a caller wait for the answer to its request.
 
+mod admin;
 mod apply_thread;
+mod awaiting;
 mod batching;
 mod clock;
 mod errors;
@@ -67,6 +69,7 @@ use std::time::Duration;
 #[doc(hidden)]
 pub use {recover::packs_for_new_cluster, remains::Remains, repairing::RepairPeers};
 
+pub use awaiting::unblock;
 pub use errors::{OpenError, RemoveError, SubmitError, UpgradeError};
 pub use events::{EventReceiver, NodeEvent, NodeFailure};
 pub use forming::{form, join, persist_decision};

@@ -1,10 +1,9 @@
 //! Raises the [level](crate::level) of a cluster that the library runs. This file asks the members
 //! and waits; the module `level` decides.
 
-use std::thread;
 use std::time::{Duration, Instant};
 
-use super::errors::{STOPPED, UpgradeError};
+use super::errors::UpgradeError;
 use super::handle::Handle;
 use super::open::Node;
 use crate::level::{LevelReport, LevelReports, UpgradeStep, next_step};
@@ -12,41 +11,10 @@ use crate::proposals::Outcome;
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the leader may take for one attempt.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<S: StateMachine> Node<S> {
-    /// Raises the cluster to the highest [level](crate::level) that its programs support, and
-    /// returns that level. Call it on any member, once all members run the new program. Afterwards
-    /// no older program opens their directories or joins the cluster.
-    ///
-    /// A new cluster rises by itself, unless one of the nodes that form it is older.
-    pub fn finish_upgrade(&self) -> Result<u32, UpgradeError> {
-        if self.status().is_ending() {
-            return Err(UpgradeError::Refused(STOPPED.to_owned()));
-        }
-        let started_at = Instant::now();
-        loop {
-            let result = match (&self.member, self.status().leader()) {
-                (_, None) => Err(UpgradeError::Unknown("there is no leader".to_owned())),
-                (Some(member), Some(leader)) => member.request_upgrade(leader),
-                (None, Some(_)) => finish_on_leader(self, |_, _| {
-                    Err("start this node with Node::open_member".to_owned())
-                }),
-            };
-            match result {
-                Err(UpgradeError::Unknown(_))
-                    if started_at.elapsed() < self.shared.request_timeout
-                        && !self.status().is_ending() =>
-                {
-                    thread::sleep(RETRY_INTERVAL);
-                }
-                result => return result,
-            }
-        }
-    }
-
     /// Called on a node that has decided to form a cluster. The cluster works at level 0 too, so a
     /// failure is only logged.
     pub(super) fn raise_level_of_new_cluster(&self) {

@@ -20,8 +20,7 @@ mod repairing;
 mod start;
 
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -29,9 +28,8 @@ pub use options::{Discovery, MemberOptions};
 
 use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
-use super::errors::{RemoveError, STOPPED, UpgradeError};
+use super::errors::{RemoveError, UpgradeError};
 use super::handle::Handle;
-use super::open::Node;
 use super::submit_thread::BatchAnswer;
 use super::{lock, upgrade};
 use crate::bootstrap::{Hello, Identity};
@@ -64,7 +62,7 @@ const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The limit also bounds the error texts that this node receives and passes on.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How often to poll the status while waiting for a membership change.
-const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A node and its transport. This value is created before the node has a cluster, and is used until
 /// the node stops.
@@ -88,7 +86,7 @@ struct MemberNode<S: StateMachine, T> {
     node: OnceLock<Handle<S>>,
 }
 
-/// The interface through which a [`Node`] uses its [`MemberNode`]. It hides the transport type.
+/// The interface through which a [`Node`](super::Node) uses its [`MemberNode`]. It hides the transport type.
 pub(super) trait RunningMember: Send + Sync {
     /// Asks the leader to remove a member. Does not retry.
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;
@@ -96,66 +94,6 @@ pub(super) trait RunningMember: Send + Sync {
     fn request_upgrade(&self, leader: NodeId) -> Result<u32, UpgradeError>;
     fn standing(&self) -> Standing;
     fn close(&self);
-}
-
-impl<S: StateMachine> Node<S> {
-    /// What this node is to its cluster: for example, whether it votes yet.
-    pub fn standing(&self) -> Standing {
-        let status = self.status();
-        match self.member.as_ref().map_or_else(|| Standing::of(&status.core), |it| it.standing()) {
-            standing @ (Standing::Fenced(_) | Standing::Removed) => standing,
-            _ if status.is_ending() => Standing::Ended,
-            standing => standing,
-        }
-    }
-
-    /// Waits until this node votes, so that the cluster can spare another node. The error is the
-    /// standing after `timeout`, or when the node has ended or cannot become a voter by itself.
-    pub fn wait_until_voter(&self, timeout: Duration) -> Result<(), Standing> {
-        let started_at = Instant::now();
-        loop {
-            let may_wait = started_at.elapsed() < timeout;
-            match self.standing() {
-                Standing::Voter => return Ok(()),
-                Standing::CatchingUp | Standing::WaitingForThirdNode if may_wait => {
-                    thread::sleep(STATUS_POLL_INTERVAL)
-                }
-                standing => return Err(standing),
-            }
-        }
-    }
-
-    /// Removes a member from the cluster, and waits until that is committed. Works on every node
-    /// that was started by [`open_member`](Node::open_member). The removed node can then be
-    /// stopped, and its directory deleted. `status().core.membership.members()` lists the ids and
-    /// addresses.
-    ///
-    /// To add a member, start it with [`MemberOptions::join`].
-    pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {
-        if self.status().is_ending() {
-            return Err(RemoveError::Refused(STOPPED.to_owned()));
-        }
-        let Some(member) = &self.member else {
-            return Err(RemoveError::Refused("start this node with Node::open_member".to_owned()));
-        };
-        let started_at = Instant::now();
-        loop {
-            let result = match self.status().leader() {
-                Some(leader) => member.request_removal(leader, id),
-                None => Err(RemoveError::Unknown("there is no leader".to_owned())),
-            };
-            let has_timed_out =
-                self.shared.request_timeout <= started_at.elapsed() || self.status().is_ending();
-            match result {
-                // A node that has removed itself no longer finds a leader to confirm the removal.
-                Err(_) if id == self.id() && self.status().core.is_removed => return Ok(()),
-                Err(RemoveError::Unknown(_)) if !has_timed_out => {
-                    thread::sleep(STATUS_POLL_INTERVAL)
-                }
-                result => return result,
-            }
-        }
-    }
 }
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {

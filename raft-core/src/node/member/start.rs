@@ -39,7 +39,8 @@ impl<S: StateMachine> Node<S> {
     /// | was lost, and the cluster has a member at this address | the node gets a new id and all data, and replaces that member | when the replacement is complete |
     ///
     /// To form a cluster within one process, call this on a separate thread for each member,
-    /// because each call waits for the other members. A new node gives up after
+    /// because each call waits for the other members, or use
+    /// [`open_member_async`](Node::open_member_async). A new node gives up after
     /// [`MemberOptions::join_timeout`], and the error says what the node was waiting for.
     ///
     /// No acknowledged command is lost as long as a majority of the voters keep their directories.
