@@ -36,17 +36,17 @@ fn main() -> Result<(), Box<dyn Error>> {
     let [dir, http_address, raft_address, member_addresses @ ..] = &args[..] else {
         return Err("usage: web_counter DIRECTORY HTTP_ADDRESS OWN_ADDRESS ALL_ADDRESSES...".into());
     };
-    // `open_member` blocks, so call it before starting tokio. In async code, use `spawn_blocking`.
     let (state, transport) = (Typed::new(Counter::default()), TcpTransport::bind(raft_address)?);
-    let node = Node::open_member(dir, MemberOptions::form(member_addresses), state, transport)?;
+    let members = MemberOptions::form(member_addresses);
     tokio::runtime::Runtime::new()?.block_on(async {
+        let node = Node::open_member_async(dir, members, state, transport).await?;
         let listener = TcpListener::bind(http_address).await?;
         tokio::select! {
-            () = serve(node.handle(), listener) => Ok(()),
-            signal_result = tokio::signal::ctrl_c() => signal_result,
+            () = serve(node.handle(), listener) => {}
+            signal_result = tokio::signal::ctrl_c() => signal_result?,
         }
-    })?;
-    Ok(node.stop()?)
+        Ok(node.stop_async().await?)
+    })
 }
 
 pub(crate) async fn serve(node: Handle<Typed<Counter>>, listener: TcpListener) {

@@ -2,6 +2,7 @@
 //! shared code is compiled and linked once. To run the tests of one file, such as `golden.rs`:
 //! `cargo test -p raft-kv-core --test integration golden::`.
 
+mod awaiting;
 mod bad_snapshots;
 mod bootstrap_restart;
 mod bootstrap_rounds;
