@@ -26,11 +26,22 @@ use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 pub use crate::storage::disk::volume::is_volume;
 use crate::storage::disk::{Disk, FileDisk};
 use crate::storage::error::StorageError;
+use crate::storage::meta::{KEY_FILE, META_FILE};
 pub use crate::storage::ownership::is_wrong_place;
+use crate::storage::packs::PACK_DIR;
 pub use crate::storage::presence::check_presence;
-use crate::storage::salvage;
 use crate::storage::simulated_disk::SimulatedDisk;
+use crate::storage::snapshot::SNAPSHOT_DIR;
+use crate::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
+use crate::storage::{WAL_DIR, founding, salvage, types_file};
 use crate::values::{ValueId, ValueStore, lock};
+
+/// The files that move with a node's data, its identity first. The lock and the list of volumes stay.
+pub const DATA_FILES: [&str; 6] =
+    [META_FILE, KEY_FILE, founding::FILE, types_file::FILE, ACKED_FILE, DISTRUSTED_FILE];
+
+/// The folders of a data directory.
+pub const DATA_FOLDERS: [&str; 3] = [WAL_DIR, SNAPSHOT_DIR, PACK_DIR];
 
 /// Lets the passes of the node call its state machine, which must never block. That spares each
 /// request a change of threads.

@@ -15,7 +15,7 @@ use raft_core::types::{Entry, Index, LogPosition, Payload};
 
 /// An empty file that marks a directory which has held data of ac9c422. After two snapshots,
 /// nothing else shows that.
-const ORIGIN_FILE: &str = "FROM-ac9c422";
+pub const ORIGIN_FILE: &str = "FROM-ac9c422";
 
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

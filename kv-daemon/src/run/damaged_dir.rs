@@ -25,35 +25,23 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_service::store::level::LEVEL_MAX;
-use raft_core::internal::is_volume;
+use raft_core::internal::{DATA_FILES, DATA_FOLDERS, is_volume};
 use raft_core::node::random_bits;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
-use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 
 use super::data_dir::parent_of;
 use super::exit::{Exit, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
+use crate::node::legacy::ORIGIN_FILE;
 use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 
 /// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the
 /// new node's directory once they are all there.
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
-const FOLDERS: [&str; 3] = ["wal", "snap", "values"];
-const NODE_FILES: [&str; 11] = [
-    META_FILE,
-    KEY_FILE,
-    "ALONE",
-    "FROM-ac9c422",
-    ACKED_FILE,
-    DISTRUSTED_FILE,
-    ASKING_FILE,
-    CLOSED_FILE,
-    "wal",
-    "snap",
-    "values",
-];
+/// What the server adds to the files of the library.
+const SERVER_FILES: [&str; 3] = [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE];
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {
@@ -241,9 +229,10 @@ fn move_admitted_up(path: &Path) -> Result<(), Exit> {
 fn move_contents(from: &Path, to: &Path) -> Result<(), Exit> {
     let failed = |error| Exit::other(format!("cannot move files to {}: {error}", to.display()));
     FileDisk::open(to).map_err(failed)?;
-    for name in NODE_FILES.iter().filter(|name| from.join(name).exists()) {
+    let names = DATA_FILES.iter().chain(&SERVER_FILES).chain(&DATA_FOLDERS);
+    for name in names.filter(|name| from.join(name).exists()) {
         let (old, new) = (from.join(name), to.join(name));
-        match FOLDERS.contains(name) {
+        match DATA_FOLDERS.contains(name) {
             true if is_volume(&old) => set_aside_on_volume(&old, &new).map_err(failed)?,
             true if is_volume(&new) => copy_files(&old, &new).map_err(failed)?,
             _ => rename_durably(&old, &new)?,
@@ -310,7 +299,7 @@ fn can_be_renamed(path: &Path) -> bool {
     path.file_name().is_some()
         && rustix::fs::access(parent_of(path), rustix::fs::Access::WRITE_OK).is_ok()
         && !is_volume(path)
-        && !FOLDERS.iter().any(|name| is_volume(&path.join(name)))
+        && !DATA_FOLDERS.iter().any(|name| is_volume(&path.join(name)))
 }
 
 fn replacement_path_of(path: &Path) -> PathBuf {

@@ -7,7 +7,7 @@ use super::error::StorageError;
 use crate::bootstrap::hex_id;
 use crate::types::ClusterId;
 
-const FILE: &str = "ALONE";
+pub(crate) const FILE: &str = "ALONE";
 
 /// How a node came to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

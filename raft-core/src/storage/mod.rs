@@ -29,7 +29,7 @@ pub mod encrypted;
 pub mod error;
 #[doc(hidden)]
 pub mod format;
-mod founding;
+pub(crate) mod founding;
 mod level_mark;
 pub mod meta;
 pub(crate) mod ownership;

@@ -11,7 +11,7 @@ use crate::integrity::Findings;
 use crate::state_machine::Malformed;
 use crate::typed::{StoredTypes, from_bincode, to_bincode};
 
-const FILE: &str = "TYPES";
+pub(crate) const FILE: &str = "TYPES";
 const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Empty if the file is missing or damaged: the next [`update`] writes it again.
