@@ -217,11 +217,13 @@ impl Server {
 }
 
 impl OpenWatch {
-    /// Reads if the watch is new, or was woken.
+    /// Reads if the watch is new or was woken, and sometimes without a reason, as servers do.
     fn read_events(&mut self, registry: &Arc<Registry>, store: &SharedStore, plan: &Plan) {
         self.read_count += 1;
         let mut must_move = self.read_count.is_multiple_of(READS_PER_MACHINE);
-        while self.subscription.as_ref().is_none_or(|(_, woken)| woken.take()) {
+        let mut is_due = self.read_count.is_multiple_of(4);
+        while self.subscription.as_ref().is_none_or(|(_, woken)| woken.take()) || is_due {
+            is_due = false;
             let (subscription, _) = self
                 .subscription
                 .get_or_insert_with(|| subscribe(registry, self.watch.clone(), self.batching));

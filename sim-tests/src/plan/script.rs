@@ -4,7 +4,7 @@
 use super::app_drills::add_app_drills;
 use super::damage::add_damage;
 use super::generate_levels::add_levels;
-use super::sequences::add_sequences;
+use super::sequences::{add_cut_off_submitters, add_sequences};
 use super::space::add_space_limits;
 use super::user_code::add_user_code_faults;
 use super::values::add_values;
@@ -40,6 +40,7 @@ impl Script {
     /// The plan for `seed`, with those added faults that need no key-value service.
     pub(crate) fn generate_for_library(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
+        add_cut_off_submitters(&mut script);
         add_user_code_faults(&mut script);
         script
     }

@@ -75,6 +75,29 @@ fn add_interrupted_changes(script: &mut Script, rng: &mut Rng, mut at: Duration)
     }
 }
 
+/// A node is cut off just after a command was submitted at it. It comes back to a snapshot of a later
+/// term, which does not show whether the command was applied.
+pub(super) fn add_cut_off_submitters(script: &mut Script) {
+    let mut rng = Rng::stream(script.plan.seed, "submitters", 0);
+    let timeout = script.plan.settings.election_timeout_min;
+    for _ in 0..4 {
+        let at = rng.uniform_duration(Duration::ZERO, script.plan.fault_phase / 2);
+        let machine = *rng.pick(&Vec::from_iter(script.plan.initial_members_of(Cluster(0))));
+        let (kind, via) = (OpKind::Put, Some(machine));
+        let what = ClientOp { client: BULK_CLIENT, kind, key: 0, size: 8, timeout, via };
+        script.plan.ops.push(Timed { at, what });
+        let delay = rng.log_uniform_duration(Duration::from_millis(1), Duration::from_millis(8));
+        let (links, lasts) = (Links::Around(Target::Machine(machine)), timeout * 12);
+        add(script, at + delay, Fault::Cut { links, lasts, flap_interval: Duration::ZERO });
+        add(script, at + timeout * 3, Fault::Transfer { target: Target::Leader, to: None });
+        for machine in script.plan.initial_members_of(Cluster(0)) {
+            add(script, at + timeout * 8, Fault::Snapshot { target: Target::Machine(machine) });
+        }
+    }
+    script.plan.ops.sort_by_key(|op| op.at);
+    script.faults.sort_by_key(|fault| fault.at);
+}
+
 pub(super) fn draw_machine(plan: &Plan, rng: &mut Rng) -> Target {
     let members = plan.clusters().flat_map(|it| plan.initial_members_of(it));
     Target::Machine(*rng.pick(&Vec::from_iter(members)))

@@ -27,8 +27,14 @@ use crate::world::{Phase, World};
 /// How long a node waits for the answer to a batch; as in the library.
 const BATCH_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
+/// A command goes on after its client has given up. Some go on for so long that they meet snapshots.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+
 impl<A: App> World<A> {
     pub(super) fn submit(&mut self, machine: Machine, id: CallId, command: Bytes, deadline: Time) {
+        let is_patient =
+            self.now + LONG_TIMEOUT < Time(0) + self.plan.fault_phase && self.rng.coin();
+        let deadline = if is_patient { self.local_time(machine) + LONG_TIMEOUT } else { deadline };
         let running = self.hosts[machine].running_mut().expect("it submits");
         running.embedded.submissions.add(SubmissionId(id.0), command, deadline);
         self.report_submissions(machine);
@@ -165,6 +171,15 @@ impl<A: App> World<A> {
             }
         }
         self.report_submissions(machine);
+    }
+
+    /// Whether a read waits to see the state. While that is restored, one often does that belongs to
+    /// no client, as if it had been queued just before.
+    pub(super) fn has_queries(&mut self, machine: Machine) -> bool {
+        let running = self.hosts[machine].running().filter(|_| A::IS_EMBEDDED);
+        running.is_some_and(|it| {
+            !it.embedded.queries.is_empty() || it.replica.is_restoring() && self.rng.coin()
+        })
     }
 
     pub(super) fn run_queries(&mut self, machine: Machine) {

@@ -374,9 +374,10 @@ impl<A: App> World<A> {
     }
 
     fn begin_jobs(&mut self, machine: Machine) {
+        let has_queries = self.has_queries(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
         let Jobs { state, values, acknowledged, may_publish_snapshot } =
-            running.replica.take_jobs(!running.embedded.queries.is_empty());
+            running.replica.take_jobs(has_queries);
         values.into_iter().for_each(|job| self.begin_value_job(machine, job));
         state.into_iter().for_each(|job| self.begin_state_job(machine, job));
         if may_publish_snapshot {
