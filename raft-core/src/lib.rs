@@ -2,7 +2,7 @@
 //!
 //! ## Where to look
 //!
-//! What most programs need is at the root of this crate, and in the [`prelude`].
+//! What most programs need is at the root of this crate, and the [`prelude`] imports the usual part of it.
 //!
 //! 1. Write your state as a [`TypedState`]; or, if it is large, as a [`StateMachine`].
 //! 2. Start it with [`Node::open`], or in a cluster with [`Node::open_member`], [`MemberOptions`] and
@@ -71,8 +71,9 @@ pub use self::cluster::Standing;
 pub use self::consensus::event::{ProposalRefusal, ReadRefusal};
 #[doc(inline)]
 pub use self::node::{
-    Handle, MemberOptions, Node, NodeEvent, NodeOptions, OpenError, Submission, SubmissionStage,
-    SubmitError, unblock,
+    Discovery, Handle, MemberOptions, Node, NodeEvent, NodeFailure, NodeOptions, NodeStatus,
+    OpenError, RemoveError, Submission, SubmissionStage, SubmitError, Ticket, UpgradeError,
+    unblock,
 };
 #[doc(inline)]
 pub use self::proposals::Outcome;

@@ -34,7 +34,7 @@ impl<S: StateMachine> Node<S> {
     /// Removes a member from the cluster, and waits until that is committed. Works on every node
     /// that was started by [`open_member`](Node::open_member). The removed node can then be
     /// stopped, and its directory deleted. `status().core.membership.members()` lists the ids and
-    /// addresses.
+    /// addresses. The call also succeeds if `id` is not a member, so it can be repeated.
     ///
     /// To add a member, start it with [`MemberOptions::join`].
     pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {

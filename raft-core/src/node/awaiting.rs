@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::errors::{OpenError, RemoveError, UpgradeError};
 use super::events::NodeFailure;
 use super::lock;
 use super::member::MemberOptions;
-use super::open::Node;
+use super::open::{Node, open_disk};
 use super::ticket::ticket;
 use crate::cluster::Standing;
 use crate::state_machine::{STACK_BYTES, StateMachine};
@@ -63,15 +64,24 @@ impl<S: StateMachine> Node<S> {
         unblock(move || Node::open(dir, state))
     }
 
-    /// Like [`open_member`](Node::open_member).
+    /// Like [`open_member`](Node::open_member). If the future is dropped, the node soon stops waiting
+    /// for others, as after [`MemberOptions::join_timeout`], and frees its directory and its port. It
+    /// may be a member by then, so open the same directory again, or remove that member.
     pub fn open_member_async<P: AsRef<Path>, T: MemberTransport>(
         dir: P,
         options: MemberOptions,
         state: S,
         transport: T,
     ) -> impl Future<Output = Result<Node<S>, OpenError>> + Send + use<S, P, T> {
-        let dir = dir.as_ref().to_owned();
-        unblock(move || Node::open_member(dir, options, state, transport))
+        let (dir, is_abandoned) = (dir.as_ref().to_owned(), Arc::default());
+        let guard = SetOnDrop(Arc::clone(&is_abandoned));
+        let opening = unblock(move || {
+            Node::start_member(open_disk(&dir)?, options, state, transport, |_| {}, is_abandoned)
+        });
+        async move {
+            let _guard = guard;
+            opening.await
+        }
     }
 
     /// Like [`stop`](Node::stop).
@@ -103,5 +113,13 @@ impl<S: StateMachine> Node<S> {
     ) -> impl Future<Output = Result<u32, UpgradeError>> + Send + use<S> {
         let admin = self.admin();
         unblock(move || admin.finish_upgrade())
+    }
+}
+
+struct SetOnDrop(Arc<AtomicBool>);
+
+impl Drop for SetOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }

@@ -2,6 +2,7 @@
 //! callers and passes share that state.
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -45,8 +46,14 @@ pub(super) fn run<S: StateMachine>(node: &Handle<S>) {
     while shared.wait_for_work(node.now()) {
         let (now, leader) = (node.now(), node.status().leader());
         if let Some(batch) = shared.update(|it| it.next_batch(now, leader)) {
-            let result = send(node, batch);
-            shared.update(|it| it.finish_batch(node.now(), result));
+            let finish = |result| shared.update(|it| it.finish_batch(node.now(), result));
+            match catch_unwind(AssertUnwindSafe(|| send(node, batch))) {
+                Ok(result) => finish(result),
+                Err(panic) => {
+                    finish(BatchResult::Unanswered("the transport has panicked".to_owned()));
+                    resume_unwind(panic);
+                }
+            }
         }
     }
 }

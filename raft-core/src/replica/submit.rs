@@ -261,7 +261,8 @@ impl<R> Submissions<R> {
         self.resolve_appended();
     }
 
-    /// Called when the node has ended. Gives every remaining command its result.
+    /// Called when the node has ended. Gives every remaining command its result; those of a batch in
+    /// flight get theirs with `finish_batch`.
     pub fn end(&mut self, cause: UnknownOutcomeCause) {
         self.end_cause = Some(cause);
         self.resolve_appended();

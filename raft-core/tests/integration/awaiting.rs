@@ -5,7 +5,9 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
-use raft_core::{InMemoryNetwork, Node, NodeOptions, OpenError, ReadRefusal, unblock};
+use raft_core::{
+    InMemoryNetwork, MemberOptions, Node, NodeOptions, OpenError, ReadRefusal, unblock,
+};
 
 use crate::node_support::{
     ADDRESSES, CommandList, TIMEOUT, member_options, options, start_members, wait_until,
@@ -60,6 +62,26 @@ fn a_directory_is_free_once_the_stop_was_awaited() {
         assert!(node.stop_async().await.is_ok());
         assert_eq!(open().await.unwrap().submit_bytes("second").await, Ok(2));
     });
+}
+
+#[test]
+fn a_member_stops_waiting_for_the_others_when_its_future_is_dropped() {
+    let (network, dir) = (InMemoryNetwork::new(), tempfile::tempdir().unwrap());
+    let options = MemberOptions { join_timeout: 100 * TIMEOUT, ..member_options(options()) };
+    let open = || Node::open(dir.path(), CommandList::default());
+    let opening =
+        Node::open_member_async(dir.path(), options, CommandList::default(), network.bind("a:1"));
+    assert!(is_soon(|| dir.path().join("META").exists()));
+    assert!(open().is_err());
+    drop(opening);
+    assert!(is_soon(|| open().is_ok()));
+}
+
+fn is_soon(condition: impl Fn() -> bool) -> bool {
+    (0..2000).any(|_| {
+        thread::sleep(TIMEOUT / 2000);
+        condition()
+    })
 }
 
 #[test]

@@ -290,6 +290,48 @@ impl MemberTransport for HangingTransport {
     }
 }
 
+#[test]
+fn a_batch_is_answered_although_its_transport_panics() {
+    #[derive(Clone)]
+    struct Panicking(InMemoryTransport);
+    impl Transport for Panicking {
+        fn send(&mut self, messages: Vec<Message>) {
+            self.0.send(messages);
+        }
+    }
+    impl MemberTransport for Panicking {
+        fn address(&self) -> String {
+            self.0.address()
+        }
+        fn listen(&self, node: Arc<dyn Endpoint>) -> std::io::Result<()> {
+            self.0.listen(node)
+        }
+        fn request(
+            &self,
+            to: &str,
+            request: Bytes,
+            limit: Duration,
+        ) -> Result<Bytes, RequestError> {
+            assert!(!request.ends_with(b"poison"));
+            self.0.request(to, request, limit)
+        }
+        fn close(&self) {
+            self.0.close();
+        }
+    }
+    let network = InMemoryNetwork::new();
+    let _machines =
+        start_three(&network, &with_test_settings(MemberOptions::form(THREE_ADDRESSES)));
+    let options = MemberOptions {
+        discovery: Discovery::JoinAsReadReplica(vec!["a:1".into()]),
+        ..with_test_settings(MemberOptions::join(["a:1"]))
+    };
+    let (disk, transport) = (Arc::new(SimulatedDisk::default()), Panicking(network.bind("d:1")));
+    let node = Node::open_member_on(disk, options, CommandList::default(), transport).unwrap();
+    let result = node.submit_bytes("poison").wait_timeout(TIMEOUT);
+    assert!(matches!(result, Some(Err(SubmitError::Unknown(_)))), "{result:?}");
+}
+
 /// A member keeps sending hello requests to its silent peers. These requests tell a peer that has
 /// lost its disk that the cluster exists.
 ///

@@ -46,8 +46,18 @@ impl SubmissionChecker {
 
     fn record(&mut self, id: SubmissionId, fate: Fate) -> CheckResult {
         let first = *self.fates.entry(id).or_insert(fate);
-        ensure(first == fate, Rule::Linearizable, || {
-            format!("command {} was {first:?}, and then {fate:?}", id.0)
+        ensure(first == fate, Rule::Linearizable, || match (first, fate) {
+            (Fate::Applied { at, .. }, Fate::Applied { at: again, .. }) if at == again => format!(
+                "the command at {at} gets different replies. Is `apply` deterministic, and does a \
+                 snapshot hold all of the state?"
+            ),
+            (Fate::Applied { at, .. }, Fate::Applied { at: again, .. }) => {
+                format!("one command is applied at {at} and at {again}")
+            }
+            (Fate::Applied { at, .. }, _) | (_, Fate::Applied { at, .. }) => {
+                format!("the command that is applied at {at} was reported as not applied")
+            }
+            (Fate::Refused, Fate::Refused) => unreachable!("the fates differ"),
         })
     }
 }

@@ -32,7 +32,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
                 new_thread().spawn(run).map_err(OpenError::Thread)?;
             }
             match self.standing() {
-                Standing::Searching(why) if give_up_at <= self.clock.now() => {
+                Standing::Searching(why) if self.gives_up(give_up_at) => {
                     return Err(OpenError::BootstrapIncomplete(why));
                 }
                 standing => report(&standing),

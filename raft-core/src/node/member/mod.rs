@@ -19,6 +19,7 @@ mod protocol;
 mod repairing;
 mod start;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -44,7 +45,7 @@ use crate::storage::LevelMark;
 use crate::storage::disk::Disk;
 use crate::transport::{Endpoint, MemberTransport, RequestError};
 use crate::typed::StoredTypes;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, NodeId, Time};
 
 /// The timeout for a hello request, which asks another node who it is.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,6 +78,8 @@ struct MemberNode<S: StateMachine, T> {
     /// Answers until the node runs.
     witness: Option<Witness>,
     election_timeout: Duration,
+    /// Set when nobody waits for the start any more.
+    is_abandoned: Arc<AtomicBool>,
     /// The clock of `driver`.
     clock: Clock,
     driver: Mutex<Driver>,
@@ -97,6 +100,11 @@ pub(super) trait RunningMember: Send + Sync {
 }
 
 impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
+    /// Whether the start waits for others no longer.
+    fn gives_up(&self, give_up_at: Time) -> bool {
+        give_up_at <= self.clock.now() || self.is_abandoned.load(Ordering::Relaxed)
+    }
+
     /// Asks the node at this address who it is. Set `expects_member` if our membership has a
     /// member at this address. The flag tells a node without a cluster not to form a new one.
     fn request_hello(&self, address: &str, expects_member: bool) -> Result<Hello, String> {

@@ -42,7 +42,7 @@ impl<S: StateMachine, T: MemberTransport> RepairPeers for Peers<'_, S, T> {
     fn on_progress(&mut self, repair: &mut Repair, is_waiting: bool) -> bool {
         lock(&self.member.driver).last_contact().into_iter().for_each(|it| repair.add_peer(it));
         (self.report)(&Standing::Repairing(repair.explain()));
-        !is_waiting || self.member.clock.now() < self.give_up_at
+        !is_waiting || !self.member.gives_up(self.give_up_at)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 
@@ -87,7 +88,19 @@ impl<S: StateMachine> Node<S> {
         options: MemberOptions,
         state: S,
         transport: impl MemberTransport,
+        on_progress: impl FnMut(&Standing),
+    ) -> Result<Node<S>, OpenError> {
+        Node::start_member(disk, options, state, transport, on_progress, Arc::default())
+    }
+
+    /// Setting `is_abandoned` has the effect of [`MemberOptions::join_timeout`].
+    pub(in crate::node) fn start_member(
+        disk: Arc<dyn Disk>,
+        options: MemberOptions,
+        state: S,
+        transport: impl MemberTransport,
         mut on_progress: impl FnMut(&Standing),
+        is_abandoned: Arc<AtomicBool>,
     ) -> Result<Node<S>, OpenError> {
         let address = transport.address();
         let settings = options.to_settings(&address)?;
@@ -106,6 +119,7 @@ impl<S: StateMachine> Node<S> {
             level_mark: dir.level_mark().clone(),
             transport,
             election_timeout: options.node.config.election_timeout_min,
+            is_abandoned,
             clock,
             cluster: OnceLock::new(),
             node: OnceLock::new(),
@@ -236,7 +250,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             if members.contains(id) && !members.is_joint() && !is_replacing {
                 return Ok(());
             }
-            if give_up_at <= self.clock.now() {
+            if self.gives_up(give_up_at) {
                 if standing == Standing::Removed {
                     return Err(OpenError::NotMember(standing));
                 }
