@@ -10,12 +10,12 @@
 //! that map in `KV-Shard-Map`, and the member in `Carp-Cluster`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use carp::{ClusterName, Member};
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::response::Parts;
@@ -117,7 +117,7 @@ pub struct RemoteClusters {
     permits: Arc<Semaphore>,
     /// For each cluster, the index of the URL to try first. It points to the URL that answered
     /// last, and moves on to the next URL after a failure.
-    preferred_url_indexes: Mutex<BTreeMap<ClusterName, usize>>,
+    preferred_url_indexes: Arc<Mutex<BTreeMap<ClusterName, usize>>>,
     /// The store of this node, once that runs.
     store: OnceLock<SharedStore>,
 }
@@ -130,7 +130,7 @@ impl RemoteClusters {
         RemoteClusters {
             pool: Pool::new(tls, None),
             permits,
-            preferred_url_indexes: Mutex::default(),
+            preferred_url_indexes: Arc::default(),
             store: OnceLock::new(),
         }
     }
@@ -249,7 +249,10 @@ impl RemoteClusters {
             // A host that drops packets leaves time for the others.
             let (now, untried_count) = (Instant::now(), (urls.len() - tried_count) as u32);
             let until = now + deadline.saturating_duration_since(now) / untried_count;
-            let Ok(response) = self.pool.open_response_stream(url, &call, until).await else {
+            let response = self.pool.open_response_stream(url, &call, until).await;
+            // Without that header, a proxy has answered.
+            let Some(response) = response.ok().filter(|it| it.headers().contains_key(&SERVED_BY))
+            else {
                 continue;
             };
             if !last.insert(response).status().is_server_error() {
@@ -258,14 +261,21 @@ impl RemoteClusters {
             }
         }
         let (head, body) = last?.into_parts();
-        let holds_permit = move |_: &_| _ = &permit;
-        Some((head, body.into_data_stream().inspect(holds_permit)))
+        // Until the body has arrived whole, the next request goes to another node.
+        let (preferred, id) = (Arc::clone(&self.preferred_url_indexes), member.id.clone());
+        let position = lock(&preferred).get(&id).copied().filter(|_| head.status.is_success());
+        self.prefer_next_node(&id);
+        let end = stream::once(async move {
+            lock(&preferred).extend(position.map(|it| (id, it)));
+            drop(permit);
+            Ok(Bytes::new())
+        });
+        Some((head, body.into_data_stream().chain(end)))
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.
     pub fn prefer_next_node(&self, cluster: &ClusterName) {
-        let mut preferred =
-            self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut preferred = lock(&self.preferred_url_indexes);
         *preferred.entry(cluster.clone()).or_default() += 1;
     }
 
@@ -284,7 +294,7 @@ impl RemoteClusters {
     /// The URLs with their positions, beginning with the preferred one. URLs that are not valid are
     /// left out, since the shard map can contain any text.
     fn urls_in_order(&self, cluster: &ClusterName, urls: &[String]) -> Vec<(usize, ServerUrl)> {
-        let preferred = self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let preferred = lock(&self.preferred_url_indexes);
         let first = preferred.get(cluster).copied().unwrap_or(0);
         let positions = (0..urls.len()).map(|offset| (first + offset) % urls.len());
         positions.filter_map(|position| Some((position, urls[position].parse().ok()?))).collect()
@@ -292,12 +302,15 @@ impl RemoteClusters {
 
     /// Makes the URL at `position` the first to try for `cluster` from now on.
     fn prefer_url(&self, cluster: &ClusterName, position: usize) {
-        let mut preferred =
-            self.preferred_url_indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut preferred = lock(&self.preferred_url_indexes);
         if preferred.get(cluster) != Some(&position) {
             preferred.insert(cluster.clone(), position);
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The result of the request, from the response to `POST /carp/ask`.
@@ -376,6 +389,30 @@ mod tests {
         let (request, now) = (Request::Compact { revision: 1 }, Instant::now());
         remote.forward(&cluster, &urls, &request, now, now, 1).await;
         assert_eq!(remote.urls_in_order(&cluster, &urls)[0].0, 1);
+    }
+
+    #[tokio::test]
+    async fn a_relay_stays_with_a_node_only_if_its_answer_arrives_whole() {
+        use futures_util::TryStreamExt;
+        use std::io::{Read, Write};
+
+        for (body, preferred_position) in [("whole", 0), ("cut", 1)] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let urls = vec![format!("http://{}", listener.local_addr().unwrap()); 2];
+            let server = std::thread::spawn(move || {
+                let (mut socket, _) = listener.accept().unwrap();
+                assert!(0 < socket.read(&mut [0; 1024]).unwrap());
+                let head = "HTTP/1.1 200 OK\r\nkv-served-by: b1\r\ncontent-length: 5\r\n\r\n";
+                socket.write_all(format!("{head}{body}").as_bytes()).unwrap();
+            });
+            let member = Member::new(ClusterName::new("b").unwrap(), urls);
+            let (remote, deadline) =
+                (RemoteClusters::new(None, 1), Instant::now() + Duration::from_secs(600));
+            let (_, chunks) = remote.relay(&member, HttpRequest::get("/"), deadline).await.unwrap();
+            assert_eq!(chunks.try_collect::<Vec<_>>().await.is_ok(), body == "whole");
+            assert_eq!(remote.urls_in_order(&member.id, &member.urls)[0].0, preferred_position);
+            server.join().unwrap();
+        }
     }
 
     #[test]

@@ -86,15 +86,18 @@ impl Sources {
                     let may_be_member = |it: &Source| {
                         is_same_store(it) && it.name.as_ref().is_none_or(|name| name == id)
                     };
-                    let error = match self.first_to_answer(session, urls, id, &may_be_member).await
-                    {
-                        Err(error @ (Error::Unavailable(_) | Error::Timeout(_))) => error,
+                    let direct = self.first_to_answer(session, urls, id, &may_be_member).await;
+                    let (error, direct): (fn(String) -> Error, _) = match direct {
+                        Err(Error::Unavailable(why)) => (Error::Unavailable, why),
+                        Err(Error::Timeout(why)) => (Error::Timeout, why),
                         result => return result,
                     };
                     // The URLs in the map may lead nowhere from here, as behind a forwarded port.
                     let is_member = |it: &Source| may_be_member(it) && it.name.is_some();
                     match self.first_to_answer(session, given.clone(), id, &is_member).await {
-                        Err(_) => probe_through(&first, id).await.or(Err(error)),
+                        Err(_) => probe_through(&first, id)
+                            .await
+                            .map_err(|why| error(format!("{direct}; and through {why}"))),
                         found => found,
                     }
                 };

@@ -19,9 +19,9 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
         let (client, relayed) = (&session.client, format!("{stats_path}&cluster={}", member.id));
         match get_json_from_any::<ClusterStats>(client, &servers, &stats_path).await {
             // The URLs in the map may lead nowhere from here, as behind a forwarded port.
-            Err(why) => {
-                get_json_from_any(client, &client.settings().servers, &relayed).await.or(Err(why))
-            }
+            Err(direct) => get_json_from_any(client, &client.settings().servers, &relayed)
+                .await
+                .map_err(|why| format!("{direct}; and through {why}")),
             answer => answer,
         }
     }))
