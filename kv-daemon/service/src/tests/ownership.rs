@@ -517,3 +517,29 @@ fn ids_and_pins_have_no_effect_below_their_level() {
         assert_eq!([none != with_id, none != with_pin], [has_effect; 2], "at level {level}");
     }
 }
+
+/// Regression: a first map moves no keys, so nothing woke the watch. Later it passed over the revisions
+/// of this cluster, and began too late in the cluster of its key.
+#[test]
+fn a_watch_that_is_older_than_the_first_map_follows_its_key_from_where_it_was() {
+    use crate::internal::{WatchDispatcher, WatchRegistration, Watches};
+    use crate::request::EventId;
+    use crate::watch::subscription::WatchSource;
+    use crate::watch::{Interruption, Watch};
+
+    let (mut store, watches) = (SharedStore::new(), Arc::<Watches>::default());
+    let mut dispatcher = WatchDispatcher::new(watches.clone(), &store);
+    let map = map_of(&["a", "b"]);
+    let range = KeyRange::of_key(key_owned_by(&map, "b", 0).as_bytes());
+    let registration =
+        WatchRegistration::new(watches, range.clone(), std::task::Waker::noop().clone());
+    let start = EventId { revision: 2, number: 0 };
+    let mut watch = Watch::starting_at(range, start);
+    assert_eq!(registration.read(&mut watch, &store), Ok(Vec::new()));
+
+    store.apply(position_at(1), &set_map_command("a", &map));
+    store.apply(position_at(2), &encode_as_command(&put(&key_owned_by(&map, "a", 0), "")));
+    dispatcher.on_changes(ms(0), &store);
+    assert_eq!(registration.read(&mut watch, &store), Err(Interruption::Moved));
+    assert_eq!(watch.next_id(), start);
+}

@@ -173,6 +173,7 @@ pub struct WatchDispatcher {
     watches: Arc<Watches>,
     next_change: EventId,
     first_copy: u64,
+    has_map: bool,
     leaderless_since: Option<Time>,
 }
 
@@ -181,15 +182,21 @@ impl WatchDispatcher {
     pub fn new(watches: Arc<Watches>, store: &SharedStore) -> WatchDispatcher {
         let first_copy = watches.pre_compaction_copies.next_number();
         let next_change = EventId { revision: store.revision() + 1, number: 0 };
+        let has_map = store.map_epoch().is_some();
         // A watch that is already open may be waiting for one of the earlier changes.
         watches.lock_index().wake_all();
-        WatchDispatcher { watches, next_change, first_copy, leaderless_since: None }
+        WatchDispatcher { watches, next_change, first_copy, has_map, leaderless_since: None }
     }
 
     /// The store has changed.
     pub fn on_changes(&mut self, now: Time, store: &SharedStore) {
         let watches = &self.watches;
         self.next_change = wake_for_changes(watches, self.first_copy, store, self.next_change);
+        // The first shard map can give keys to other clusters without a revision.
+        if !self.has_map && store.map_epoch().is_some() {
+            self.has_map = true;
+            watches.lock_index().wake_all();
+        }
         watches.woken_up_to_revision.store(self.next_change.revision - 1, Ordering::Release);
         watches.pre_compaction_copies.drop_expired(now);
         self.leaderless_since = None;
