@@ -21,6 +21,7 @@ use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
 pub use crate::store::moves::leases::leases_blocking;
 pub use crate::store::moves::preview::planned_loads;
+use crate::store::query::Query;
 use crate::store::shared::SharedStore;
 pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
@@ -89,4 +90,9 @@ pub fn pinned_file_bytes(store: &SharedStore) -> u64 {
 /// About how much memory the history takes, without its values in files.
 pub fn history_memory_bytes(store: &SharedStore) -> u64 {
     store.with_store(Store::history_memory_bytes)
+}
+
+/// Whether a query is certain to take at most about a millisecond on this store.
+pub fn is_quick_query(store: &Store, query: &Query) -> bool {
+    store.is_quick(query)
 }

@@ -268,10 +268,11 @@ impl Store {
         self.used_bytes() - self.file_bytes() + CHUNK_OVERHEAD_BYTES * self.filed.chunk_count
     }
 
-    /// The size of the history, without the contents of values in files.
+    /// The size of the history and its index, without the contents of values in files.
     pub(crate) fn history_memory_bytes(&self) -> u64 {
         let filed = self.history.old_filed;
-        self.history.bytes() - filed.bytes + CHUNK_OVERHEAD_BYTES * filed.chunk_count
+        self.history.bytes() + self.history.index_bytes() - filed.bytes
+            + CHUNK_OVERHEAD_BYTES * filed.chunk_count
     }
 
     /// The bytes that these operations add, if that is more than they free. Bytes freed by range

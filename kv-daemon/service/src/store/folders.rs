@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::record::StoredRecord;
-use super::{LIST_BYTES_MAX, Store};
+use super::{LIST_BYTES_MAX, Store, remaining_range};
 use crate::key_range::KeyRange;
 use crate::reference::Records;
 use crate::request::{ListQuery, ListShape, Record};
@@ -54,7 +54,8 @@ impl Store {
         }
         let (mut page, mut value_bytes) = (FolderPage::default(), 0);
         loop {
-            let Some((key, stored)) = self.matching_records(&remaining_query).next() else {
+            let range = remaining_range(&remaining_query);
+            let Some((key, stored)) = self.range_now(&range).records(query.reverse).next() else {
                 return page;
             };
             let (item, record) = match subfolder_of(key.as_bytes()) {

@@ -7,9 +7,13 @@
 //! Nodes do not compact on their own: they may be configured with different size limits, so their
 //! states would diverge.
 
+mod index;
+
 use std::collections::{BTreeMap, BTreeSet, LinkedList};
 use std::ops::Bound;
 
+use self::index::Index;
+pub(super) use self::index::Run;
 use super::Store;
 use super::files::Filed;
 use super::ordered_map::{Builder, OrderedMap};
@@ -37,6 +41,7 @@ pub(crate) const STEP_KEY_PREFIX: &str = ".kv-compact/";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct History {
     changes: OrderedMap<EventId, Change, CHANGES_PER_LEAF>,
+    index: Index,
     /// The id of the newest change.
     last_id: EventId,
     /// The oldest revision that can be read. Earlier changes are forgotten.
@@ -86,6 +91,11 @@ impl History {
         self.bytes
     }
 
+    /// The memory that reads on this node have added to [`bytes`](History::bytes).
+    pub fn index_bytes(&self) -> u64 {
+        self.index.bytes()
+    }
+
     /// The size of the keys and of the old values.
     pub fn payload_bytes(&self) -> u64 {
         self.bytes - CHANGE_OVERHEAD_BYTES * self.len() as u64
@@ -98,6 +108,7 @@ impl History {
         let number = if is_same_revision { self.last_id.number + 1 } else { 0 };
         self.last_id = EventId { revision, number };
         self.count_in(&change);
+        self.index.push(self.last_id);
         self.changes.append(self.last_id, change);
     }
 
@@ -159,6 +170,15 @@ impl History {
             && part(1).is_some_and(|it| it.after.is_none())
     }
 
+    pub fn get(&self, id: EventId) -> Option<&Change> {
+        self.changes.get(&id)
+    }
+
+    /// The number of changes from this id on.
+    pub fn count_from(&self, start: EventId) -> usize {
+        self.len() - self.changes.rank(&start)
+    }
+
     /// All changes from this id on.
     pub fn changes_from(&self, start: EventId) -> impl Iterator<Item = (&EventId, &Change)> {
         self.changes.range(Bound::Included(&start))
@@ -179,6 +199,7 @@ impl History {
         for (id, change) in changes.into_iter().rev() {
             history.last_id = id;
             history.count_in(&change);
+            history.index.push(id);
             map.push(id, change);
         }
         History { changes: map.finish(), ..history }
@@ -213,6 +234,7 @@ impl History {
             true
         });
         self.oldest_revision = oldest_revision;
+        self.index.forget_before(oldest_revision);
         // The history can end up empty, because the newest revision may have no changes: moving
         // slots (groups of keys) between clusters raises the revision without changing any key.
         if self.changes.len() == 0 {
@@ -314,30 +336,17 @@ impl Store {
         Ok(from.max(EventId { revision: self.revision + 1, number: 0 }))
     }
 
-    /// For each key in `range` that has changed since `revision`, returns its record at that
-    /// revision (`None` if it did not exist). All other keys in `range` have the same value and
-    /// revisions now as at `revision`.
-    pub(super) fn old_records_at(
-        &self,
-        range: &KeyRange,
-        revision: u64,
-    ) -> Result<BTreeMap<&Key, Option<&StoredRecord>>, Compacted> {
-        // The history does not record the keys that arrived or left in a move between clusters, so
-        // the records from before such a move cannot be reconstructed.
-        let oldest_revision = self.history.oldest_revision.max(self.last_move_revision_in(range));
-        if revision < oldest_revision {
-            return Err(Compacted { oldest_revision });
+    /// The id of the first change in `range` from `from` on, or an id above the store's revision.
+    /// `None` if the history does not say, because it is compacted or the keys have moved since.
+    pub(crate) fn next_change(&self, range: &KeyRange, from: EventId) -> Option<EventId> {
+        let has_moved = from.revision <= self.last_move_revision_in(range);
+        if from.revision < self.history.oldest_revision || has_moved {
+            return None;
         }
-        let mut old_records = BTreeMap::new();
-        for (_, change) in self.history.changes_from(EventId { revision: revision + 1, number: 0 })
-        {
-            if range.contains(change.key.as_bytes()) {
-                // Use only the first change to each key after `revision`. That change's `before`
-                // is the record that the key had at `revision`.
-                old_records.entry(&change.key).or_insert(change.before.as_ref());
-            }
+        match self.history.runs(range, from).next() {
+            Some(run) => run.keys.iter().map(|it| it.first_change()).min(),
+            None => Some(EventId { revision: self.revision + 1, number: 0 }),
         }
-        Ok(old_records)
     }
 }
 

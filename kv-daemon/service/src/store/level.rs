@@ -11,7 +11,7 @@
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
 //! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
-//! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it |
+//! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it; a transaction counts and pages ranges of any size |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -37,6 +37,9 @@ pub(crate) const ALL_DEPARTURES_LEVEL: u32 = 7;
 
 /// From this level on, a cluster keeps the id of its store, and the pins of its shard map.
 pub(crate) const STORE_ID_LEVEL: u32 = 7;
+
+/// From this level on, the limit of a transaction counts the keys that a read visits, not its range.
+pub(super) const QUERY_COST_LEVEL: u32 = 7;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -43,13 +43,14 @@ pub(crate) mod leases;
 pub mod legacy;
 pub mod level;
 pub mod moves;
-mod ordered_map;
+pub(crate) mod ordered_map;
 mod other_versions;
 pub mod ownership;
 #[doc(hidden)]
 pub mod pins;
 pub mod query;
 pub(crate) mod record;
+mod records;
 #[doc(hidden)]
 pub mod reservations;
 mod restored;
@@ -59,7 +60,6 @@ mod space;
 pub(crate) mod store_id;
 mod transaction;
 
-use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -86,6 +86,7 @@ use crate::store::ordered_map::{Builder, OrderedMap};
 pub use crate::store::ownership::SlotLoad;
 use crate::store::ownership::{SET_MAP_TAG, SetMap, WrongCluster};
 use crate::store::record::{Key, StoredRecord};
+use crate::store::records::RangeAt;
 
 /// The maximum total size of the values in one page of a list, so that a page of large values does
 /// not take too much memory. The first item is included whatever its size.
@@ -352,49 +353,24 @@ impl Store {
     }
 
     /// Reads the record that a key had at `revision`, which must not exceed the store's revision.
-    /// The time this takes grows with the number of changes since `revision`.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Result<Option<Record>, Compacted> {
         let range = KeyRange::of_key(key);
-        let old_records = self.old_records_at(&range, revision)?;
-        let stored = match old_records.into_values().next() {
-            Some(old_record) => old_record,
+        let stored = match self.range_at(&range, revision)?.old_records(false).next() {
+            Some((_, old_record)) => old_record,
             None => self.map.get(key),
         };
         Ok(stored.map(StoredRecord::to_record))
     }
 
-    /// Reads one page of the keys, in order. The work is bounded by the size of the page, except
-    /// for [`ListShape::Count`], which visits all matching keys and ignores `limit` and `after`.
+    /// Reads one page of the keys, in order. [`ListShape::Count`] ignores `limit` and `after`.
     pub fn list(&self, query: &ListQuery) -> ListResult {
-        let counts_all_keys = query.shape == ListShape::Count && query.range == KeyRange::default();
-        if counts_all_keys && !self.may_have_hidden_keys() {
-            let (shape, count, revision) = (query.shape, self.key_count(), self.revision);
-            return ListResult { shape, count, revision, ..ListResult::default() };
-        }
-        take_page(query, self.revision, self.matching_records(query))
+        take_page(query, self.revision, self.range_now(&remaining_range(query)))
     }
 
-    /// Reads one page as it was at `revision`, which must not exceed the store's revision. The
-    /// time this takes grows with the number of changes since `revision`.
+    /// Reads one page as it was at `revision`, which must not exceed the store's revision.
     pub fn list_at(&self, query: &ListQuery, revision: u64) -> Result<ListResult, Compacted> {
-        let old_records = self.old_records_at(&query.range, revision)?;
-        let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
-        let is_after_cursor = |key: &Key| match after {
-            Some(after) if query.reverse => key.as_bytes() < after,
-            Some(after) => after < key.as_bytes(),
-            None => true,
-        };
-        let unchanged_records =
-            self.matching_records(query).filter(|(key, _)| !old_records.contains_key(key));
-        let changed_records =
-            old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
-        let changed_records = changed_records.filter(|(key, _)| is_after_cursor(key));
-        Ok(match query.reverse {
-            false => take_page(query, revision, merge(unchanged_records, changed_records, Key::lt)),
-            true => {
-                take_page(query, revision, merge(unchanged_records, changed_records.rev(), Key::gt))
-            }
-        })
+        self.check_readable_at(&query.range, revision)?;
+        Ok(take_page(query, revision, RangeAt::new(self, &remaining_range(query), revision)))
     }
 
     /// A store with the same history, revision and slots, but no keys. Only useful for watches.
@@ -472,46 +448,31 @@ impl Store {
         self.bytes -= (key.len() + stored.value_length()) as u64;
         self.filed.subtract(stored);
     }
-
-    /// The keys that the query selects, in the query's order, starting after `query.after`. A query
-    /// for a count ignores `query.after`.
-    fn matching_records<'a>(
-        &'a self,
-        query: &'a ListQuery,
-    ) -> Box<dyn Iterator<Item = (&'a Key, &'a StoredRecord)> + 'a> {
-        let range = &query.range;
-        let after = query.after.as_deref().filter(|_| query.shape != ListShape::Count);
-        if !query.reverse {
-            let from = match after {
-                Some(after) if range.start.as_ref() <= after => Bound::Excluded(after),
-                _ => Bound::Included(range.start.as_ref()),
-            };
-            let keys = self.map.range(from);
-            let keys = keys.take_while(|(key, _)| range.ends_after(key.as_bytes()));
-            return Box::new(self.filter_served_keys(keys));
-        }
-        let end = Some(range.end.as_ref()).filter(|end| !end.is_empty());
-        let from = end.into_iter().chain(after).min().map_or(Bound::Unbounded, Bound::Excluded);
-        let keys = self.map.reverse_range(from);
-        let keys = keys.take_while(|(key, _)| range.start.as_ref() <= key.as_bytes());
-        Box::new(self.filter_served_keys(keys))
-    }
 }
 
-/// Takes one page from the records that a query selects.
-fn take_page<'a>(
-    query: &ListQuery,
-    revision: u64,
-    records: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
-) -> ListResult {
+/// The part of a list's range that comes after `query.after`.
+fn remaining_range(query: &ListQuery) -> KeyRange {
+    let Some(after) = query.after.as_ref().filter(|_| query.shape != ListShape::Count) else {
+        return query.range.clone();
+    };
+    let successor = KeyRange::of_key(after).end;
+    query.range.clone().intersection(match query.reverse {
+        false => KeyRange { start: successor, end: Bytes::new() },
+        // No key is less than the empty one, and an empty end would mean no bound.
+        true if after.is_empty() => KeyRange { start: successor.clone(), end: successor },
+        true => KeyRange { start: Bytes::new(), end: after.clone() },
+    })
+}
+
+fn take_page(query: &ListQuery, revision: u64, range: RangeAt<'_>) -> ListResult {
     let mut page = ListResult { shape: query.shape, revision, ..ListResult::default() };
     if query.shape == ListShape::Count {
-        page.count = records.count() as u64;
+        page.count = range.count();
         return page;
     }
     let items_max = query.limit.clamp(1, LIST_ITEMS_MAX) as usize;
     let mut value_bytes = 0;
-    for (key, stored) in records {
+    for (key, stored) in range.records(query.reverse) {
         let record = stored.to_list_item(query.shape);
         let is_full =
             page.items.len() == items_max || LIST_BYTES_MAX < value_bytes + record.value_length();
@@ -524,18 +485,4 @@ fn take_page<'a>(
     }
     page.count = page.items.len() as u64;
     page
-}
-
-/// Merges two sequences that have no key in common. Both must be sorted by `comes_first`.
-fn merge<'a>(
-    a: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
-    b: impl Iterator<Item = (&'a Key, &'a StoredRecord)>,
-    comes_first: fn(&Key, &Key) -> bool,
-) -> impl Iterator<Item = (&'a Key, &'a StoredRecord)> {
-    let (mut a, mut b) = (a.peekable(), b.peekable());
-    std::iter::from_fn(move || match (a.peek(), b.peek()) {
-        (Some((key, _)), Some((other, _))) if comes_first(other, key) => b.next(),
-        (Some(_), _) => a.next(),
-        (None, _) => b.next(),
-    })
 }

@@ -1,15 +1,19 @@
 //! Queries, which read a range of keys in one request, filtered and sorted. Unlike a list, a query
-//! is not paginated, and it visits all keys of its range.
+//! is not paginated. In key order it stops at its limit; any other order visits the whole range.
 
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
 use super::command::Refusal;
 use super::files::Ranking;
-use super::record::{Key, StoredRecord};
-use super::{Compacted, ITEM_OVERHEAD_BYTES, Store, merge};
+use super::record::StoredRecord;
+use super::records::{Item, RangeAt};
+use super::{Compacted, ITEM_OVERHEAD_BYTES, Store};
 use crate::key_range::KeyRange;
-use crate::request::{ListResult, ListShape};
+use crate::request::{EventId, ListResult, ListShape};
+
+/// A query is quick if it visits at most so many keys, and so many changes.
+const QUICK_VISITS_MAX: usize = 1000;
 
 /// Which keys to read, and in which order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,8 +51,6 @@ pub enum SortBy {
     Value = 4,
 }
 
-type Item<'a> = (&'a Key, &'a StoredRecord);
-
 impl Query {
     /// All keys of a range with their current values, in ascending order.
     pub fn of(range: KeyRange) -> Query {
@@ -64,9 +66,19 @@ impl Query {
         }
     }
 
+    /// How many of the keys in the range the query visits at most, if no move hides any.
+    pub(super) fn visited_keys_max(&self) -> usize {
+        let is_filtered = [&self.create_revisions, &self.mod_revisions] != [&(0..=u64::MAX); 2];
+        match self.shape {
+            _ if self.sort_by != SortBy::Key => usize::MAX,
+            ListShape::Count => 0,
+            _ if is_filtered => usize::MAX,
+            _ => usize::try_from(self.limit).unwrap_or(usize::MAX),
+        }
+    }
+
     fn should_return(&self, stored: &StoredRecord) -> bool {
-        self.shape != ListShape::Count
-            && self.create_revisions.contains(&stored.create_revision)
+        self.create_revisions.contains(&stored.create_revision)
             && self.mod_revisions.contains(&stored.mod_revision)
     }
 
@@ -78,7 +90,7 @@ impl Query {
             SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
             SortBy::Value => a.value.cmp(&b.value),
         };
-        if self.reverse { ascending.reverse() } else { ascending }
+        (if self.reverse { ascending.reverse() } else { ascending }).then_with(|| key_a.cmp(key_b))
     }
 }
 
@@ -95,6 +107,20 @@ impl Store {
         self.ranked_query(query, bytes_max, &Ranking::EMPTY)
     }
 
+    /// Whether a query is certain to take at most about a millisecond.
+    pub(crate) fn is_quick(&self, query: &Query) -> bool {
+        let is_small = || self.range_now(&query.range).count() <= QUICK_VISITS_MAX as u64;
+        let has_quick_history = |revision: u64| {
+            let later = EventId { revision: revision.saturating_add(1), number: 0 };
+            self.history.count_from(later) <= QUICK_VISITS_MAX
+                || query.range.single_key().is_some() && self.history.is_sorted_from(later)
+        };
+        query.sort_by != SortBy::Value
+            && !self.may_have_hidden_keys()
+            && (query.visited_keys_max() <= QUICK_VISITS_MAX || is_small())
+            && query.revision.is_none_or(has_quick_history)
+    }
+
     pub(super) fn ranked_query(
         &self,
         query: &Query,
@@ -105,35 +131,17 @@ impl Store {
         if self.revision < revision {
             return Err(Refusal::FutureRevision { current: self.revision });
         }
-        let old_records = self.old_records_at(&query.range, revision);
-        let old_records = old_records.map_err(|Compacted { oldest_revision }| {
-            Refusal::Compacted { oldest: oldest_revision }
-        })?;
-        let unchanged = self.range(&query.range).filter(|(key, _)| !old_records.contains_key(key));
-        let changed_since_revision =
-            old_records.iter().filter_map(|(key, stored)| Some((*key, (*stored)?)));
-
+        let range =
+            self.range_at(&query.range, revision).map_err(|Compacted { oldest_revision }| {
+                Refusal::Compacted { oldest: oldest_revision }
+            })?;
+        let count = range.count();
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
-        let needs_sorting = query.sort_by != SortBy::Key || query.reverse;
-        let (mut selected, mut count) = (Vec::new(), 0);
-        for (key, stored) in merge(unchanged, changed_since_revision, Key::lt) {
-            count += 1;
-            // Keep one item more than the limit, to find out whether the limit leaves items out.
-            if query.should_return(stored) && (needs_sorting || selected.len() <= limit) {
-                selected.push((key, stored));
-            }
-        }
-        if query.sort_by == SortBy::Value && selected.iter().any(|(_, it)| it.is_reference()) {
-            let mut ranked = Vec::new();
-            for item in selected.drain(..) {
-                let rank = ranking.rank(self, item.1.value()).ok_or(Refusal::TooManyKeys)?;
-                ranked.push((if query.reverse { usize::MAX - rank } else { rank }, item));
-            }
-            ranked.sort_by_key(|(rank, _)| *rank);
-            selected.extend(ranked.into_iter().map(|(_, item)| item));
-        } else if needs_sorting {
-            selected.sort_by(|a, b| query.compare(a, b));
-        }
+        let selected = match query.shape {
+            ListShape::Count => Vec::new(),
+            // One item more shows whether the limit leaves items out.
+            _ => self.select(query, range, limit.saturating_add(1), ranking)?,
+        };
 
         let (mut items, mut bytes) = (Vec::new(), 0);
         for (key, stored) in selected.iter().take(limit) {
@@ -153,5 +161,37 @@ impl Store {
             revision: self.revision,
             slots_digest: 0,
         })
+    }
+
+    /// The first `count` records that pass the query's filters, in its order.
+    fn select<'a>(
+        &self,
+        query: &Query,
+        range: RangeAt<'a>,
+        count: usize,
+        ranking: &Ranking,
+    ) -> Result<Vec<Item<'a>>, Refusal> {
+        let is_by_key = query.sort_by == SortBy::Key;
+        let records = range.records(is_by_key && query.reverse);
+        let records = records.filter(|(_, stored)| query.should_return(stored));
+        if is_by_key {
+            return Ok(records.take(count).collect());
+        }
+        let mut selected = Vec::from_iter(records);
+        if query.sort_by == SortBy::Value && selected.iter().any(|(_, it)| it.is_reference()) {
+            let mut ranked = Vec::new();
+            for item in selected {
+                let rank = ranking.rank(self, item.1.value()).ok_or(Refusal::TooManyKeys)?;
+                ranked.push((if query.reverse { usize::MAX - rank } else { rank }, item));
+            }
+            ranked.sort_by_key(|(rank, _)| *rank);
+            return Ok(ranked.into_iter().map(|(_, item)| item).take(count).collect());
+        }
+        if count < selected.len() {
+            selected.select_nth_unstable_by(count, |a, b| query.compare(a, b));
+            selected.truncate(count);
+        }
+        selected.sort_unstable_by(|a, b| query.compare(a, b));
+        Ok(selected)
     }
 }

@@ -1,11 +1,10 @@
 //! Executes transactions. A transaction is executed as a whole or not at all.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 
 use super::files::{Applied, Prepared, Ranking, Value};
 use super::history::Change;
+use super::level::QUERY_COST_LEVEL;
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
@@ -17,9 +16,12 @@ use crate::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
 };
 
-/// The maximum number of keys that the ranges of one transaction cover in total. Deleting that many
+/// The maximum number of keys that the ranges of one transaction visit in total. Deleting that many
 /// takes about a tenth of a second, during which the node sends no heartbeats.
 pub const RANGE_KEYS_MAX: usize = 100_000;
+
+/// Finding the old record of one key takes about as long as visiting this many keys.
+const OLD_RECORD_VISITS: usize = 100;
 
 /// A transaction with more operations than this is executed on a clone of the store, so that
 /// readers do not wait for it.
@@ -97,15 +99,6 @@ impl Store {
         )
     }
 
-    /// The keys of a range, in order.
-    pub(super) fn range<'a>(
-        &'a self,
-        range: &'a KeyRange,
-    ) -> impl Iterator<Item = (&'a Key, &'a StoredRecord)> {
-        let keys = self.map.range(Bound::Included(range.start.as_ref()));
-        self.filter_served_keys(keys.take_while(|(key, _)| range.ends_after(key.as_bytes())))
-    }
-
     /// Writes a key, and stores `lease` (0 for none) in its record. The caller must keep
     /// `self.leases` consistent with the record, by attaching or detaching the key there.
     fn put(&mut self, key: &[u8], value: NewValue, lease: u64, revision: u64) -> OperationResult {
@@ -172,6 +165,7 @@ struct Execution<'a> {
     original_store: Option<&'a Store>,
     /// The revision that the store will have if the transaction changes something.
     revision: u64,
+    only_reads: bool,
     /// The length of the encoded command.
     command_bytes: usize,
     prepared: &'a Prepared,
@@ -207,6 +201,7 @@ impl Execution<'_> {
             store,
             original_store,
             revision,
+            only_reads: command.only_reads(),
             command_bytes,
             prepared,
             results,
@@ -280,7 +275,7 @@ impl Execution<'_> {
             }
             Operation::List(query) => {
                 if query.shape == ListShape::Count {
-                    self.visit_counter.add(self.store.range(&query.range))?;
+                    self.count_range_visits(&query.range, 0)?;
                 }
                 self.checked_list_result(self.store.list(&query))?
             }
@@ -344,13 +339,18 @@ impl Execution<'_> {
             if current_revision < revision {
                 return Err(Refusal::FutureRevision { current: current_revision });
             }
-            // Reading at an old revision has to visit the changes that were made since then.
+            // The first read at an old revision sorts the changes since then. Only a transaction
+            // without writes, which runs beside the log, has the time for any number of them.
             if self.store.oldest_revision() <= revision {
                 let first_later_change = EventId { revision: revision + 1, number: 0 };
-                self.visit_counter.add(self.store.history.changes_from(first_later_change))?;
+                let mut visits = self.store.history.count_from(first_later_change);
+                if self.counts_exactly() && self.only_reads && query.range.single_key().is_some() {
+                    visits = visits.min(OLD_RECORD_VISITS);
+                }
+                self.visit_counter.add(0..visits)?;
             }
         }
-        self.visit_counter.add(self.store.range(&query.range))?;
+        self.count_range_visits(&query.range, query.visited_keys_max())?;
         if query.sort_by == SortBy::Value {
             // Sorting compares the values. Count one visit per KiB of values, because comparing a
             // KiB takes about as long as visiting a key.
@@ -359,6 +359,17 @@ impl Execution<'_> {
             self.visit_counter.add(0..value_lengths.sum::<usize>() >> 10)?;
         }
         Ok(())
+    }
+
+    /// Adds the work of a read that stops after `keys_max` keys of its range.
+    fn count_range_visits(&mut self, range: &KeyRange, keys_max: usize) -> Result<(), Refusal> {
+        let keys_max = if self.counts_exactly() { keys_max } else { usize::MAX };
+        self.visit_counter.add(self.store.range(range).take(keys_max))
+    }
+
+    /// Whether a read is charged only for the keys that it needs, instead of its whole range.
+    fn counts_exactly(&self) -> bool {
+        QUERY_COST_LEVEL <= self.store.level && !self.store.may_have_hidden_keys()
     }
 
     /// Adds `bytes` to the size of the results, and fails if the total is too large. The first

@@ -116,6 +116,16 @@ impl Watch {
         }
     }
 
+    /// Whether one read does not reach the end of the history.
+    pub(crate) fn is_far_behind(&self, store: &SharedStore) -> bool {
+        store.with_store(|store| CHANGES_PER_READ_MAX < store.history.count_from(self.next_id))
+    }
+
+    /// Advances to the next change in the range. The first skip over a long history is slow.
+    pub(crate) fn skip_other_keys(&mut self, store: &SharedStore) {
+        self.skip_to(store.view().next_change(&self.range, self.next_id).unwrap_or_default());
+    }
+
     fn read_changes(&mut self, store: &Store) -> Result<Vec<Event>, Interruption> {
         let changes =
             store.changes(&self.range, self.next_id, CHANGES_PER_READ_MAX, EVENT_BYTES_MAX);

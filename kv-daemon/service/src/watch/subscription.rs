@@ -53,6 +53,8 @@ pub enum WatchStep {
     Progress,
     /// Call [`Subscription::read_revision`]. That is slow: a revision can have 100,000 events.
     ReadRevision,
+    /// Call [`Subscription::skip_other_keys`]. That can be slow.
+    Skip,
     /// Let other work run. The watch has not reached the end of the history yet.
     Yield,
     /// Wait until a watched key might have changed.
@@ -167,7 +169,7 @@ impl Subscription {
         if self.is_progress_due(now) {
             Ok(WatchStep::Progress)
         } else if self.is_behind(store, last_revision) {
-            Ok(WatchStep::Yield)
+            Ok(if self.watch.is_far_behind(store) { WatchStep::Skip } else { WatchStep::Yield })
         } else if self.source.has_ended() {
             Err(WatchEnd::Unavailable)
         } else {
@@ -187,6 +189,11 @@ impl Subscription {
         }
         self.large_revision = Some(events);
         Ok(())
+    }
+
+    /// Passes over the changes of other keys, without visiting them.
+    pub fn skip_other_keys(&mut self, store: &SharedStore) {
+        self.watch.skip_other_keys(store);
     }
 
     /// Moves the watch back, so that its next read starts at the event `id` again.

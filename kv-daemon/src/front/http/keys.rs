@@ -139,7 +139,7 @@ async fn json_response(
 }
 
 /// Runs `KvNode::serve_request` on a thread that serves no connections. This is for slow requests:
-/// writes of large values, and reads at an old revision. Such a read has to scan all changes made
+/// writes of large values, and reads at an old revision. The first such read sorts the changes made
 /// since that revision.
 pub fn serve_in_background(
     context: &RequestContext<'_>,

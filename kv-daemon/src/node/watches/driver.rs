@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use super::WatchRegistration;
 use crate::connection::allowance::Reservation;
 use crate::node::RunningRaft;
+use crate::spawn;
 use kv_service::internal::{Subscription, WatchEnd, WatchOptions, WatchStep};
 use kv_service::request::EventId;
 use kv_service::watch::Watch;
@@ -52,10 +53,22 @@ impl WatchDriver {
         loop {
             match self.step(raft)? {
                 WatchStep::Yield => tokio::task::yield_now().await,
+                WatchStep::Skip => self.skip_other_keys(raft).await,
                 WatchStep::WaitForChange
                     if timeout_at(deadline.into(), self.registration.changed()).await.is_ok() => {}
                 step => return Ok(step),
             }
+        }
+    }
+
+    async fn skip_other_keys(&mut self, raft: &RunningRaft) {
+        let (mut copy, store) = (self.subscription.clone(), raft.store.clone());
+        let skipping = spawn::blocking(move || {
+            copy.skip_other_keys(&store);
+            copy
+        });
+        if let Ok(skipped) = skipping.await {
+            self.subscription = skipped;
         }
     }
 
@@ -88,6 +101,10 @@ impl WatchDriver {
                 let read = async move { copy.read_revision(&store).map(|()| copy) };
                 self.subscription = run_in_background(Box::pin(read)).await?;
                 step(&mut self.subscription).map(Some)
+            }
+            WatchStep::Skip => {
+                self.skip_other_keys(raft).await;
+                Ok(Some(WatchStep::Yield))
             }
             WatchStep::WaitForMemory => {
                 let is_canceled = timeout(MEMORY_RETRY_INTERVAL, canceled()).await.is_ok();

@@ -170,9 +170,10 @@ impl Store {
     /// The values in the query's range, now and at its revision.
     pub(super) fn values_of<'a>(&'a self, query: &'a Query) -> impl Iterator<Item = Value<'a>> {
         let revision = query.revision.filter(|revision| *revision < self.revision);
-        let old = revision.and_then(|it| self.old_records_at(&query.range, it).ok());
+        let old = revision.and_then(|it| self.range_at(&query.range, it).ok());
+        let old = old.into_iter().flat_map(|it| it.old_records(false)).filter_map(|(_, old)| old);
         let current = self.range(&query.range).map(|(_, stored)| stored);
-        current.chain(old.unwrap_or_default().into_values().flatten()).map(|it| it.value())
+        current.chain(old).map(|it| it.value())
     }
 
     fn if_any_is_filed<'a>(&self, values: Vec<Value<'a>>) -> Vec<Value<'a>> {

@@ -45,8 +45,7 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
     }
 
     pub fn finish(mut self) -> OrderedMap<K, V, WIDTH> {
-        let len = self.len();
-        if len == 0 {
+        if self.len() == 0 {
             return OrderedMap::default();
         }
         self.finish_leaf();
@@ -55,7 +54,7 @@ impl<K: Ord + Clone, V, const WIDTH: usize> Builder<K, V, WIDTH> {
             level = build_parent_level(level);
         }
         let (_, root) = level.remove(0);
-        OrderedMap { root, len }
+        OrderedMap { root }
     }
 
     fn finish_leaf(&mut self) {
@@ -76,13 +75,12 @@ fn build_parent_level<K, V, const WIDTH: usize>(
             - parent_index * node_count / parent_count;
         let (first_key, first_child) =
             nodes.next().expect("each inner node gets at least two children");
-        let mut inner = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
-        inner.children.push(first_child);
+        let (mut separators, mut children) = (ArrayVec::new(), ArrayVec::from_iter([first_child]));
         for (separator, child) in nodes.by_ref().take(child_count - 1) {
-            inner.separators.push(separator);
-            inner.children.push(child);
+            separators.push(separator);
+            children.push(child);
         }
-        (first_key, Node::Inner(Arc::new(inner)))
+        (first_key, Node::Inner(Arc::new(Inner::new(separators, children))))
     };
     (0..parent_count).map(build_parent).collect()
 }

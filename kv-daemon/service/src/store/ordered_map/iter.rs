@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::ops::Bound;
 use std::slice;
 
-use super::{Node, OrderedMap, find_key};
+use super::{Node, OrderedMap, count_visit, find_key};
 
 /// An iterator over the entries in ascending order, starting at a given key.
 pub struct Range<'a, K, V, const WIDTH: usize> {
@@ -29,6 +29,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         let mut unvisited_children = Vec::new();
         let mut node = &self.root;
         loop {
+            count_visit();
             match node {
                 Node::Inner(inner) => {
                     let child_index = match from {
@@ -60,6 +61,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         let mut unvisited_children = Vec::new();
         let mut node = &self.root;
         loop {
+            count_visit();
             match node {
                 Node::Inner(inner) => {
                     let child_index = match from {
@@ -105,6 +107,7 @@ impl<'a, K, V, const WIDTH: usize> Iterator for Range<'a, K, V, WIDTH> {
             if let Some((key, value)) = self.entries.next() {
                 return Some((key, value));
             }
+            count_visit();
             // Go up to the nearest node with an unvisited child, and down to that child's first
             // leaf.
             match self.unvisited_children.last_mut()?.next() {
@@ -124,6 +127,7 @@ impl<'a, K, V, const WIDTH: usize> Iterator for ReverseRange<'a, K, V, WIDTH> {
             if let Some((key, value)) = self.entries.next_back() {
                 return Some((key, value));
             }
+            count_visit();
             // Go up to the nearest node with an unvisited child, and down to that child's last
             // leaf.
             match self.unvisited_children.last_mut()?.next_back() {

@@ -17,6 +17,7 @@
 //! Rules, checked by the tests after every change:
 //! - All leaves have the same depth. Keys are in strictly ascending order across the leaves.
 //! - A leaf holds at most `WIDTH` entries, an inner node at most `WIDTH` children and at least two.
+//! - An inner node knows how many entries lie below it, so a range is counted in O(log n).
 //! - Nodes are at least one third full, except the root and the nodes on the right edge, where
 //!   ascending keys are appended. Most nodes are much fuller: a full node first moves entries to a
 //!   nearby sibling, and is split only if no such sibling has enough free space.
@@ -45,7 +46,6 @@ pub use build::Builder;
 #[derive(Clone)]
 pub struct OrderedMap<K, V, const WIDTH: usize = 32> {
     root: Node<K, V, WIDTH>,
-    len: usize,
 }
 
 /// A node, shared with all views that contain it. Its entries or children are in the same
@@ -69,11 +69,34 @@ struct Inner<K, V, const WIDTH: usize> {
     /// separator need not be a key that is still in the map.
     separators: ArrayVec<K, WIDTH>,
     children: ArrayVec<Node<K, V, WIDTH>, WIDTH>,
+    /// The number of entries in all leaves below.
+    len: usize,
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     pub fn len(&self) -> usize {
-        self.len
+        self.root.len()
+    }
+
+    /// The number of keys that are less than `key`.
+    pub fn rank<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    where
+        K: Borrow<Q>,
+    {
+        let (mut node, mut rank) = (&self.root, 0);
+        loop {
+            count_visit();
+            match node {
+                Node::Leaf(entries) => {
+                    return rank + find_key(entries, key).unwrap_or_else(|at| at);
+                }
+                Node::Inner(inner) => {
+                    let child_index = inner.child_index_for(key);
+                    rank += total_len(&inner.children[..child_index]);
+                    node = &inner.children[child_index];
+                }
+            }
+        }
     }
 
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
@@ -82,6 +105,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     {
         let mut node = &self.root;
         loop {
+            count_visit();
             match node {
                 Node::Leaf(entries) => return Some(&entries[find_key(entries, key).ok()?].1),
                 Node::Inner(inner) => node = &inner.children[inner.child_index_for(key)],
@@ -112,17 +136,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
 
     /// Like [`insert`](OrderedMap::insert), but needs no search if the key is above all others.
     pub fn append(&mut self, key: K, value: V) {
-        let mut node = &mut self.root;
-        while let Node::Inner(inner) = node {
-            node = Arc::make_mut(inner).children.last_mut().expect("an inner node has children");
-        }
-        if let Node::Leaf(entries) = node
-            && !entries.is_full()
-            && entries.last().is_some_and(|(last, _)| *last < key)
-        {
-            unshare(entries).push((key, value));
-            self.len += 1;
-        } else {
+        if let Err((key, value)) = self.root.push_to_last_leaf(key, value) {
             self.insert(key, value);
         }
     }
@@ -130,37 +144,66 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
     /// Sets the value of a key. Returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.root.item_count() == WIDTH {
-            let mut new_root = Inner { separators: ArrayVec::new(), children: ArrayVec::new() };
-            new_root.children.push(mem::take(&mut self.root));
+            let children = ArrayVec::from_iter([mem::take(&mut self.root)]);
+            let mut new_root = Inner::new(ArrayVec::new(), children);
             new_root.split(0, &key, true);
             self.root = Node::Inner(Arc::new(new_root));
         }
-        // The loop makes space in a full node before it descends into that node. So when a child
-        // has to be split, its parent always has space for one more child.
-        let (mut node, mut is_on_right_edge) = (&mut self.root, true);
-        loop {
-            match node {
-                Node::Leaf(entries) => {
-                    let entries = unshare(entries);
-                    match find_key(entries, &key) {
-                        Ok(at) => return Some(mem::replace(&mut entries[at].1, value)),
-                        Err(at) => entries.insert(at, (key, value)),
-                    }
-                    self.len += 1;
-                    return None;
+        self.root.insert(key, value, true)
+    }
+}
+
+impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
+    /// Gives the entry back if the last leaf is full, or has a key that is not less.
+    fn push_to_last_leaf(&mut self, key: K, value: V) -> Result<(), (K, V)> {
+        match self {
+            Node::Leaf(entries) => {
+                if entries.is_full() || entries.last().is_none_or(|(last, _)| key <= *last) {
+                    return Err((key, value));
                 }
-                Node::Inner(inner) => {
-                    let inner = Arc::make_mut(inner);
-                    let mut child_index = inner.child_index_for(&key);
-                    if inner.children[child_index].item_count() == WIDTH {
-                        inner.make_space(child_index, &key, is_on_right_edge);
-                        child_index = inner.child_index_for(&key);
-                    }
-                    is_on_right_edge &= child_index + 1 == inner.children.len();
-                    node = &mut inner.children[child_index];
-                }
+                unshare(entries).push((key, value));
+            }
+            Node::Inner(inner) => {
+                let inner = Arc::make_mut(inner);
+                let last = inner.children.last_mut().expect("an inner node has children");
+                last.push_to_last_leaf(key, value)?;
+                inner.len += 1;
             }
         }
+        Ok(())
+    }
+
+    /// Inserts into a node that is not full. A full child gets space before the descent, so when a
+    /// child has to be split, its parent always has space for one more.
+    fn insert(&mut self, key: K, value: V, is_on_right_edge: bool) -> Option<V> {
+        match self {
+            Node::Leaf(entries) => {
+                let entries = unshare(entries);
+                match find_key(entries, &key) {
+                    Ok(at) => return Some(mem::replace(&mut entries[at].1, value)),
+                    Err(at) => entries.insert(at, (key, value)),
+                }
+                None
+            }
+            Node::Inner(inner) => {
+                let inner = Arc::make_mut(inner);
+                let mut child_index = inner.child_index_for(&key);
+                if inner.children[child_index].item_count() == WIDTH {
+                    inner.make_space(child_index, &key, is_on_right_edge);
+                    child_index = inner.child_index_for(&key);
+                }
+                let is_on_right_edge = is_on_right_edge && child_index + 1 == inner.children.len();
+                let previous = inner.children[child_index].insert(key, value, is_on_right_edge);
+                inner.len += usize::from(previous.is_none());
+                previous
+            }
+        }
+    }
+}
+
+impl<K, V, const WIDTH: usize> Inner<K, V, WIDTH> {
+    fn new(separators: ArrayVec<K, WIDTH>, children: ArrayVec<Node<K, V, WIDTH>, WIDTH>) -> Self {
+        Inner { len: total_len(&children), separators, children }
     }
 }
 
@@ -224,7 +267,9 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
                 let separators = inner.separators.drain(split_index..).collect();
                 let separator =
                     inner.separators.pop().expect("there is a separator between any two children");
-                (separator, Node::Inner(Arc::new(Inner { separators, children })))
+                let right = Inner::new(separators, children);
+                inner.len -= right.len;
+                (separator, Node::Inner(Arc::new(right)))
             }
         };
         self.separators.insert(child_index, separator);
@@ -244,6 +289,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
             (Node::Inner(left), Node::Inner(right)) => {
                 let (left, right) = (Arc::make_mut(left), Arc::make_mut(right));
                 balance_lists(&mut left.children, &mut right.children);
+                (left.len, right.len) = (total_len(&left.children), total_len(&right.children));
                 // Line up the separators of both nodes, with the parent's separator between them.
                 // Then divide them to match the new numbers of children.
                 let mut separators = mem::take(&mut left.separators).into_iter();
@@ -262,6 +308,14 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
 }
 
 impl<K, V, const WIDTH: usize> Node<K, V, WIDTH> {
+    /// The number of entries in this node or below it.
+    fn len(&self) -> usize {
+        match self {
+            Node::Leaf(entries) => entries.len(),
+            Node::Inner(inner) => inner.len,
+        }
+    }
+
     fn item_count(&self) -> usize {
         match self {
             Node::Leaf(entries) => entries.len(),
@@ -275,6 +329,21 @@ impl<K, V, const WIDTH: usize> Node<K, V, WIDTH> {
             Node::Inner(inner) => inner.children[0].first_leaf(),
         }
     }
+}
+
+fn total_len<K, V, const WIDTH: usize>(nodes: &[Node<K, V, WIDTH>]) -> usize {
+    nodes.iter().map(Node::len).sum()
+}
+
+#[cfg(test)]
+thread_local! {
+    /// How many nodes the reads of this thread have visited. Tests pin the cost of a request by it.
+    pub(crate) static VISITS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+fn count_visit() {
+    #[cfg(test)]
+    VISITS.set(VISITS.get() + 1);
 }
 
 /// Like `Arc::make_mut`, but copies only the used part of a shared leaf, directly into the new
@@ -335,7 +404,7 @@ impl<K, V, const WIDTH: usize> Default for Node<K, V, WIDTH> {
 
 impl<K, V, const WIDTH: usize> Default for OrderedMap<K, V, WIDTH> {
     fn default() -> Self {
-        OrderedMap { root: Node::default(), len: 0 }
+        OrderedMap { root: Node::default() }
     }
 }
 
@@ -344,7 +413,7 @@ impl<K: Ord + Clone, V: Clone + PartialEq, const WIDTH: usize> PartialEq
     for OrderedMap<K, V, WIDTH>
 {
     fn eq(&self, other: &Self) -> bool {
-        self.len == other.len && self.iter().eq(other.iter())
+        self.len() == other.len() && self.iter().eq(other.iter())
     }
 }
 

@@ -17,7 +17,6 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         // shares with its clones.
         self.get(key)?;
         let value = self.root.remove(key);
-        self.len -= 1;
         self.collapse_root();
         Some(value)
     }
@@ -34,7 +33,6 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
             }
             let is_whole_leaf = count == entries.len();
             self.root.remove_first(count);
-            self.len -= count;
             self.collapse_root();
             if !is_whole_leaf {
                 return;
@@ -68,6 +66,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
                 let inner = Arc::make_mut(inner);
                 let child_index = inner.child_index_for(key);
                 let value = inner.children[child_index].remove(key);
+                inner.len -= 1;
                 if inner.children[child_index].item_count() < const { width_min(WIDTH) } {
                     inner.merge_or_balance(child_index);
                 }
@@ -82,6 +81,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
             Node::Leaf(entries) => return drop(unshare(entries).drain(..count)),
             Node::Inner(inner) => Arc::make_mut(inner),
         };
+        inner.len -= count;
         if matches!(&inner.children[0], Node::Leaf(entries) if entries.len() == count) {
             // Unlinking the leaf copies no entries, even if a clone of the map shares the leaf.
             inner.children.remove(0);
@@ -112,6 +112,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
             }
             (Node::Inner(left), Node::Inner(right)) => {
                 let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));
+                left.len += right.len;
                 left.separators.push(separator);
                 left.separators.extend(right.separators);
                 left.children.extend(right.children);

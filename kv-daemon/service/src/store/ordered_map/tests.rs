@@ -90,6 +90,7 @@ proptest! {
             prop_assert!(view.iter().eq(&model), "{view:?} should be {model:?}");
             for key in 0..400 {
                 prop_assert_eq!(view.get(&key), model.get(&key));
+                prop_assert_eq!(view.rank(&key), model.range(..key).count());
             }
         }
     }
@@ -257,6 +258,7 @@ fn check_node<const WIDTH: usize>(
             let width = inner.children.len();
             assert!((2..=WIDTH).contains(&width) && (may_be_sparse || width_min(WIDTH) <= width));
             assert_eq!(inner.separators.len(), width - 1);
+            assert_eq!(inner.len, inner.children.iter().map(Node::len).sum::<usize>());
             let separator_at = |at: usize| inner.separators.get(at).copied();
             let check_child = |(at, child): (usize, &Node<u16, u32, WIDTH>)| {
                 let low = at.checked_sub(1).and_then(separator_at).or(low);
