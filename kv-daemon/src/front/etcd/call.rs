@@ -18,9 +18,11 @@ use kv_proto::internal::frame_with_lengths;
 use kv_proto::status::{Code, Status};
 use kv_service::internal::Fault;
 
-/// A message above this size is encoded or decoded on a background thread. This applies to all
-/// responses, and to the request of a unary call (a call with one request and one response).
+/// A message above this size is encoded or decoded on a background thread. This applies to
+/// responses in JSON, and to the request of a unary call (a call with one request and one response).
 pub const SHORT_MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// The same for a response in protobuf, which takes little more than a copy of its bytes.
+const SHORT_GRPC_RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Up to this size, the response of a unary call needs no memory reservation. So even if memory is
 /// short, a client still gets the short response which says that its write was applied.
 const UNRESERVED_RESPONSE_BYTES_MAX: usize = 2 << 10;
@@ -241,7 +243,12 @@ async fn encode(
     message: impl Message,
     reservation: impl Send + 'static,
 ) -> Bytes {
-    let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < message.encoded_len());
+    let encoding = context.encoding;
+    let short_bytes_max = match encoding {
+        Encoding::Grpc => SHORT_GRPC_RESPONSE_BYTES_MAX,
+        Encoding::Json | Encoding::JsonStream => SHORT_MESSAGE_BYTES_MAX,
+    };
+    let is_long = short_bytes_max < message.encoded_len();
     let encode_task = async move { encoding.encode(&message) };
     // A connection may run only a few background tasks at a time (`slow_call_permits`). Encoding
     // bypasses that limit, because waiting would only hold memory for longer: the encoded bytes

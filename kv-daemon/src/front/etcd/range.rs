@@ -22,7 +22,7 @@ use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
 use kv_proto::status::{Code, Status};
 use kv_proto::{RangeRequest, RangeResponse};
-use kv_service::internal::Fault;
+use kv_service::internal::{Fault, is_quick_query};
 use kv_service::request::{Answer, ListResult, ReadLevel, Record, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
@@ -103,7 +103,11 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
     } else {
         // This view is dropped, since it would keep old values alive while `find` waits for its turn.
         context.view(level).await?;
-        context.run_in_background(find(Arc::clone(&context), query)).await?
+        let _permit = context.allowance.slow_call_permits.acquire().await;
+        let store = context.local_view()?;
+        let is_quick = is_quick_query(&store, &query);
+        let finding = find(Arc::clone(&context), store, query);
+        if is_quick { finding.await? } else { context.shared.run_in_background(finding).await? }
     };
     match found {
         Found::Small(response) => call.respond_with_values(response).await,
@@ -117,8 +121,7 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
 }
 
 /// Runs a query on a view of the store, so the size limits of a transaction do not apply.
-async fn find(context: Arc<Context>, query: Query) -> Result<Found, Status> {
-    let store = context.local_view()?;
+async fn find(context: Arc<Context>, store: Store, query: Query) -> Result<Found, Status> {
     // The token, the leader and the shard map may have changed while this task waited.
     context.check_token_and_availability()?;
     context.check_range_access(&query.range)?;
