@@ -180,9 +180,17 @@ enum Stage {
     Entering,
     Querying,
     BackingOff,
-    /// This and the next three stages repeat while the place ahead exists. They read single keys,
+    /// This and the next four stages repeat while the place ahead exists. They read single keys,
     /// because a query visits the whole queue.
-    Watching(Place),
+    Watching {
+        ahead: Place,
+        has_waited: bool,
+    },
+    /// A stale read, which is cheap, and tells whether the watch has missed or seen the deletion.
+    Peeking {
+        ahead: Place,
+        has_waited: bool,
+    },
     ReadingAhead(Place),
     ReadingOwn(Place),
     Waiting(Place),
@@ -203,11 +211,9 @@ impl Contender {
     /// Whether the current step is part of the wait for the turn. Entering is not: only its answer
     /// tells what to withdraw.
     pub fn is_waiting(&self) -> bool {
-        use Stage::{BackingOff, Querying, ReadingAhead, ReadingOwn, Waiting, Watching};
-        matches!(
-            self.stage,
-            Querying | BackingOff | Watching(_) | ReadingAhead(_) | ReadingOwn(_) | Waiting(_)
-        )
+        use Stage::{BackingOff, Peeking, Querying, ReadingAhead, ReadingOwn, Waiting, Watching};
+        matches!(self.stage, Querying | BackingOff | Watching { .. } | Peeking { .. })
+            || matches!(self.stage, ReadingAhead(_) | ReadingOwn(_) | Waiting(_))
     }
 
     /// Takes the result of the last step, and returns the next.
@@ -240,17 +246,28 @@ impl Contender {
 
             // Wait for the turn.
             (Stage::Querying, Answered(result)) => self.on_queried(result),
-            (Stage::Watching(ahead), _) => {
-                let step = get(&ahead);
-                (Stage::ReadingAhead(ahead), step)
+            (Stage::Watching { ahead, has_waited }, _) => {
+                let step = get(&ahead, ReadLevel::Stale { max_stale: None });
+                (Stage::Peeking { ahead, has_waited }, step)
+            }
+            (Stage::Peeking { ahead, has_waited }, input) => {
+                match (has_waited, matches!(&input, Answered(it) if is_found(&ahead, it))) {
+                    (false, true) => (Stage::Waiting(ahead), Step::WaitForChange(CHECK_INTERVAL)),
+                    (true, false) => (Stage::Querying, self.query()),
+                    // This node may lag behind.
+                    _ => {
+                        let step = get(&ahead, ReadLevel::Linearizable);
+                        (Stage::ReadingAhead(ahead), step)
+                    }
+                }
             }
             (Stage::ReadingAhead(ahead), Answered(it)) if is_found(&ahead, &it) => {
-                (Stage::ReadingOwn(ahead), get(&self.place))
+                (Stage::ReadingOwn(ahead), get(&self.place, ReadLevel::Linearizable))
             }
             (Stage::ReadingOwn(ahead), Answered(it)) if is_found(&self.place, &it) => {
                 (Stage::Waiting(ahead), Step::WaitForChange(CHECK_INTERVAL))
             }
-            (Stage::Waiting(ahead), _) => watch(ahead),
+            (Stage::Waiting(ahead), _) => watch(ahead, true),
             (Stage::Winning, _) => (Stage::Ended, Step::End),
             (Stage::Querying, Done)
             | (Stage::BackingOff | Stage::ReadingAhead(_) | Stage::ReadingOwn(_), _) => {
@@ -306,7 +323,7 @@ impl Contender {
                 let won = Won { place: self.place.clone(), lease: self.lease, revision };
                 return (Stage::Winning, Step::Answer(Ok(won)));
             }
-            Ok((Turn::Behind(ahead), _)) => return watch(ahead),
+            Ok((Turn::Behind(ahead), _)) => return watch(ahead, false),
             Err(LockError::Failed(failure)) if is_transient(&failure) => {
                 return (Stage::BackingOff, Step::Sleep(RETRY_DELAY));
             }
@@ -378,9 +395,9 @@ fn fail(error: LockError) -> (Stage, Step) {
 }
 
 /// The watch comes before the reads, so that no change is missed.
-fn watch(ahead: Place) -> (Stage, Step) {
+fn watch(ahead: Place, has_waited: bool) -> (Stage, Step) {
     let key = ahead.key.clone();
-    (Stage::Watching(ahead), Step::Watch(key))
+    (Stage::Watching { ahead, has_waited }, Step::Watch(key))
 }
 
 fn grant() -> Step {
@@ -388,9 +405,8 @@ fn grant() -> Step {
     Step::Serve(Request::Lease { action, key: None, idempotency_key: None })
 }
 
-fn get(place: &Place) -> Step {
-    let (key, level) = (place.key.clone(), ReadLevel::Linearizable);
-    Step::Serve(Request::Get { key, revision: None, level })
+fn get(place: &Place, level: ReadLevel) -> Step {
+    Step::Serve(Request::Get { key: place.key.clone(), revision: None, level })
 }
 
 fn is_found(place: &Place, result: &Result<Answer, Failure>) -> bool {
