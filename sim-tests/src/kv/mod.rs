@@ -37,6 +37,7 @@ mod limits;
 pub mod linearizability;
 pub mod model;
 pub mod moves;
+mod old_reads;
 mod random_transactions;
 mod reference;
 mod sharding;

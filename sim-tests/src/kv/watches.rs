@@ -35,6 +35,7 @@ use raft_core::types::Time;
 
 use super::Inconsistency;
 use super::app::Kv;
+use super::old_reads;
 use super::sharding::cluster_of;
 use crate::observers::View;
 use crate::plan::{Cluster, Machine, Plan};
@@ -42,6 +43,8 @@ use crate::rng::Rng;
 
 /// After this many reads, a watch continues on the next machine, as if its client had reconnected.
 const READS_PER_MACHINE: u32 = 50;
+
+const POLLS_PER_OLD_READ: u64 = 500;
 
 /// The watches of a run. They begin in the first cluster.
 #[derive(Default)]
@@ -82,6 +85,8 @@ struct OpenWatch {
     batching: Batching,
     machine: Machine,
     read_count: u32,
+    /// Whether it begins to read only when the faults are over, far behind in the history.
+    is_sleepy: bool,
     /// Whether the watch has returned events and then moved to another cluster.
     has_followed_key: bool,
     /// The returned events. A new `Part` begins whenever the watch skips compacted changes.
@@ -107,11 +112,13 @@ impl Watches {
             if 1 < view.plan().clusters {
                 ranges.extend([KeyRange::of_key(b"k1"), KeyRange::with_prefix(b"{t}")]);
             }
-            let start = EventId::default();
+            let (start, sleepy_range) = (EventId::default(), KeyRange::of_key(b"{t}r0"));
+            ranges.push(sleepy_range.clone());
             self.watches = ranges
                 .into_iter()
                 .zip([Batching::Revisions, Batching::Events].into_iter().cycle())
                 .map(|(range, batching)| OpenWatch {
+                    is_sleepy: range == sleepy_range,
                     watch: Watch::starting_at(range, start),
                     subscription: None,
                     batching,
@@ -125,6 +132,9 @@ impl Watches {
         let Some(replica) = view.replica(machine) else { return };
         let (store, plan) = (replica.state().inner(), view.plan());
         let server = self.servers.entry(machine).or_insert_with(|| Server::new(store, plan, now));
+        if server.rng.below(POLLS_PER_OLD_READ) == 0 {
+            old_reads::check(&store.view(), &mut server.rng);
+        }
         let may_be_late = now < Time(0) + plan.fault_phase;
         let mut is_late = || may_be_late && server.rng.below(3) == 0;
         if !is_late() {
@@ -134,7 +144,7 @@ impl Watches {
             }
         }
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
-            if !is_late() {
+            if !is_late() && !(may_be_late && open.is_sleepy) {
                 open.read_events(&server.registry, store, plan);
             }
         }
@@ -227,7 +237,14 @@ impl OpenWatch {
             let (subscription, _) = self
                 .subscription
                 .get_or_insert_with(|| subscribe(registry, self.watch.clone(), self.batching));
+            // A server skips only when a watch is far behind, but a skip is right at any time.
+            if self.read_count.is_multiple_of(3) {
+                subscription.skip_other_keys(store);
+            }
             let mut step = subscription.step(Time(0), store, u64::MAX, |_| true);
+            if step == Ok(WatchStep::Skip) {
+                subscription.skip_other_keys(store);
+            }
             if step == Ok(WatchStep::ReadRevision) {
                 subscription.read_revision(store).expect("the store has not changed");
                 step = subscription.step(Time(0), store, u64::MAX, |_| true);
