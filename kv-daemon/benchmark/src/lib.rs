@@ -125,7 +125,7 @@ fn describe_setup(options: &Options, programs: &Programs, data_dir: &Path) -> St
     let etcd = match &programs.etcd {
         Some((_, version)) => format!("etcd {version}"),
         None => "**skipped: all measurements of etcd**, which is not installed (on Debian: \
-                 `apt-get install etcd-server`)"
+                 `.ci/install-etcd DIRECTORY`)"
             .to_owned(),
     };
     format!(

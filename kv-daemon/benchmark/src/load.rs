@@ -89,20 +89,28 @@ fn put_request(key: Bytes) -> PutRequest {
     PutRequest { key, value: VALUE.clone(), ..Default::default() }
 }
 
-/// Writes `keys` in transactions, one at a time on each connection. A transaction that fails is
-/// counted and repeated.
 pub async fn write_keys(
     cluster: &Cluster,
     keys: impl Iterator<Item = Bytes>,
     failures: &mut Failures,
 ) -> Result {
+    write_all(cluster, keys.map(put_request), failures).await
+}
+
+/// Sends `puts` in transactions, one at a time on each connection. A transaction that fails is
+/// counted and repeated.
+pub async fn write_all(
+    cluster: &Cluster,
+    puts: impl Iterator<Item = PutRequest>,
+    failures: &mut Failures,
+) -> Result {
     let channels = cluster.nodes[cluster.leader().await?].channels(CONNECTIONS_MAX).await?;
-    let (keys, failures) = (RefCell::new(keys), RefCell::new(failures));
+    let (puts, failures) = (RefCell::new(puts), RefCell::new(failures));
     let write_through = async |channel: &Channel| -> Result {
         loop {
-            let put = |key| RequestOp { request: Some(Request::RequestPut(put_request(key))) };
+            let put = |put| RequestOp { request: Some(Request::RequestPut(put)) };
             let success: Vec<RequestOp> =
-                keys.borrow_mut().by_ref().take(PUTS_PER_TRANSACTION).map(put).collect();
+                puts.borrow_mut().by_ref().take(PUTS_PER_TRANSACTION).map(put).collect();
             if success.is_empty() {
                 return Ok(());
             }
@@ -151,17 +159,17 @@ pub struct Speed {
 }
 
 /// Each client sends its next request when the last one is answered, for `span`.
-pub async fn closed_loop<'a>(
-    clients: impl Iterator<Item = &'a Channel>,
+pub async fn closed_loop<C: Copy>(
+    clients: impl Iterator<Item = C>,
     span: Duration,
-    request: impl AsyncFn(&'a Channel) -> std::result::Result<(), String>,
+    request: impl AsyncFn(C) -> std::result::Result<(), String>,
 ) -> Answers {
     let started_at = Instant::now();
-    let run_client = async |channel| {
+    let run_client = async |client| {
         let mut results = Vec::new();
         loop {
             let sent_at = Instant::now();
-            results.push(request(channel).await.map(|()| 1e3 * sent_at.elapsed().as_secs_f64()));
+            results.push(request(client).await.map(|()| 1e3 * sent_at.elapsed().as_secs_f64()));
             if results.last().is_some_and(|it| it.is_err()) {
                 // A closed connection fails at once, and would keep the other clients waiting.
                 tokio::time::sleep(Duration::from_millis(10)).await;

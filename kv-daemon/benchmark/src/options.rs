@@ -19,7 +19,7 @@ pub struct Options {
     /// The size of the run
     #[arg(long, value_enum, default_value_t = Form::Full)]
     pub(crate) form: Form,
-    /// The number of keys in the parts restart, memory, maintenance and moves [default: depends on --form]
+    /// The number of keys in the parts restart, memory, maintenance and moves; shapes and kubernetes use a share of it [default: depends on --form]
     #[arg(long, value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     keys: Option<u64>,
     /// The number of values of 100 KB in the store of the part values [default: 30000 in the full form]
@@ -34,6 +34,9 @@ pub struct Options {
     /// The etcd program to compare with; it is skipped if it does not exist
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     pub(crate) etcd: PathBuf,
+    /// The program for the part kubernetes, which is skipped if it does not exist
+    #[arg(long, value_name = "PROGRAM", default_value = "kube-apiserver")]
+    pub(crate) kube_apiserver: PathBuf,
     /// Keep the nodes' data below this directory, and so on its disk [default: target]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
@@ -48,6 +51,10 @@ pub(crate) enum Part {
     Throughput,
     /// Sustained writes, reads and lists of values from 4 KiB to 1 MB
     Sizes,
+    /// Counts, pages, old revisions, updates, locks and leases, and how their cost grows with the store
+    Shapes,
+    /// Kubernetes' API server creates, lists and updates many objects
+    Kubernetes,
     /// The gap in writes after the leader is killed, and after its machine vanishes
     Failover,
     /// Loading many keys, their memory, and the restart of a node that has them
@@ -78,9 +85,9 @@ pub(crate) enum ValueRows {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A million keys; about half an hour on two cores
+    /// A million keys; about 45 minutes on two cores
     Full,
-    /// Fewer keys and rounds; about seven minutes
+    /// Fewer keys and rounds; about ten minutes
     Short,
     /// Only shows that the benchmark works
     Tiny,
@@ -173,6 +180,8 @@ impl Part {
         match self {
             Part::Throughput => "throughput",
             Part::Sizes => "sizes",
+            Part::Shapes => "shapes",
+            Part::Kubernetes => "kubernetes",
             Part::Failover => "failover",
             Part::Restart => "restart",
             Part::Memory => "memory",

@@ -20,6 +20,7 @@ pub struct Programs {
     pub description: String,
     /// The program and its version; `None` if it is not installed.
     pub etcd: Option<(PathBuf, String)>,
+    pub kube_apiserver: Option<(PathBuf, String)>,
 }
 
 impl Programs {
@@ -37,7 +38,8 @@ impl Programs {
             Some("debug") => "**debug build**",
             _ => "built elsewhere",
         };
-        let etcd = version_of(&options.etcd)?.map(|version| (options.etcd.clone(), version));
+        let with_version =
+            |it: &PathBuf| Result::Ok(version_of(it)?.map(|version| (it.clone(), version)));
         let help = command(&kv).args(["bench", "--help"]).output()?.stdout;
         let has_overwrite_flag = String::from_utf8_lossy(&help).contains("--overwrite");
         Ok(Programs {
@@ -45,7 +47,8 @@ impl Programs {
             kv,
             has_overwrite_flag,
             description: format!("raft-kv {version}, {build}"),
-            etcd,
+            etcd: with_version(&options.etcd)?,
+            kube_apiserver: with_version(&options.kube_apiserver)?,
         })
     }
 }

@@ -43,7 +43,9 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
     let sandbox = Sandbox::new();
     let etcd = usize::from(is_installed("etcd", &["--version"]));
     fs::write(sandbox.path("performance.md"), PAGE).unwrap();
-    let output = benchmark(&sandbox, &["--update", sandbox.root().to_str().unwrap()]).unwrap();
+    // `.ci/check-operator` has Kubernetes, and runs that part.
+    let arguments = ["--update", sandbox.root().to_str().unwrap(), "--kube-apiserver=/missing"];
+    let output = benchmark(&sandbox, &arguments).unwrap();
     let page = fs::read_to_string(sandbox.path("performance.md")).unwrap();
 
     let setup = section(&page, "setup");
@@ -52,6 +54,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
     for (part, row_count) in [
         ("throughput", 2 * 4 * (2 + etcd)),
         ("sizes", 2 * 5 * (1 + etcd)),
+        ("shapes", 7 + 6),
         ("failover", 2 * (1 + 2 * etcd)),
         ("restart", 1 + etcd),
         ("memory", 4),
@@ -67,6 +70,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
             |row: &&str| row.split(" | ").skip(2).any(|it| it.starts_with(char::is_numeric));
         assert!(rows(text).iter().any(has_figure), "{text}");
     }
+    assert!(section(&page, "kubernetes").contains("Skipped: kube-apiserver is not installed"));
     if !section(&page, "failover").contains("| its machine vanishes |") {
         skip("no network namespace can be made, so the leader's machine does not vanish");
     }

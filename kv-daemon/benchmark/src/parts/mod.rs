@@ -2,10 +2,12 @@
 
 mod charts;
 mod failover;
+mod kubernetes;
 mod maintenance;
 mod memory;
 mod moves;
 mod restart;
+mod shapes;
 mod sizes;
 mod throughput;
 mod values;
@@ -18,6 +20,8 @@ pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
     match part {
         Part::Throughput => throughput::measure(run).await,
         Part::Sizes => sizes::measure(run).await,
+        Part::Shapes => shapes::measure(run).await,
+        Part::Kubernetes => kubernetes::measure(run).await,
         Part::Failover => failover::measure(run).await,
         Part::Restart => restart::measure(run).await,
         Part::Memory => memory::measure(run).await,
