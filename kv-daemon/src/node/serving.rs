@@ -20,12 +20,14 @@ use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::store::files::Layout;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
+use tokio::runtime::Handle;
 
 use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
 use crate::cluster::transport::Service;
 use crate::connection::batched_wake::with_batched_wake;
 use crate::connection::body::SMALL_BODY_BYTES;
 use crate::sharding::read_details::ReadDetails;
+use crate::spawn;
 
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
 /// might answer as late as the deadline, and that answer can still tell whether a write was
@@ -343,7 +345,11 @@ impl KvNode {
 }
 
 /// Serves the requests that other nodes forward to this one.
-pub struct ForwardedRequests(pub Arc<KvNode>);
+pub struct ForwardedRequests {
+    pub node: Arc<KvNode>,
+    /// The runtime for reads that may be slow. It serves no connections.
+    pub background: Handle,
+}
 
 impl Service for ForwardedRequests {
     fn call(
@@ -352,16 +358,28 @@ impl Service for ForwardedRequests {
         time_left: Duration,
         hops: u8,
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
-        let node = Arc::clone(&self.0);
+        let node = Arc::clone(&self.node);
         if node.is_stopping() {
             return Box::pin(ready(
                 Err(not_applied_failure(&request, Reason::ShuttingDown).into()),
             ));
         }
-        Box::pin(async move {
+        let may_be_slow = matches!(
+            request,
+            Request::Get { revision: Some(_), .. }
+                | Request::List { revision: Some(_), .. }
+                | Request::Transaction { only_reads: true, .. }
+        );
+        let background = may_be_slow.then(|| self.background.clone());
+        let serving = async move {
             let origin = RequestOrigin { hops, ..RequestOrigin::default() };
             Ok(node.serve_request(request, Instant::now() + time_left, origin).await?)
-        })
+        }
+        .boxed();
+        match background {
+            Some(runtime) => Box::pin(async move { spawn::run_on(&runtime, serving).await }),
+            None => serving,
+        }
     }
 }
 

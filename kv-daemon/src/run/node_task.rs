@@ -108,7 +108,8 @@ impl NodeTask {
         let mut events = handle.events();
         *self.raft_node.lock().unwrap_or_else(PoisonError::into_inner) = Some(raft);
 
-        peers.attach(Arc::new(handle.clone()), Arc::new(ForwardedRequests(Arc::clone(&self.node))));
+        let (node, background) = (Arc::clone(&self.node), tokio::runtime::Handle::current());
+        peers.attach(Arc::new(handle.clone()), Arc::new(ForwardedRequests { node, background }));
         self.peer_server.accept_peer_messages(peers.clone());
         if founder.is_none() && handle.level_mark().report().prepared() == 0
             || self.node.holds_requests()
