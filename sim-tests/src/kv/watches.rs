@@ -144,7 +144,7 @@ impl Watches {
             }
         }
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {
-            if !is_late() && !(may_be_late && open.is_sleepy) {
+            if !(is_late() || may_be_late && open.is_sleepy) {
                 open.read_events(&server.registry, store, plan);
             }
         }

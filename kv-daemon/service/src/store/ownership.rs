@@ -18,10 +18,11 @@ use carp::{ClusterName, MapRefused, Ownership, ShardMap, ShardMapError, Slot, Sl
 use raft_core::state_machine::Malformed;
 
 use super::Store;
-use super::command::{Command, Reply};
+use super::command::{Command, Reply, routing_key};
 use super::level::STORE_ID_LEVEL;
 use super::record::{Key, StoredRecord};
 use super::store_id::StoreId;
+use crate::key_range::KeyRange;
 use crate::reader::Reader;
 
 /// The first byte of [`SetMap`].
@@ -187,6 +188,11 @@ impl Store {
     /// are moving to or from another cluster.
     pub(super) fn may_have_hidden_keys(&self) -> bool {
         self.ownership.as_ref().is_some_and(|ownership| ownership.may_have_hidden_keys())
+    }
+
+    /// The same for one range. A move of other slots does not affect the range of a tag.
+    pub(super) fn may_hide_keys_in(&self, range: &KeyRange) -> bool {
+        self.may_have_hidden_keys() && routing_key(range).is_none_or(|key| !self.serves(key))
     }
 
     /// Leaves out the records that this cluster does not serve.

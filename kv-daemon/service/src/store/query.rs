@@ -70,9 +70,8 @@ impl Query {
     pub(super) fn visited_keys_max(&self) -> usize {
         let is_filtered = [&self.create_revisions, &self.mod_revisions] != [&(0..=u64::MAX); 2];
         match self.shape {
-            _ if self.sort_by != SortBy::Key => usize::MAX,
-            ListShape::Count => 0,
-            _ if is_filtered => usize::MAX,
+            ListShape::Count if self.sort_by != SortBy::Value => 0,
+            _ if is_filtered || self.sort_by != SortBy::Key => usize::MAX,
             _ => usize::try_from(self.limit).unwrap_or(usize::MAX),
         }
     }
@@ -116,7 +115,7 @@ impl Store {
                 || query.range.single_key().is_some() && self.history.is_sorted_from(later)
         };
         query.sort_by != SortBy::Value
-            && !self.may_have_hidden_keys()
+            && !self.may_hide_keys_in(&query.range)
             && (query.visited_keys_max() <= QUICK_VISITS_MAX || is_small())
             && query.revision.is_none_or(has_quick_history)
     }

@@ -62,10 +62,10 @@ impl<'a> RangeAt<'a> {
         RangeAt { store, range, runs }
     }
 
-    /// The number of records. While a move hides keys, this visits the whole range.
+    /// The number of records. If a move may hide some, this visits the whole range.
     pub fn count(&self) -> u64 {
         let (store, KeyRange { start, end }) = (self.store, self.range);
-        let current_count = if store.may_have_hidden_keys() {
+        let current_count = if store.may_hide_keys_in(self.range) {
             store.range(self.range).count()
         } else {
             let end = if end.is_empty() { store.map.len() } else { store.map.rank(&end[..]) };

@@ -189,8 +189,7 @@ impl SharedStore {
     /// The compaction drops at most `changes_max` changes, unless a single transaction has more.
     pub fn due_compaction_revision(&self, bytes_max: u64, changes_max: usize) -> Option<u64> {
         let store = self.read();
-        let used_bytes = store.history.bytes() + store.history.index_bytes();
-        let excess_bytes = used_bytes.saturating_sub(bytes_max);
+        let excess_bytes = store.history.bytes().saturating_sub(bytes_max);
         if excess_bytes == 0 {
             return None;
         }

@@ -344,7 +344,8 @@ impl Execution<'_> {
             if self.store.oldest_revision() <= revision {
                 let first_later_change = EventId { revision: revision + 1, number: 0 };
                 let mut visits = self.store.history.count_from(first_later_change);
-                if self.counts_exactly() && self.only_reads && query.range.single_key().is_some() {
+                let is_one_key = query.range.single_key().is_some();
+                if is_one_key && self.only_reads && self.counts_exactly(&query.range) {
                     visits = visits.min(OLD_RECORD_VISITS);
                 }
                 self.visit_counter.add(0..visits)?;
@@ -363,13 +364,13 @@ impl Execution<'_> {
 
     /// Adds the work of a read that stops after `keys_max` keys of its range.
     fn count_range_visits(&mut self, range: &KeyRange, keys_max: usize) -> Result<(), Refusal> {
-        let keys_max = if self.counts_exactly() { keys_max } else { usize::MAX };
+        let keys_max = if self.counts_exactly(range) { keys_max } else { usize::MAX };
         self.visit_counter.add(self.store.range(range).take(keys_max))
     }
 
     /// Whether a read is charged only for the keys that it needs, instead of its whole range.
-    fn counts_exactly(&self) -> bool {
-        QUERY_COST_LEVEL <= self.store.level && !self.store.may_have_hidden_keys()
+    fn counts_exactly(&self, range: &KeyRange) -> bool {
+        QUERY_COST_LEVEL <= self.store.level && !self.store.may_hide_keys_in(range)
     }
 
     /// Adds `bytes` to the size of the results, and fails if the total is too large. The first

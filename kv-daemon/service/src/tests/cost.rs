@@ -156,15 +156,15 @@ fn a_transaction_is_refused_for_the_keys_and_changes_that_it_would_visit() {
 }
 
 #[test]
-fn the_index_counts_towards_the_limit_of_the_history_until_it_is_compacted() {
+fn the_index_counts_as_memory_until_it_is_compacted_and_shortens_no_history() {
     let mut store = filled(10_000);
     let (digest, (_, history_bytes)) = (store.view().digest(), store.history_size());
-    assert_eq!(store.due_compaction_revision(history_bytes, usize::MAX), None);
+    assert_eq!(store.view().history_memory_bytes(), history_bytes);
 
     store.view().get_at(b"first", 2).unwrap();
-    let index_bytes = store.view().history.index_bytes();
+    let index_bytes = store.view().history_memory_bytes() - history_bytes;
     assert!((38 * 10_000..=40 * 10_000).contains(&index_bytes), "{index_bytes}");
-    assert!(store.due_compaction_revision(history_bytes, usize::MAX).is_some());
+    assert_eq!(store.due_compaction_revision(history_bytes, usize::MAX), None);
     assert_eq!(store.view().digest(), digest);
 
     store.apply(LogPosition::default(), &encode_compact(store.revision()));

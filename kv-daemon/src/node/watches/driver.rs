@@ -53,7 +53,10 @@ impl WatchDriver {
         loop {
             match self.step(raft)? {
                 WatchStep::Yield => tokio::task::yield_now().await,
-                WatchStep::Skip => self.skip_other_keys(raft).await,
+                WatchStep::Skip => {
+                    let skipped = spawn::blocking(self.skip(raft)).await;
+                    self.subscription = skipped.map_err(|_| WatchEnd::Unavailable)?;
+                }
                 WatchStep::WaitForChange
                     if timeout_at(deadline.into(), self.registration.changed()).await.is_ok() => {}
                 step => return Ok(step),
@@ -61,14 +64,12 @@ impl WatchDriver {
         }
     }
 
-    async fn skip_other_keys(&mut self, raft: &RunningRaft) {
+    /// The work of [`WatchStep::Skip`], for another thread.
+    fn skip(&self, raft: &RunningRaft) -> impl FnOnce() -> Subscription + Send + use<> {
         let (mut copy, store) = (self.subscription.clone(), raft.store.clone());
-        let skipping = spawn::blocking(move || {
+        move || {
             copy.skip_other_keys(&store);
             copy
-        });
-        if let Ok(skipped) = skipping.await {
-            self.subscription = skipped;
         }
     }
 
@@ -103,7 +104,8 @@ impl WatchDriver {
                 step(&mut self.subscription).map(Some)
             }
             WatchStep::Skip => {
-                self.skip_other_keys(raft).await;
+                let skip = self.skip(raft);
+                self.subscription = run_in_background(Box::pin(async { Ok(skip()) })).await?;
                 Ok(Some(WatchStep::Yield))
             }
             WatchStep::WaitForMemory => {

@@ -11,7 +11,7 @@ use raft_core::types::LogPosition;
 
 use super::{Applied, Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
-use crate::request::{ListResult, Reason};
+use crate::request::{EventId, ListResult, Reason};
 use crate::store::command::{Command, KeyOrRange, Operation, Predicate, Refusal, Relation, Reply};
 use crate::store::query::{Query, SortBy};
 use crate::store::transaction::RANGE_KEYS_MAX;
@@ -170,8 +170,13 @@ impl Store {
     /// The values in the query's range, now and at its revision.
     pub(super) fn values_of<'a>(&'a self, query: &'a Query) -> impl Iterator<Item = Value<'a>> {
         let revision = query.revision.filter(|revision| *revision < self.revision);
-        let old = revision.and_then(|it| self.range_at(&query.range, it).ok());
-        let old = old.into_iter().flat_map(|it| it.old_records(false)).filter_map(|(_, old)| old);
+        let revision = revision.filter(|it| self.check_readable_at(&query.range, *it).is_ok());
+        // `apply` gets here before any limit, and has no time to sort a long history.
+        let old = revision.into_iter().flat_map(|revision| {
+            let later = EventId { revision: revision + 1, number: 0 };
+            self.history.scan(&query.range, later, None).keys.into_owned()
+        });
+        let old = old.filter_map(|it| self.history.get(it.first_change())?.before.as_ref());
         let current = self.range(&query.range).map(|(_, stored)| stored);
         current.chain(old).map(|it| it.value())
     }

@@ -120,12 +120,20 @@ impl History {
     ) -> impl Iterator<Item = Run<'a>> {
         let runs = self.index.spans(from).map(move |(from, end, block)| match block {
             Some(block) => block.run(range, || self.changed_keys(&KeyRange::default(), from, end)),
-            None => {
-                let keys = self.changed_keys(range, from, end);
-                Run { growth: total_growth(&keys), keys: keys.into() }
-            }
+            None => self.scan(range, from, end),
         });
         runs.filter(|run| !run.keys.is_empty())
+    }
+
+    /// The same as one run, which visits the changes from `from` to before `end`, and sorts no block.
+    pub(in crate::store) fn scan(
+        &self,
+        range: &KeyRange,
+        from: EventId,
+        end: Option<EventId>,
+    ) -> Run<'_> {
+        let keys = self.changed_keys(range, from, end);
+        Run { growth: total_growth(&keys), keys: keys.into() }
     }
 
     /// Whether [`runs`](History::runs) has no block to sort.
