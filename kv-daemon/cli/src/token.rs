@@ -9,25 +9,36 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::tls::crypto_provider;
-use kv_client::token::check_prefixes;
+use kv_client::token::{advice_for_pattern, check_prefixes};
 use kv_service::text::{self, Encoding};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::args::TokenCommand;
+use crate::args::{Role, TokenCommand};
 use crate::exit::CliError;
 use crate::output::{self, Table, count_with_noun};
 use crate::session::Session;
 
 const TOKEN_BYTES: usize = 32;
 
+/// So many digits of a digest are listed, and are enough to revoke its token.
+const DIGEST_DIGITS: usize = 12;
+
 /// The file stores only a token's SHA-256 digest.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Token {
     name: String,
     #[serde(default)]
     prefixes: Vec<String>,
     role: String,
+    sha256: String,
+}
+
+/// A token with the rights that the command line gives.
+struct NewToken {
+    name: String,
+    role: Option<Role>,
+    prefixes: Vec<String>,
     sha256: String,
 }
 
@@ -42,54 +53,126 @@ struct TokenFile<'a> {
 pub fn run(session: &Session, command: TokenCommand) -> Result<(), CliError> {
     match command {
         TokenCommand::New { name, role, prefixes, replace, file } => {
-            let role = format!("{role:?}").to_lowercase();
+            if let Some(pattern) = prefixes.iter().find(|it| it.ends_with('*')) {
+                return Err(CliError::usage(advice_for_pattern(pattern)));
+            }
             // If one line is invalid, servers reject the whole file and keep their old tokens. From
             // then on, removing a token from the file would not revoke that token.
-            check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
+            check_prefixes(&prefixes, role == Some(Role::Admin)).map_err(CliError::usage)?;
             let mut random_bytes = [0; TOKEN_BYTES];
             let fill_result = crypto_provider().secure_random.fill(&mut random_bytes);
             fill_result.map_err(|_| CliError::other("cannot generate secure random numbers"))?;
             let secret = URL_SAFE_NO_PAD.encode(random_bytes);
             let sha256 = Sha256::digest(&secret).iter().map(|it| format!("{it:02x}")).collect();
-            add(session, &file, &Token { name, prefixes, role, sha256 }, replace)?;
+            add(session, &file, NewToken { name, role, prefixes, sha256 }, replace)?;
             let mut out = output::stdout();
             writeln!(out, "{secret}")?;
             Ok(out.flush()?)
         }
         TokenCommand::List { file } => list(session, &file),
-        TokenCommand::Revoke { name, file } => {
-            let mut file = TokenFile::open(&file, false)?;
-            let count = file.remove(&name)?;
-            if count == 0 {
-                let why = format!("no token has the name {name:?}; kv token list shows the names");
-                return Err(CliError::file(file.path, why));
-            }
-            file.save()?;
-            note_revoked(session, &name, count);
-            Ok(())
+        TokenCommand::Revoke { name, keep_newest, file } => {
+            revoke(session, &file, &name, keep_newest)
         }
     }
 }
 
-fn add(session: &Session, path: &Path, token: &Token, replaces: bool) -> Result<(), CliError> {
-    let (mut file, name) = (TokenFile::open(path, true)?, &token.name);
-    let revoked_count = if replaces { file.remove(name)? } else { 0 };
-    let older = parse(path, &file.text)?.into_iter().filter(|(it, _)| it.name == *name);
-    let older_roles = Vec::from_iter(older.map(|(it, _)| it.role));
+fn add(session: &Session, path: &Path, new: NewToken, replaces: bool) -> Result<(), CliError> {
+    let mut file = TokenFile::open(path, true)?;
+    let older = file.tokens_where(|it| it.name == new.name)?;
+    let token = new.with_rights_of(if replaces { &older } else { &[] })?;
+    let name = &token.name;
+    if replaces {
+        file.remove(&older)?;
+    }
     if !file.text.is_empty() && !file.text.ends_with('\n') {
         file.text.push('\n');
     }
-    file.text += &(serde_json::to_string(token).map_err(CliError::from_library)? + "\n");
+    file.text += &(serde_json::to_string(&token).map_err(CliError::from_library)? + "\n");
     file.save()?;
-    if revoked_count != 0 {
-        note_revoked(session, name, revoked_count);
-    } else if !older_roles.is_empty() {
+    if replaces && !older.is_empty() {
+        note_revoked(session, name, older.len());
+    } else if !older.is_empty() {
         session.print_note(format!(
-            "{name:?} already has {} ({}), which stays valid: use --replace to revoke it",
-            count_with_noun(older_roles.len(), "token"),
-            older_roles.join(", ")
+            "{name:?} already has {} ({}), which stays valid: `kv token revoke --keep-newest` \
+             revokes it",
+            count_with_noun(older.len(), "token"),
+            Vec::from_iter(older.iter().map(|it| &*it.role)).join(", ")
         ));
     }
+    if !older.is_empty() || !token.prefixes.is_empty() {
+        let keys = match &token.prefixes[..] {
+            [] => "all keys".to_owned(),
+            prefixes => format!("the keys that begin with {}", prefixes.join(" or ")),
+        };
+        let keys = output::escaped(keys.as_bytes());
+        session.print_note(format!("the new token has the role {}, for {keys}", token.role));
+    }
+    Ok(())
+}
+
+impl NewToken {
+    /// What the command line does not give comes from the `replaced` tokens.
+    fn with_rights_of(self, replaced: &[Token]) -> Result<Token, CliError> {
+        let NewToken { name, role, prefixes, sha256 } = self;
+        let differ = |what: &str| {
+            CliError::usage(format!(
+                "the tokens of {name:?} have different rights: give {what}, or revoke them first"
+            ))
+        };
+        let role = match (role, replaced) {
+            (Some(role), _) => format!("{role:?}").to_lowercase(),
+            (None, []) => "read".to_owned(),
+            (None, [first, rest @ ..]) if rest.iter().all(|it| it.role == first.role) => {
+                first.role.clone()
+            }
+            (None, _) => return Err(differ("--role")),
+        };
+        let prefixes = match replaced {
+            [first, rest @ ..] if prefixes.is_empty() && role != "admin" => {
+                if rest.iter().any(|it| it.prefixes != first.prefixes) {
+                    return Err(differ("--prefix"));
+                }
+                first.prefixes.clone()
+            }
+            _ if role == "write" => with_locks(prefixes),
+            _ => prefixes,
+        };
+        check_prefixes(&prefixes, role == "admin").map_err(CliError::usage)?;
+        Ok(Token { name, prefixes, role, sha256 })
+    }
+}
+
+/// Adds the keys of the locks whose names begin with one of the prefixes. `kv lock` puts a name in
+/// braces, unless it has a tag of its own.
+fn with_locks(mut prefixes: Vec<String>) -> Vec<String> {
+    for prefix in prefixes.clone().iter().filter(|it| !it.starts_with("locks/")) {
+        let in_braces = (!prefix.contains('{')).then(|| format!("locks/{{{prefix}"));
+        for locks in in_braces.into_iter().chain([format!("locks/{prefix}")]) {
+            if !prefixes.iter().any(|it| locks.starts_with(it)) {
+                prefixes.push(locks);
+            }
+        }
+    }
+    prefixes
+}
+
+fn revoke(session: &Session, path: &Path, name: &str, keeps_newest: bool) -> Result<(), CliError> {
+    let mut file = TokenFile::open(path, false)?;
+    let mut tokens = file.tokens_where(|it| it.name == name)?;
+    if tokens.is_empty() && !keeps_newest && DIGEST_DIGITS <= name.len() {
+        let digest = name.to_lowercase();
+        tokens = file.tokens_where(|it| it.sha256.trim().to_lowercase().starts_with(&digest))?;
+    }
+    let Some(owner) = tokens.first().map(|it| it.name.clone()) else {
+        let what = if keeps_newest { "name" } else { "name or digest" };
+        let why = format!("no token has the {what} {name:?}; kv token list shows them");
+        return Err(CliError::file(path, why));
+    };
+    // New tokens are added at the end.
+    tokens.truncate(tokens.len() - usize::from(keeps_newest));
+    file.remove(&tokens)?;
+    file.save()?;
+    note_revoked(session, &owner, tokens.len());
     Ok(())
 }
 
@@ -104,7 +187,7 @@ fn list(session: &Session, path: &Path) -> Result<(), CliError> {
     let mut table = Table::new(&["name", "role", "prefixes", "sha256"]);
     for Token { name, role, prefixes, sha256 } in &tokens {
         let prefixes = if prefixes.is_empty() { "-".to_owned() } else { prefixes.join(" ") };
-        let fields = [name, role, &prefixes, &sha256.chars().take(12).collect()];
+        let fields = [name, role, &prefixes, &sha256.chars().take(DIGEST_DIGITS).collect()];
         table.add_row(fields.map(|it| output::escaped(it.as_bytes())));
     }
     Ok(output::print_data(session.format, &table, &tokens)?)
@@ -145,12 +228,16 @@ impl<'a> TokenFile<'a> {
         Ok(TokenFile { path, file, encoding: Encoding::of(&contents), text })
     }
 
-    /// Returns how many tokens had the name.
-    fn remove(&mut self, name: &str) -> Result<usize, CliError> {
-        let mut tokens = parse(self.path, &self.text)?;
-        tokens.retain(|(token, _)| token.name == name);
-        tokens.iter().rev().for_each(|(_, place)| self.text.replace_range(place.clone(), ""));
-        parse(self.path, &self.text).map(|_| tokens.len())
+    fn tokens_where(&self, is_wanted: impl Fn(&Token) -> bool) -> Result<Vec<Token>, CliError> {
+        Ok(parse(self.path, &self.text)?.into_iter().map(|it| it.0).filter(is_wanted).collect())
+    }
+
+    /// Removes the first entry for each of these tokens, which are in the order of the file.
+    fn remove(&mut self, tokens: &[Token]) -> Result<(), CliError> {
+        let (mut entries, mut tokens) = (parse(self.path, &self.text)?, tokens.iter().peekable());
+        entries.retain(|(entry, _)| tokens.next_if_eq(&entry).is_some());
+        entries.iter().rev().for_each(|(_, place)| self.text.replace_range(place.clone(), ""));
+        parse(self.path, &self.text).map(drop)
     }
 
     /// Writes in place: a container that has the file mounted would never see one that replaces it.

@@ -47,3 +47,13 @@ pub fn check_prefixes(prefixes: &[String], is_admin: bool) -> Result<(), String>
         None => Ok(()),
     }
 }
+
+/// What to write instead of a prefix that ends with `*`.
+pub fn advice_for_pattern(pattern: &str) -> String {
+    let advice = match pattern.trim_end_matches('*') {
+        "" => "omit the prefix to allow all keys".to_owned(),
+        prefix if prefix.ends_with(char::is_alphanumeric) => format!("write `{prefix}/`"),
+        prefix => format!("write `{prefix}`"),
+    };
+    format!("a prefix is no pattern, so `{pattern}` allows only keys with a real `*`: {advice}")
+}

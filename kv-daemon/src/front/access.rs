@@ -18,7 +18,7 @@ use warp::http::HeaderValue;
 
 use crate::connection::tls::Caller;
 use kv_client::reloadable::Reloadable;
-use kv_client::token::{Credentials, check_prefixes};
+use kv_client::token::{Credentials, advice_for_pattern, check_prefixes};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{LeaseAction, Request};
 use kv_service::store::command::Command;
@@ -96,6 +96,9 @@ impl Tokens {
             let digest = parse_sha256_hex(sha256.trim())
                 .ok_or_else(|| line_error("`sha256` is not 64 hex digits".to_owned()))?;
             check_prefixes(&prefixes, role == Role::Admin).map_err(line_error)?;
+            for pattern in prefixes.iter().filter(|it| it.ends_with('*')) {
+                log::warn!("--auth-file: line {}: {}", line_of(value), advice_for_pattern(pattern));
+            }
             let prefixes = prefixes.into_iter().map(Bytes::from).collect();
             if tokens.contains_key(&digest) {
                 log::warn!(

@@ -74,7 +74,7 @@ fn each_attempt_to_restore_gets_the_steps() {
 fn a_refused_lock_names_the_prefix_that_it_needs() {
     let sandbox = Sandbox::new();
     let file = sandbox.path("tokens").display().to_string();
-    let [app, lock] = [("a", "app/"), ("b", "locks/{app/x}/")]
+    let [app, lock] = [("a", "other/"), ("b", "locks/{app/x}/")]
         .map(|(name, prefix)| new_token(&file, name, &["--role", "write", "--prefix", prefix]));
     let node = OneNode::start(&format!("--auth-file {file}"));
     let lock_with = |token| run(node.port(), &format!("--token {token} lock app/x -- true"));

@@ -155,7 +155,7 @@ fn older_tokens_of_a_name_are_named_replaced_and_revoked() {
     };
     assert!(is_valid(&admin));
 
-    let reader = new_token(&file, "ada", &["--replace"]);
+    let reader = new_token(&file, "ada", &["--replace", "--role", "read"]);
     wait_until("only the new token is valid", || is_valid(&reader) && !is_valid(&admin));
     let listed = token(&["list", "--format", "json"]).json();
     let rows = listed.as_array().unwrap().iter().map(|it| json!([it["name"], it["role"]]));
@@ -165,4 +165,57 @@ fn older_tokens_of_a_name_are_named_replaced_and_revoked() {
     assert_eq!(token(&["revoke", "ada"]).code, Some(0));
     wait_until("the last token is revoked", || !is_valid(&reader));
     assert_eq!(fs::read_to_string(&file).unwrap(), "# Who may do what.\n");
+}
+
+#[test]
+fn a_rotation_keeps_the_rights_and_revokes_only_the_old_token() {
+    let sandbox = Sandbox::new();
+    let file = sandbox.path("tokens").display().to_string();
+    let token = |args: &str| {
+        kv(&Vec::from_iter(["token"].into_iter().chain(args.split(' ')).chain(["--file", &file])))
+    };
+    let listed = |field: &str| {
+        let tokens = token("list --format json").json();
+        json!(Vec::from_iter(tokens.as_array().unwrap().iter().map(|it| it[field].clone())))
+    };
+    let pay = json!(["pay/", "locks/{pay/", "locks/pay/"]);
+    assert!(token("new pay --role write --prefix pay/").stderr.contains("locks/{pay/"));
+    assert_eq!(token("new pay --replace").code, Some(0));
+    assert_eq!((listed("role"), listed("prefixes")), (json!(["write"]), json!([pay])));
+    assert_eq!(token("new pay --replace --role read").code, Some(0));
+    assert_eq!((listed("role"), listed("prefixes")), (json!(["read"]), json!([pay])));
+
+    assert!(token("new pay").stderr.contains("the role read, for all keys"));
+    let refused = token("new pay --replace");
+    assert!(refused.code == Some(2) && refused.stderr.contains("give --prefix"), "{refused:?}");
+
+    token("new pay --prefix pay/");
+    let digests = listed("sha256");
+    assert_eq!(token(&format!("revoke {}", &digests[1].as_str().unwrap()[..11])).code, Some(1));
+    assert_eq!(token(&format!("revoke {}", &digests[1].as_str().unwrap()[..12])).code, Some(0));
+    assert_eq!(listed("sha256"), json!([digests[0], digests[2]]));
+    for _ in 0..2 {
+        assert_eq!(token("revoke pay --keep-newest").code, Some(0));
+        assert_eq!(listed("sha256"), json!([digests[2]]));
+    }
+}
+
+#[test]
+fn a_team_takes_its_own_locks_and_a_pattern_is_no_prefix() {
+    let sandbox = Sandbox::new();
+    let file = sandbox.path("tokens").display().to_string();
+    let refused = kv(&["token", "new", "pay", "--prefix", "pay/*", "--file", &file]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("write `pay/`"), "{refused:?}");
+
+    let token = new_token(&file, "pay", &["--role", "write", "--prefix", "pay/"]);
+    // A server still accepts such a file.
+    fs::write(
+        &file,
+        fs::read_to_string(&file).unwrap().replace(r#"["pay/""#, r#"["old/*","pay/""#),
+    )
+    .unwrap();
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    let port = node.port().to_string();
+    let lock = |name| kv(&["-p", &port, "--token", &token, "lock", name, "--", "true"]).code;
+    assert_eq!(["pay/job", "pay/{7}", "pay", "ship/job"].map(lock), [0, 0, 7, 7].map(Some));
 }

@@ -207,13 +207,13 @@ pub enum TokenCommand {
     New {
         /// The name of the client, for the log
         name: String,
-        /// What the client may do
-        #[arg(long, value_enum, default_value_t = Role::Read)]
-        role: Role,
-        /// Allow only keys that start with PREFIX; can be given several times
+        /// What the client may do [default: read]
+        #[arg(long, value_enum)]
+        role: Option<Role>,
+        /// Allow only keys, and locks, that start with PREFIX; can be given several times
         #[arg(long = "prefix", value_name = "PREFIX")]
         prefixes: Vec<String>,
-        /// Revoke the tokens that this name already has
+        /// Revoke the tokens that this name already has, and keep their role and prefixes unless others are given
         #[arg(long)]
         replace: bool,
         /// The file to which the token's digest is added
@@ -226,10 +226,13 @@ pub enum TokenCommand {
         #[arg(long, default_value = "tokens")]
         file: PathBuf,
     },
-    /// Remove all tokens of a name from the file
+    /// Remove all tokens of a name, or one token, from the file
     Revoke {
-        /// The name of the client
+        /// The name of the client, or the digest of one token as `kv token list` prints it
         name: String,
+        /// Keep the newest token of the name, to finish a rotation
+        #[arg(long)]
+        keep_newest: bool,
         /// The file that servers read with --auth-file
         #[arg(long, default_value = "tokens")]
         file: PathBuf,
