@@ -15,6 +15,7 @@ use std::ops::Bound;
 use self::index::Index;
 pub(super) use self::index::Run;
 use super::Store;
+use super::command::routing_key;
 use super::files::Filed;
 use super::ordered_map::{Builder, OrderedMap};
 use super::record::{Key, StoredRecord};
@@ -337,10 +338,11 @@ impl Store {
     }
 
     /// The id of the first change in `range` from `from` on, or an id above the store's revision.
-    /// `None` if the history does not say, because it is compacted or the keys have moved since.
+    /// `None` if the history does not say, because it is compacted, or the keys were not here since.
     pub(crate) fn next_change(&self, range: &KeyRange, from: EventId) -> Option<EventId> {
         let has_moved = from.revision <= self.last_move_revision_in(range);
-        if from.revision < self.history.oldest_revision || has_moved {
+        let is_elsewhere = routing_key(range).is_some_and(|key| !self.serves(key));
+        if from.revision < self.history.oldest_revision || has_moved || is_elsewhere {
             return None;
         }
         match self.history.runs(range, from).next() {
