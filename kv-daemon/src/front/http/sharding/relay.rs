@@ -1,6 +1,7 @@
 //! `?cluster=NAME`: a request about a whole cluster, which any node of the store passes on to that
 //! cluster. It serves clients that reach only one address, as through a forwarded port.
 
+use kv_client::ServerUrl;
 use kv_client::headers::{BACKUP_SET, CLUSTER, PAUSED_AT, REVISION};
 use kv_client::pool::HttpRequest;
 use kv_service::request::{Failure, Reason};
@@ -29,11 +30,19 @@ pub fn to_cluster<'a>(
         let (title, why) = ("another cluster answers here", format!("This is not cluster {name}."));
         return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_MAP, title, why));
     }
-    let Some(member) = ownership?.other_clusters().find(|it| it.id.as_str() == name).cloned()
+    let Some(mut member) = ownership?.other_clusters().find(|it| it.id.as_str() == name).cloned()
     else {
         return Err(bad_param(format!("the shard map has no cluster `{name}`; see kv carp show")));
     };
     request.headers = copy(context.headers, &[&AUTHORIZATION, &BACKUP_SET]);
+    // A token that has arrived encrypted never goes on in the clear.
+    let tls = &context.node.tls;
+    if request.headers.contains_key(AUTHORIZATION)
+        && tls.is_used_by_clients
+        && tls.between_nodes.is_none()
+    {
+        member.urls.retain(|url| url.parse().is_ok_and(|url: ServerUrl| url.uses_tls()));
+    }
     let (remote, deadline) = (&context.node.sharding.remote_clusters, context.deadline);
     Ok(Some(Box::pin(async move {
         let Some((head, body)) = remote.relay(&member, request, deadline).await else {
