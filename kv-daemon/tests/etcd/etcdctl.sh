@@ -55,7 +55,7 @@ locks() {
 cluster() {
   run member list; run member remove 7777; run endpoint health; run alarm list; run alarm disarm; run defrag
   # Without the version, the size and the numbers of Raft.
-  run endpoint status -w table | cut -d'|' -f2,6,7,11 | tr -s ' -'
+  run endpoint status -w table | sed 's/│/|/g' | grep '|' | cut -d'|' -f2,6,7,11 | tr -s ' -'
   run endpoint hashkv --cluster | cut -d, -f1
   run snapshot save backup
   start make-mirror --prefix app/ --dest-prefix copy/ "$endpoint"

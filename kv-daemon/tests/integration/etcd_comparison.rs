@@ -69,6 +69,10 @@ fn call_json(connection: &mut Connection, path: &str, request: &Value) -> Value 
     let (target, body) = (format!("/v3/{path}"), request.to_string());
     let response = connection.call(&Request::post(&target, body.as_bytes())).unwrap();
     let mut json = response.json();
+    // Later gateways no longer repeat the message as `error`.
+    if json.get("error").is_some_and(|it| *it == json["message"]) {
+        json.as_object_mut().unwrap().remove("error");
+    }
     // For the code 9, Debian's etcd has an old gateway that says 412. Later ones say 400.
     json["http"] = if response.status == 412 { 400 } else { response.status }.into();
     json

@@ -32,7 +32,7 @@ fn lock(port: u16, lease: i64) -> Value {
 #[test]
 fn a_lock_goes_to_the_oldest_contender_whose_lease_lives() {
     with_leases(|port| {
-        assert_eq!(lock(port, 9)["error"], "etcdserver: requested lease not found");
+        assert_eq!(lock(port, 9)["message"], "etcdserver: requested lease not found");
         assert_eq!(lock(port, 10)["key"], base64("x/a"));
         assert_eq!(lock(port, 10)["key"], base64("x/a"), "a retry");
         let [second, expired, last] = [(13, "2"), (12, "3"), (11, "4")].map(|(lease, count)| {
@@ -49,7 +49,7 @@ fn a_lock_goes_to_the_oldest_contender_whose_lease_lives() {
         // Before 3.5, etcd gives the lock to this one too.
         let version = post_json(port, "maintenance/status", json!({}))["version"].to_string();
         let expired = expired.join().unwrap();
-        assert!(expired["error"] == "mutex: session is expired" || version.starts_with("\"3.4."));
+        assert!(expired["message"] == "mutex: session is expired" || version.starts_with("\"3.4."));
     });
 }
 
@@ -86,7 +86,7 @@ fn an_election_is_observed_from_leader_to_leader() {
         let campaign = move |lease: i64, value: &str| {
             call("campaign", json!({ "name": "eA==", "lease": lease, "value": base64(value) }))
         };
-        assert_eq!(call("leader", json!({ "name": "eA==" }))["error"], "election: no leader");
+        assert_eq!(call("leader", json!({ "name": "eA==" }))["message"], "election: no leader");
         let leader = campaign(10, "first")["leader"].take();
         assert_eq!(
             leader,
@@ -109,7 +109,7 @@ fn an_election_is_observed_from_leader_to_leader() {
         assert_eq!(next.join().unwrap()["leader"]["rev"], "3");
         assert_eq!(observed(), "next");
         assert_eq!(call("leader", json!({ "name": "eA==" }))["kv"]["value"], base64("next"));
-        assert_eq!(call("proclaim", proclamation)["error"], "election: not leader");
-        assert_eq!(call("resign", json!({}))["error"], "\"leader\" field must be provided");
+        assert_eq!(call("proclaim", proclamation)["message"], "election: not leader");
+        assert_eq!(call("resign", json!({}))["message"], "\"leader\" field must be provided");
     });
 }

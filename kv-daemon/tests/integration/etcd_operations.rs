@@ -102,7 +102,7 @@ fn every_member_lists_the_alarm_once_a_write_is_refused() {
         wait_until("a write is refused", || {
             key += 1;
             let put = json!({ "key": base64([key]), "value": base64(vec![key; 400_000]) });
-            post_json(port, "kv/put", put)["error"] == *Status::NO_SPACE.message
+            post_json(port, "kv/put", put)["message"] == *Status::NO_SPACE.message
         });
     };
     beside_etcd(port, &["--quota-backend-bytes=1048576"], |port| {
@@ -141,14 +141,14 @@ fn a_member_is_added_before_it_starts() {
         assert_eq!(added, json!({ "ID": added["ID"], "peerURLs": urls[0], "isLearner": true }));
         assert_eq!(find(port, &urls[0]).as_ref(), Some(&added));
         assert!(
-            call(port, "promote", &added)["error"]
+            call(port, "promote", &added)["message"]
                 .as_str()
                 .unwrap()
                 .ends_with("in sync with leader")
         );
         // etcd derives the id from the URL and the second.
         wait_until("the URL is taken", || {
-            call(port, "add", &learner)["error"] == "etcdserver: Peer URLs already exists"
+            call(port, "add", &learner)["message"] == "etcdserver: Peer URLs already exists"
         });
         call(port, "remove", &added);
         assert_eq!(find(port, &urls[0]), None);
