@@ -36,7 +36,7 @@ impl<S: StateMachine> Node<S> {
     /// stopped, and its directory deleted. `status().core.membership.members()` lists the ids and
     /// addresses. The call also succeeds if `id` is not a member, so it can be repeated.
     ///
-    /// To add a member, start it with [`MemberOptions::join`].
+    /// To add a member, start it with [`MemberOptions::join`](super::MemberOptions::join).
     pub fn remove_member(&self, id: NodeId) -> Result<(), RemoveError> {
         self.admin().remove_member(id)
     }
