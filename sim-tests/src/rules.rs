@@ -103,7 +103,8 @@ described_enum! {
     /// a former leader answers its open proposals once it applies an entry of a later term, because
     /// they can no longer commit
     I23,
-    /// a watch returns every change of its keys once and in order, whichever nodes serve it
+    /// a watch returns every change of its keys once and in order, whichever nodes serve it;
+    /// a read far back in the history agrees with those changes
     I24,
     /// some order of all requests explains all answers
     Linearizable,

@@ -363,6 +363,6 @@ mod tests {
         assert!(watches.watches.is_empty());
         watches.poll(Time(0), Machine(0), &view);
         assert!(watches.watches.iter().all(|open| open.machine == Machine(0)));
-        assert_eq!(watches.watches.len(), 5);
+        assert_eq!(watches.watches.len(), 6);
     }
 }
