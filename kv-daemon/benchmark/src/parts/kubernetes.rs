@@ -28,7 +28,7 @@ const OBJECT_BYTES: usize = 2048;
 const CLIENTS: usize = 32;
 
 struct ApiServer {
-    _process: Process,
+    process: Process,
     _dir: TempDir,
     _ports: Ports,
     url: ServerUrl,
@@ -86,7 +86,7 @@ impl ApiServer {
             "--tls-private-key-file=key.pem",
             "--token-auth-file=tokens",
             "--authorization-mode=RBAC",
-            "--service-account-key-file=key.pem",
+            "--service-account-key-file=cert.pem",
             "--service-account-signing-key-file=key.pem",
             "--service-account-issuer=benchmark",
             "--service-cluster-ip-range=10.0.0.0/24",
@@ -107,9 +107,12 @@ impl ApiServer {
             timeout: WAIT_MAX,
             ..Settings::new(vec![url.clone()])
         });
-        let server = ApiServer { _process: process, _dir: dir, _ports: ports, url, client };
-        let is_ready = async || server.send(HttpRequest::get("/readyz")).await;
-        let ready = cluster.wait_for("kube-apiserver", is_ready).await;
+        let server = ApiServer { process, _dir: dir, _ports: ports, url, client };
+        let is_ready = async || match server.process.has_ended() {
+            true => Ok(Err("kube-apiserver has ended".into())),
+            false => server.send(HttpRequest::get("/readyz")).await.map(Ok),
+        };
+        let ready = cluster.wait_for("kube-apiserver", is_ready).await.flatten();
         ready.map_err(|why| format!("{why}\n{}", end_of_log("kube-apiserver", &log.text(), 10)))?;
         Ok(server)
     }
