@@ -7,7 +7,7 @@
 //! | `lease` | its id | a [`Lease`] |
 //! | `meta` | `scheduledCompactRev`, `finishedCompactRev` | a revision, as above |
 //! | `auth` | `authEnabled` | 0 or 1 |
-//! | `authUsers`, `authRoles` | a name | not read |
+//! | `authUsers`, `authRoles` | a name | a [`User`], or a [`Role`] |
 
 mod bolt;
 
@@ -20,7 +20,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use self::bolt::{Database, Span};
-use crate::KeyValue;
+use crate::{KeyValue, Permission, UserAddOptions};
 
 const HASH_BYTES: u64 = 32;
 const HASHED_BYTES_PER_READ: u64 = 1 << 20;
@@ -54,6 +54,43 @@ pub struct Contents {
     pub roles: Vec<Bytes>,
 }
 
+/// The users and roles of a snapshot.
+#[derive(Default)]
+pub struct Accounts {
+    /// In the order of their names.
+    pub users: Vec<User>,
+    /// In the order of their names.
+    pub roles: Vec<Role>,
+}
+
+/// A user, as etcd stores it.
+#[derive(Clone, Message)]
+pub struct User {
+    /// Any bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: Bytes,
+    /// A hash of bcrypt, or empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub password: Bytes,
+    /// The names of its roles.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub roles: Vec<Bytes>,
+    /// Whether it has a password.
+    #[prost(message, optional, tag = "4")]
+    pub options: Option<UserAddOptions>,
+}
+
+/// A role, as etcd stores it.
+#[derive(Clone, Message)]
+pub struct Role {
+    /// Any bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: Bytes,
+    /// What it allows.
+    #[prost(message, repeated, tag = "2")]
+    pub permissions: Vec<Permission>,
+}
+
 /// Where [`Snapshot::read`] finds a record.
 #[derive(Clone, Copy)]
 pub struct Place {
@@ -79,7 +116,7 @@ pub struct Lease {
 }
 
 /// An open file.
-pub struct Snapshot<F>(Database<F>);
+pub struct Snapshot<F>(Database<F>, Accounts);
 
 /// Whether a file begins like a snapshot. One of two marks suffices, since the other may be damaged.
 pub fn is_snapshot(mut file: impl Read) -> bool {
@@ -109,13 +146,26 @@ impl<F: Read + Seek> Snapshot<F> {
         }
         let mut contents =
             Contents { revision: 1, last_changes: Some(Vec::new()), ..Contents::default() };
+        let mut accounts = Accounts::default();
         // A compaction in `meta` concerns the changes in `key`, so it comes after them.
         for name in ["key", "meta", "lease", "auth", "authUsers", "authRoles"] {
             if let Some(bucket) = buckets.get(name.as_bytes()) {
-                database.walk(bucket, |key, value| contents.add(name, key, &value))?;
+                database.walk(bucket, |key, value| {
+                    match name {
+                        "authUsers" => accounts.users.push(decode(&value)?),
+                        "authRoles" => accounts.roles.push(decode(&value)?),
+                        _ => {}
+                    }
+                    contents.add(name, key, &value)
+                })?;
             }
         }
-        Ok((Snapshot(database), contents))
+        Ok((Snapshot(database, accounts), contents))
+    }
+
+    /// The users and roles.
+    pub fn accounts(&self) -> &Accounts {
+        &self.1
     }
 
     fn check_hash(&mut self) -> Result<(), SnapshotError> {
