@@ -1,11 +1,13 @@
 //! The state of this node that the rest of the server shares.
 
+pub mod client;
 pub mod clusters;
 mod events;
 mod integrity;
 pub mod legacy;
 pub mod quota;
 mod readiness;
+pub mod rights;
 mod room;
 pub mod scatter;
 mod serving;
@@ -79,6 +81,9 @@ pub struct KvNode {
     integrity: Mutex<integrity::Integrity>,
     surroundings: Mutex<surroundings::Surroundings>,
     token_gate: AtomicU8,
+    pub rights: rights::RightsState,
+    /// Whether every write gets into the audit log.
+    pub audits_writes: bool,
     streamed_puts: uploads::StreamedPuts,
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
@@ -171,12 +176,14 @@ impl KvNode {
             sharding,
             watches: Arc::default(),
             tls,
+            audits_writes: settings["audit_writes"] == true,
             settings,
             cluster: OnceLock::new(),
             raft: OnceLock::new(),
             integrity: Mutex::default(),
             surroundings: Mutex::default(),
             token_gate: AtomicU8::default(),
+            rights: rights::RightsState::default(),
             streamed_puts: Mutex::default(),
             is_fenced: AtomicBool::new(false),
             join_orders: OnceLock::new(),

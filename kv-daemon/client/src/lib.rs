@@ -340,4 +340,9 @@ pub mod internal {
     pub use crate::keys::oldest_revision;
     pub use crate::shard_map::{MoveTagRequest, blocking_leases, plan_with_map};
     pub use crate::trust::Trust;
+
+    /// The JSON bodies of `/auth`.
+    pub mod rights {
+        pub use crate::json::rights::*;
+    }
 }

@@ -11,6 +11,8 @@ use bytes::Bytes;
 use carp::{ClusterName, Moved, Ownership, SlotState};
 
 use crate::request::{Reason, Request};
+use crate::rights::RightsCommand;
+use crate::rights::spread::other_coordinator;
 use crate::store::command::Command;
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
 
@@ -57,6 +59,12 @@ pub(crate) fn destination(
     let transaction_key;
     let key = match request {
         _ if request.is_part_of_upload() => return Destination::ThisCluster,
+        Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
+            return match other_coordinator(ownership).filter(|_| !request.is_between_nodes()) {
+                Some(it) => Destination::Forward { cluster: it.id.clone(), urls: it.urls.clone() },
+                None => Destination::ThisCluster,
+            };
+        }
         Request::Transaction { command, idempotency_key, .. } => {
             match transaction_routing_key(ownership, command, idempotency_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,

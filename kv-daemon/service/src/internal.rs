@@ -72,6 +72,13 @@ pub mod sharding {
     pub use crate::store::store_id::StoreId;
 }
 
+/// Users, roles and tokens.
+pub mod rights {
+    pub use crate::call::rights::*;
+    pub use crate::rights::*;
+    pub use crate::store::rights::{awaits_rights, import_rights, renew_rights, with_rights};
+}
+
 /// The queue of a lock or an election.
 pub mod lock {
     pub use crate::lock::*;

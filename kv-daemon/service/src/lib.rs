@@ -16,6 +16,7 @@
 //!   how much history is kept.
 //! - Larger values are kept in files (`store::files`), and results carry a `reference` to them. The
 //!   largest reach the log in chunks (`upload`).
+//! - `rights` has users, roles and tokens, and decides what a client may do.
 //! - `lock` has the queue of a lock or an election.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
@@ -54,6 +55,7 @@ pub mod reference;
 pub mod request;
 #[doc(hidden)]
 pub mod retention;
+mod rights;
 mod shard_messages;
 #[doc(hidden)]
 pub mod sharding;

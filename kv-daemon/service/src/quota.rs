@@ -373,7 +373,9 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
                 | Entry::Control(_)
                 | Entry::File(_)
                 | Entry::Reservation(_)
-                | Entry::Compare(_) => None,
+                | Entry::Compare(_)
+                | Entry::Rights(_)
+                | Entry::Guarded(..) => None,
             }
         }
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => {

@@ -84,6 +84,7 @@ impl Admin<'_> {
         let target = format!("{path}?timeout={ms}ms{query}");
         let mut headers = HeaderMap::from_iter([(FORWARDED.clone(), 1.into())]);
         headers.extend(self.token.map(|token| (AUTHORIZATION, token.clone())));
+        self.client.inspect(|it| it.add_header(&mut headers));
         let tls = self.node.tls.between_nodes.as_deref();
         send_request(address, tls, method, &target, body, headers, time_left + FORWARD_GRACE).await
     }

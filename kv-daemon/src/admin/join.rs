@@ -48,5 +48,11 @@ pub async fn begin(
 pub fn check(node: &KvNode) -> Result<(), String> {
     let raft = node.raft().ok_or("this node has not started")?;
     let store = raft.whole_view().map_err(|_| "this node is restoring a snapshot")?;
+    if node.has_rights_on() {
+        return Err(
+            "this node has turned rights on, and would lose them: run kv auth disable first"
+                .to_owned(),
+        );
+    }
     check_nothing_to_lose(&raft.handle.status().core.membership, &store)
 }

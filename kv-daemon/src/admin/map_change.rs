@@ -37,6 +37,7 @@ pub async fn change_map(
     intent: Intent,
     deadline: Instant,
 ) -> Result<MapChanged, Failure> {
+    node.check_may_have_peers()?;
     let standing = node.require_original();
     let is_copy = standing.is_err();
     if !matches!(intent, Intent::Change(MapChange::Replace(_) | MapChange::Attach)) {

@@ -10,6 +10,8 @@ pub mod map_change;
 pub mod map_steps;
 pub mod members;
 pub mod own_urls;
+pub mod passwords;
+pub mod rights;
 pub mod settings;
 pub mod shard_map;
 pub mod upgrade;
@@ -19,6 +21,7 @@ use std::time::Instant;
 use hyper::header::HeaderValue;
 use kv_service::admin::AdminError;
 
+use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 
@@ -30,6 +33,8 @@ pub struct Admin<'a> {
     pub deadline: Instant,
     /// The client's token, which goes with the call to the leader.
     pub token: Option<&'a HeaderValue>,
+    /// Who that is, so that the leader can check again. `None` for this node itself.
+    pub client: Option<&'a Client>,
     /// Whether the call comes from a follower. It is then not forwarded again.
     pub is_forwarded: bool,
 }
@@ -38,7 +43,7 @@ impl<'a> Admin<'a> {
     /// Begins a call without a token. Fails if the node is not serving.
     pub fn new(node: &'a KvNode, deadline: Instant) -> Result<Admin<'a>, AdminError> {
         let raft = node.require_serving().map_err(AdminError::not_applied)?;
-        Ok(Admin { node, raft, deadline, token: None, is_forwarded: false })
+        Ok(Admin { node, raft, deadline, token: None, client: None, is_forwarded: false })
     }
 }
 

@@ -68,6 +68,9 @@ pub(crate) struct AddedFlags {
     /// Serve clients without tokens, even as a new node of a cluster that requires them
     #[arg(long, env = "KV_ALLOW_NO_TOKENS")]
     pub allow_no_tokens: bool,
+    /// Put every write that this node's clients send into the audit log, not only deletes of ranges
+    #[arg(long, env = "KV_AUDIT_WRITES")]
+    pub audit_writes: bool,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
@@ -110,6 +113,7 @@ impl AddedFlags {
         settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);
         settings["allow_no_tokens"] = json!(self.allow_no_tokens);
+        settings["audit_writes"] = json!(self.audit_writes);
         settings["restore_partial"] = json!(self.restore_partial);
         settings["restore_revision_bump"] = json!(self.restore_revision_bump);
         let quota_bytes = settings["quota"].as_u64();

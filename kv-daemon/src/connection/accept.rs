@@ -320,8 +320,13 @@ async fn serve(
                 stream.keep_authority();
             }
             let permits = Arc::clone(&admission.client_permits);
-            let handler =
-                http2_requests::handler(handlers, caller, permits, limits, background_runtime);
+            let handler = http2_requests::handler(
+                handlers,
+                caller.clone(),
+                permits,
+                limits,
+                background_runtime,
+            );
             let serve_future = http2::serve(stream, &timer, limits, handler, stop_receiver);
             if let Err(error) = Box::pin(serve_future).await {
                 log::debug!("connection from {}: {error}", caller.address);
@@ -351,7 +356,7 @@ async fn serve_http1(
         let guard = ResponseGuard(Arc::clone(&timer));
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();
-        let refusal = refusal_of(&request, caller, allowed_requests);
+        let refusal = refusal_of(&request, &caller, allowed_requests);
         let is_fast = is_fast(path, request.headers());
         let is_event_source = is_event_source(&request);
         let peer_or_etcd_service = if path.starts_with(PEER_PATH_PREFIX) {
@@ -361,9 +366,14 @@ async fn serve_http1(
         };
         let runs_on_connection_thread = has_body || is_fast;
         // Handlers find the `Caller` in the request's extensions. To save time, the `Caller` is not
-        // added to fast requests that need no access check.
-        if caller.needs_token || !caller.may_use_node_routes || !is_fast {
-            request.extensions_mut().insert(caller);
+        // added to the fast requests of a caller that the flags trust, and of which nothing else is known.
+        if caller.is_audited
+            || caller.common_name.is_some()
+            || caller.has_node_certificate
+            || !caller.may_use_node_routes
+            || !is_fast
+        {
+            request.extensions_mut().insert(caller.clone());
         }
         let response_future_or_refusal = match (refusal, peer_or_etcd_service) {
             (None, None) => Ok(client_service.call(request).left_future()),

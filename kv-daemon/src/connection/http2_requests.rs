@@ -54,7 +54,8 @@ pub fn handler(
     &HttpLimits { write_timeout, .. }: &HttpLimits,
     background_runtime: Handle,
 ) -> StreamHandler {
-    let (grpc, permits) = ((handlers.grpc)(caller), [Arc::new(Semaphore::new(1)), client_permits]);
+    let (grpc, permits) =
+        ((handlers.grpc)(caller.clone()), [Arc::new(Semaphore::new(1)), client_permits]);
     let connection =
         Arc::new(Connection { handlers, caller, permits, write_timeout, background_runtime });
     Box::new(move |request, responder| {
@@ -97,7 +98,7 @@ impl<F: ResponseFilter> Connection<F> {
             }
             poll_fn(|cx| responder.poll_reset(cx)).await
         };
-        let mut response = match refusal_of(&request, self.caller, allowed) {
+        let mut response = match refusal_of(&request, &self.caller, allowed) {
             Some(refusal) => *refusal,
             None => tokio::select! {
                 biased;
@@ -115,7 +116,7 @@ impl<F: ResponseFilter> Connection<F> {
     async fn answer(&self, mut request: Request<RequestBody>) -> Response {
         let (has_body, is_event_source) =
             (!request.body().is_end_stream(), is_event_source(&request));
-        request.extensions_mut().insert(self.caller);
+        request.extensions_mut().insert(self.caller.clone());
         // Handlers know a body of unknown length by this header.
         if has_body && !request.headers().contains_key(CONTENT_LENGTH) {
             request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));

@@ -22,6 +22,7 @@ pub mod allowance;
 pub mod batched_wake;
 pub mod body;
 pub mod browsers;
+mod common_name;
 pub mod http2;
 mod http2_requests;
 mod node_authority;

@@ -68,7 +68,7 @@ pub enum AllowedRequests {
 /// The response to a request that its connection may not send.
 pub fn refusal_of<B>(
     request: &Request<B>,
-    caller: Caller,
+    caller: &Caller,
     allowed: AllowedRequests,
 ) -> Option<Box<Response>> {
     let path = request.uri().path();

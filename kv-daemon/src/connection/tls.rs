@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
 
+use super::common_name::common_name;
 use super::node_authority::{Authorities, NodeAuthority};
 use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::internal::Trust;
@@ -58,13 +59,13 @@ pub struct ConnectionSecurity {
     node_authority: Arc<NodeAuthority>,
     /// Whether everybody who can connect may send node-to-node requests.
     trusts_all_peers: bool,
-    needs_tokens: bool,
+    pub audits_writes: bool,
     /// The time of the last log line about a failed handshake with a client, and with a node.
     refusal_logged_at: [Mutex<Option<Instant>>; 2],
 }
 
 /// Who has opened a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub address: SocketAddr,
     /// Whether the caller has presented a node certificate, which grants full access.
@@ -72,8 +73,10 @@ pub struct Caller {
     /// Whether the caller is allowed to send node-to-node requests: it is a node, or everybody is
     /// trusted.
     pub may_use_node_routes: bool,
-    /// Whether this server requires a token from clients.
-    pub needs_token: bool,
+    /// The name in a client's certificate.
+    pub common_name: Option<Arc<str>>,
+    /// Whether all its writes get into the audit log.
+    pub is_audited: bool,
     /// Whether it has named HTTP/1.1 in a TLS handshake.
     pub offers_http1: bool,
 }
@@ -107,14 +110,13 @@ impl ConnectionSecurity {
             })
             .transpose()?;
         let trusts_all_peers = config.trusts_all_peers();
-        let needs_tokens = config.token_file.is_some();
         let refusal_logged_at = Default::default();
         Ok(ConnectionSecurity {
             tls_for_clients,
             tls_for_nodes,
             node_authority: Arc::new(NodeAuthority::read(config)?),
             trusts_all_peers,
-            needs_tokens,
+            audits_writes: false,
             refusal_logged_at,
         })
     }
@@ -146,12 +148,12 @@ impl ConnectionSecurity {
         address: SocketAddr,
         prefers_http2: bool,
     ) -> io::Result<(Stream, Caller)> {
-        let (may_use_node_routes, needs_token) = (self.trusts_all_peers, self.needs_tokens);
         let mut caller = Caller {
             address,
             has_node_certificate: false,
-            may_use_node_routes,
-            needs_token,
+            may_use_node_routes: self.trusts_all_peers,
+            common_name: None,
+            is_audited: self.audits_writes,
             offers_http1: false,
         };
         if self.tls_for_clients.is_none() && self.tls_for_nodes.is_none() {
@@ -198,9 +200,11 @@ impl ConnectionSecurity {
             }
             Err((error, _)) => return Err(error),
         };
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         if is_node {
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             self.node_authority.check(chain).map_err(|why| self.log_refusal(address, true, why))?;
+        } else {
+            caller.common_name = chain.first().and_then(common_name);
         }
         caller.has_node_certificate = is_node;
         caller.may_use_node_routes |= is_node;

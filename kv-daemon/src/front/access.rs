@@ -1,299 +1,227 @@
-//! Authentication and authorization: the tokens of clients, their roles, and the keys that they may
-//! use.
-//!
-//! `--auth-file` has one JSON object per line: a name, a role, the SHA-256 of the token, and
-//! optional prefixes. A client with prefixes may use only keys that begin with one of them.
-//! `kv token new` makes such lines.
+//! Finds out who a client is, and checks what a front serves from this node's store by itself: views,
+//! watches and administrative calls. A request for `kv_service` takes its client along, and is checked there.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::text::{self, json};
-use serde::Deserialize;
-use sha2::{Digest, Sha256};
-use warp::http::HeaderValue;
-
-use crate::connection::tls::Caller;
-use kv_client::reloadable::Reloadable;
-use kv_client::token::{Credentials, advice_for_pattern, check_prefixes};
+use kv_client::token::Credentials;
+use kv_service::internal::TokenGate;
+pub use kv_service::internal::rights::{Access, Modes, Refusal, Role};
+use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof, awaits_rights};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{LeaseAction, Request};
-use kv_service::store::command::Command;
+use sha2::{Digest, Sha256};
+use warp::http::{HeaderMap, HeaderValue};
 
-/// What a client may do. Each role includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Read keys, and the state of the cluster.
-    Read,
-    /// Write keys.
-    Write,
-    /// Change the members and the shard map, and back up the whole store.
-    Admin,
+use super::shared::Shared;
+use crate::admin::rights::{TOKEN_PREFIX, digest_of};
+use crate::connection::tls::Caller;
+use crate::node::client::Client;
+use crate::node::rights::unix_time;
+
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+const LAGS: &str = "this node reaches no leader, so it cannot tell whether the token is valid";
+
+/// What a request shows of its sender.
+#[derive(Clone, Copy)]
+pub struct Sender<'a> {
+    /// To save time, `connection/accept.rs` leaves this `None` where it would tell nothing.
+    pub caller: Option<&'a Caller>,
+    pub authorization: Option<&'a HeaderValue>,
+    pub headers: &'a HeaderMap,
 }
 
-/// Why a client is not allowed to send a request.
-#[derive(Debug, PartialEq, Eq)]
+/// Why a client is not let in.
 pub enum Denied {
-    NoToken,
-    UnknownToken,
-    /// The token does not allow the request. The text says what is needed.
-    Forbidden(String),
+    /// Another node may serve it.
+    Closed(&'static str),
+    /// The client is for the audit log.
+    Refused(Client, Refusal),
 }
 
-/// The rights of all clients, indexed by the SHA-256 of the client's token.
-#[derive(Debug)]
-pub struct Tokens(BTreeMap<Vec<u8>, Arc<Access>>);
-
-/// What the owner of a token may do.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Access {
-    /// The name of the client, for the log.
-    pub name: String,
-    /// The SHA-256 of the token.
-    digest: Vec<u8>,
-    role: Role,
-    /// The client may use only keys with one of these prefixes. An empty list allows all keys.
-    prefixes: Vec<Bytes>,
-}
-
-impl Tokens {
-    pub fn load(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
-        Reloadable::load(vec![path.clone()], move || {
-            let text =
-                std::fs::File::open(&path).and_then(text::read).map_err(|error| error.to_string());
-            text.and_then(|text| Tokens::parse(&text))
-                .map_err(|why| format!("{}: {why}", path.display()))
-        })
+impl Sender<'_> {
+    fn is_node(&self) -> bool {
+        self.caller.is_some_and(|it| it.has_node_certificate)
     }
 
-    /// Parses the contents of the auth file. The error includes the number of the invalid line.
-    fn parse(text: &str) -> Result<Tokens, String> {
-        #[derive(Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct Line {
-            name: String,
-            role: Role,
-            sha256: String,
-            #[serde(default)]
-            prefixes: Vec<String>,
-        }
-        let mut tokens = BTreeMap::new();
-        let text = json::strict(text)?;
-        let line_of = json::line_finder(&text);
-        let advice = "each token needs a JSON object, as `kv token new` writes it";
-        for value in json::values(&text).map_err(|why| format!("{why}; {advice}"))? {
-            let line_error = |why: String| text::at_line(line_of(value), why);
-            // The parser's message would quote a bare token.
-            if !value.get().starts_with('{') {
-                return Err(line_error(advice.to_owned()));
-            }
-            let Line { name, role, sha256, prefixes } = serde_json::from_str(value.get())
-                .map_err(|error| line_error(json::cause(&error)))?;
-            let digest = parse_sha256_hex(sha256.trim())
-                .ok_or_else(|| line_error("`sha256` is not 64 hex digits".to_owned()))?;
-            check_prefixes(&prefixes, role == Role::Admin).map_err(line_error)?;
-            for pattern in prefixes.iter().filter(|it| it.ends_with('*')) {
-                log::warn!("--auth-file: line {}: {}", line_of(value), advice_for_pattern(pattern));
-            }
-            let prefixes = prefixes.into_iter().map(Bytes::from).collect();
-            if tokens.contains_key(&digest) {
-                log::warn!(
-                    "--auth-file: line {}: this replaces an earlier line with the same token",
-                    line_of(value)
-                );
-            }
-            tokens.insert(digest.clone(), Arc::new(Access { name, digest, role, prefixes }));
-        }
-        Ok(Tokens(tokens))
+    pub fn client(&self, principal: Principal) -> Client {
+        Client::new(principal, self.caller.map(|it| it.address.ip()))
     }
 
-    /// Whether the token that granted `access` is still in the auth file, with the same rights.
-    pub fn still_grants(&self, access: &Access) -> bool {
-        self.0.get(&access.digest).is_some_and(|current| **current == *access)
-    }
-
-    /// Identifies the client from the header that carries its `Credentials`.
-    pub fn authenticate(&self, header: Option<&HeaderValue>) -> Result<Arc<Access>, Denied> {
-        let credentials = header.ok_or(Denied::NoToken)?.to_str().ok().and_then(Credentials::parse);
-        credentials.and_then(|it| self.find(&it)).ok_or(Denied::UnknownToken)
-    }
-
-    /// The rights of this token. `None` if the token is unknown, or if the credentials name someone
-    /// other than the token's owner.
-    pub fn find(&self, Credentials { name, token }: &Credentials) -> Option<Arc<Access>> {
-        // Only digests are compared, so the time this takes reveals nothing about a token.
-        let access = self.0.get(&Sha256::digest(token)[..]);
-        access.filter(|access| name.as_ref().is_none_or(|name| *name == access.name)).cloned()
+    fn credentials(&self) -> Option<Credentials> {
+        Credentials::parse(self.authorization?.to_str().ok()?)
     }
 }
 
-impl Access {
-    /// Combines an idempotency key (the header `Idempotency-Key`) with the name of the client, so
-    /// that no other client can occupy the same idempotency key or read the answer that is stored
-    /// for it.
-    pub fn scoped_idempotency_key(&self, key: &[u8]) -> Bytes {
-        let digest = Sha256::new().chain_update(Sha256::digest(&self.name)).chain_update(key);
-        Bytes::copy_from_slice(&digest.finalize())
+impl Shared {
+    /// Lets a client in if this node's copy of the rights suffices for that. Otherwise, call [`Shared::admit`].
+    pub fn admit_at_once(&self, sender: Sender<'_>, role: Role) -> Option<Client> {
+        let is_open = role != Role::Admin && self.node.token_refusal().is_none();
+        is_open.then(|| self.check(sender, role, false).ok())?
     }
 
-    /// Whether the client may use only some keys.
-    pub fn has_prefixes(&self) -> bool {
-        !self.prefixes.is_empty()
+    /// Catches up with the leader, and then decides. `is_about_node` is for the requests that tell why a node
+    /// is closed.
+    pub async fn admit(
+        &self,
+        sender: Sender<'_>,
+        role: Role,
+        is_about_node: bool,
+    ) -> Result<Client, Denied> {
+        if let Some(why) = self.node.token_refusal().filter(|_| !sender.is_node() && !is_about_node)
+        {
+            return Err(Denied::Closed(why));
+        }
+        let has_token_of_store = sender.credentials().is_some_and(|it| is_of_store(&it.token));
+        let is_user =
+            |it: &Client| matches!(it.principal(), Principal::User(_)) && self.node.has_rights_on();
+        let is_current = self.node.catch_up(has_token_of_store && !is_about_node).await;
+        match self.check(sender, role, is_current || is_about_node) {
+            Ok(client) if !is_current && role == Role::Admin && is_user(&client) => {
+                Err(Denied::Closed(LAGS))
+            }
+            Err(Denied::Refused(_, Refusal::UnknownToken)) if !is_current && has_token_of_store => {
+                Err(Denied::Closed(LAGS))
+            }
+            result => result,
+        }
     }
 
-    pub fn check_role(&self, needed_role: Role) -> Result<(), Denied> {
-        match needed_role <= self.role {
-            true => Ok(()),
-            false => {
-                let needed = format!("{needed_role:?}").to_lowercase();
-                Err(Denied::Forbidden(format!("This needs the role `{needed}`.")))
+    fn check(&self, sender: Sender<'_>, role: Role, is_current: bool) -> Result<Client, Denied> {
+        let refuse = |principal, refusal| Denied::Refused(sender.client(principal), refusal);
+        let principal =
+            self.identify(sender, is_current).map_err(|it| refuse(Principal::Anonymous, it))?;
+        let access = self.node.access_of(&principal);
+        match access.and_then(|access| access.map_or(Ok(()), |it| it.check_role(role))) {
+            Ok(()) => Ok(sender.client(principal)),
+            Err(refusal) => Err(refuse(principal, refusal)),
+        }
+    }
+
+    /// A token goes before a certificate, and the file before the store.
+    fn identify(&self, sender: Sender<'_>, is_current: bool) -> Result<Principal, Refusal> {
+        if sender.is_node() {
+            return Ok(Client::principal_in(sender.headers));
+        }
+        let has_file = self.tokens.is_some();
+        if sender.authorization.is_some() {
+            let credentials = sender.credentials();
+            if let Some(principal) = credentials.as_ref().and_then(|it| self.find_owner(it)) {
+                return Ok(principal);
+            }
+            // An open node ignores tokens, but rights may have been turned on a moment ago.
+            let may_be_new = !is_current && credentials.is_some_and(|it| is_of_store(&it.token));
+            if has_file || may_be_new || self.node.has_rights_on() {
+                return Err(Refusal::UnknownToken);
             }
         }
+        match sender.caller.and_then(|it| it.common_name.as_deref()) {
+            Some(name) if !has_file || self.node.has_rights_on() => {
+                Ok(Principal::user(name, Proof::Certificate, self.needs_rights()))
+            }
+            _ if has_file => Err(Refusal::NoToken),
+            _ => Ok(Principal::Anonymous),
+        }
     }
 
-    /// Checks that the client has the role that `request` needs, and may use all keys of the
-    /// request.
-    pub fn check_request(&self, request: &Request) -> Result<(), Denied> {
-        let is_renewal =
-            matches!(request, Request::Lease { action: LeaseAction::Renew { .. }, .. });
-        if request.is_write() || is_renewal {
-            self.check_role(Role::Write)?;
+    /// The owner of a token in the file, or in this node's copy of the rights.
+    pub fn find_owner(&self, credentials: &Credentials) -> Option<Principal> {
+        if let Some(access) = self.tokens.as_ref().and_then(|it| it.get().find(credentials)) {
+            return Some(Principal::Declared(access));
         }
-        if self.prefixes.is_empty() {
+        let (rights, token) =
+            (Some(self.node.rights()).filter(|it| it.is_enabled())?, &credentials.token);
+        let (name, proof) = match token.starts_with(LOGIN_PREFIX) {
+            true => rights.find_login(token, unix_time())?,
+            false => rights.find_token(&digest_of(token), unix_time())?,
+        };
+        let is_owner = credentials.name.as_deref().is_none_or(|it| it == name);
+        is_owner.then(|| Principal::user(name, proof, self.needs_rights()))
+    }
+
+    /// Whether this node would be closed to anonymous clients also without rights in the store.
+    fn needs_rights(&self) -> bool {
+        self.tokens.is_some() || self.node.token_gate() != TokenGate::Open
+    }
+
+    /// Whether the caller may send what only nodes send. `None` is one that the flags trust.
+    pub fn is_peer(&self, caller: Option<&Caller>) -> bool {
+        caller.is_some_and(|it| it.has_node_certificate)
+            || caller.is_none_or(|it| it.may_use_node_routes)
+                && !self.node.rights.needs_certificates.load(Ordering::Relaxed)
+    }
+
+    /// What a client may do now; `None` if that is everything. Fails if its token has ended since its
+    /// request began, or rights have been turned on.
+    pub fn access_of(&self, client: &Client) -> Result<Option<Arc<Access>>, Refusal> {
+        let has_ended = match client.principal() {
+            Principal::Declared(access) => {
+                self.tokens.as_ref().is_some_and(|it| !it.get().still_grants(access))
+            }
+            Principal::User(claim) => {
+                matches!(claim.proof, Proof::Token { ends_at: Some(end), .. } if end <= unix_time())
+            }
+            Principal::Anonymous | Principal::Trusted => false,
+        };
+        if has_ended { Err(Refusal::UnknownToken) } else { self.node.access_of(client.principal()) }
+    }
+
+    /// Checks a client by this node's copy of the rights.
+    pub fn check_range(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        modes: Modes,
+    ) -> Result<(), Refusal> {
+        let node = &self.node;
+        if node.raft().is_some_and(|raft| awaits_rights(&raft.store, node.has_certificates())) {
+            return Err(Refusal::Awaited);
+        }
+        self.access_of(client)?.map_or(Ok(()), |access| access.check_range(range, modes))
+    }
+
+    /// Like [`Shared::check_range`], but catches up before it refuses.
+    pub async fn require_range(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        modes: Modes,
+    ) -> Result<(), Refusal> {
+        if self.check_range(client, range, modes).is_ok() {
             return Ok(());
         }
-        match request {
-            Request::Get { key, .. } | Request::Put { key, .. } | Request::Delete { key, .. } => {
-                self.check_range(&KeyRange::of_key(key))
-            }
-            Request::List { query, .. } => self.check_range(&query.range),
-            Request::Transaction { command, .. } => {
-                let command = Command::decode(command);
-                let command = command.map_err(|why| Denied::Forbidden(why.0))?;
-                command.key_ranges().iter().try_for_each(|range| self.check_range(range))
-            }
-            Request::Lease {
-                action: LeaseAction::Revoke { .. } | LeaseAction::List { .. },
-                ..
-            } => {
-                let why = "A token with prefixes cannot list or revoke leases: they may hold keys of \
-                           other clients. Delete your keys and let the lease expire.";
-                Err(Denied::Forbidden(why.to_owned()))
-            }
-            Request::Lease { .. } => Ok(()),
-            Request::SetMap { .. } | Request::Compact { .. } | Request::Shard(_) => {
-                self.check_role(Role::Admin)
+        Box::pin(self.node.catch_up(false)).await;
+        self.check_range(client, range, modes)
+    }
+
+    /// Waits until a client has lost a right.
+    pub async fn revocation(&self, client: &Client, range: &KeyRange, modes: Modes) -> Refusal {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if let Err(refusal) = self.check_range(client, range, modes) {
+                return refusal;
             }
         }
     }
 
-    pub fn check_range(&self, range: &KeyRange) -> Result<(), Denied> {
-        let covers_range =
-            |prefix: &Bytes| KeyRange::with_prefix(prefix).intersection(range.clone()) == *range;
-        match self.prefixes.is_empty() || self.prefixes.iter().any(covers_range) {
-            true => Ok(()),
-            false => {
-                let quoted_prefixes =
-                    self.prefixes.iter().map(|it| format!("`{}`", it.escape_ascii()));
-                let prefix_list = quoted_prefixes.collect::<Vec<_>>().join(" or ");
-                Err(Denied::Forbidden(format!(
-                    "This token may use only keys that begin with {prefix_list}."
-                )))
+    /// Combines an idempotency key (the header `Idempotency-Key`) with the name of the client, so
+    /// that no other client can occupy the same idempotency key or read the answer that is stored
+    /// for it. A user of the store has another scope than a token of the file with its name.
+    pub fn scoped_idempotency_key(&self, client: &Client, key: &[u8]) -> Bytes {
+        let scope = match client.principal() {
+            Principal::Declared(access) => Sha256::digest(&access.name),
+            // No name in the file has this byte, which is not UTF-8.
+            Principal::User(claim) if self.node.has_rights_on() => {
+                Sha256::new().chain_update([0xff]).chain_update(&claim.name).finalize()
             }
-        }
-    }
-}
-
-/// Logs who has sent a request. `caller` describes the connection, and `client` is the owner of the
-/// request's token, if any. `what` names the request and its result.
-pub fn write_audit_log(caller: Caller, access: Option<&Access>, what: fmt::Arguments<'_>) {
-    let default_name = if caller.has_node_certificate { "a node" } else { "somebody" };
-    let who = access.map_or(default_name, |client| &client.name);
-    log::info!(target: "audit", "{who} at {}: {what}", caller.address.ip());
-}
-
-fn parse_sha256_hex(text: &str) -> Option<Vec<u8>> {
-    let parse_digit = |digit: u8| char::from(digit).to_digit(16);
-    let parse_byte = |pair: &[u8]| Some((parse_digit(pair[0])? * 16 + parse_digit(pair[1])?) as u8);
-    let digits = text.as_bytes();
-    (digits.len() == 64).then(|| digits.chunks(2).map(parse_byte).collect())?
-}
-
-#[cfg(test)]
-mod tests {
-    use base64::Engine;
-    use base64::engine::general_purpose::STANDARD;
-
-    use super::*;
-
-    fn token_line(name: &str, role: &str, token: &str, prefixes: &str) -> String {
-        let digest: String = Sha256::digest(token).iter().map(|it| format!("{it:02x}")).collect();
-        format!(r#"{{"name":"{name}","role":"{role}","sha256":"{digest}","prefixes":{prefixes}}}"#)
-    }
-
-    #[test]
-    fn a_token_is_found_by_its_digest() {
-        let text = format!("\n{}\n", token_line("web", "write", "secret", r#"["app/"]"#));
-        let tokens = Tokens::parse(&text).unwrap();
-        let authenticate = |header: &str| tokens.authenticate(Some(&header.parse().unwrap()));
-        let basic_auth = |text: &str| format!("Basic {}", STANDARD.encode(text));
-        for header in ["bearer secret", "secret", &basic_auth("web:secret")] {
-            assert_eq!(authenticate(header).unwrap().name, "web");
-        }
-        assert_eq!(tokens.authenticate(None), Err(Denied::NoToken));
-        for header in [
-            "Bearer",
-            "Bearer Secret",
-            "Basic !",
-            &basic_auth("other:secret"),
-            &basic_auth("secret"),
-        ] {
-            assert_eq!(authenticate(header), Err(Denied::UnknownToken), "{header}");
-        }
-    }
-
-    #[test]
-    fn mistakes_in_the_file_are_named() {
-        for (text, expected_error) in [
-            (token_line("a", "root", "x", "[]"), "line 1: unknown variant `root`"),
-            (token_line("a", "admin", "x", r#"["a/"]"#), "an admin cannot be limited"),
-            (token_line("a", "read", "x", r#"[""]"#), "an empty prefix"),
-            (token_line("a", "read", "x", r#"["a"]"#), "also covers `ax`"),
-            (r#"{"name":"a","role":"read","sha256":"12"}"#.to_owned(), "64 hex digits"),
-            (
-                format!(r#"{{"name":"a","role":"read","sha256":"{}"}}"#, "+a".repeat(32)),
-                "64 hex digits",
-            ),
-        ] {
-            let error = Tokens::parse(&text).unwrap_err();
-            assert!(error.contains(expected_error), "{error}");
-        }
-    }
-
-    #[test]
-    fn prefixes_limit_ranges_too() {
-        let prefixes = vec![Bytes::from("app/"), Bytes::from("log:")];
-        let access =
-            Access { name: "web".to_owned(), digest: Vec::new(), role: Role::Read, prefixes };
-        let range = |start: &str, end: &str| KeyRange {
-            start: Bytes::copy_from_slice(start.as_bytes()),
-            end: Bytes::copy_from_slice(end.as_bytes()),
+            _ => return Bytes::copy_from_slice(key),
         };
-        for (start, end, is_allowed) in [
-            ("app/", "app0", true),
-            ("app/a", "app/b", true),
-            ("log:1", "log:2", true),
-            ("app/", "app1", false),
-            ("app", "app0", false),
-            ("app/a", "", false),
-            ("", "", false),
-        ] {
-            let result = access.check_range(&range(start, end));
-            assert_eq!(result.is_ok(), is_allowed, "{start} {end}");
-        }
+        Bytes::copy_from_slice(&Sha256::new().chain_update(scope).chain_update(key).finalize())
     }
+}
+
+fn is_of_store(token: &str) -> bool {
+    token.starts_with(TOKEN_PREFIX) || token.starts_with(LOGIN_PREFIX)
 }

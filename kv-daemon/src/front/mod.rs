@@ -9,4 +9,5 @@ pub mod etcd;
 pub mod http;
 mod large_values;
 pub mod shared;
+pub mod token_file;
 pub mod web;

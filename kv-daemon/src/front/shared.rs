@@ -12,10 +12,12 @@ use raft_core::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::access::{Access, Denied, Tokens};
+use super::token_file::Tokens;
 use crate::admin::backup;
+use crate::admin::passwords::Passwords;
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
+use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::observe::etcd_calls::EtcdCallMetrics;
 use crate::spawn;
@@ -46,7 +48,8 @@ pub struct Shared {
     /// Limits the memory of etcd calls that need no token, such as logins. This budget is separate,
     /// so that those calls cannot use up the memory of authenticated calls.
     pub unauthenticated_budget: MemoryBudget,
-    /// The tokens of clients; `None` if clients need no token.
+    pub passwords: Passwords,
+    /// The tokens of `--auth-file`.
     pub tokens: Option<Reloadable<Tokens>>,
     pub etcd_call_metrics: EtcdCallMetrics,
     /// A backup holds one permit while it is being sent.
@@ -76,32 +79,27 @@ impl Shared {
             ),
             limits,
             tokens,
+            passwords: Passwords::default(),
             etcd_call_metrics: EtcdCallMetrics::default(),
             backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
             background_runtime: Handle::current(),
         }
     }
 
-    /// Checks that the token of a request was not removed or changed since the request began.
-    /// `access` is what the token granted at that time.
-    pub fn check_token_still_valid(&self, access: Option<&Access>) -> Result<(), Denied> {
-        match self.tokens.as_ref().zip(access) {
-            Some((tokens, access)) if !tokens.get().still_grants(access) => {
-                Err(Denied::UnknownToken)
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Returns a view: a read-only copy of the store, which later writes do not change. The view
-    /// contains every write acknowledged before this call, unless `level` allows a stale read.
+    /// contains every write acknowledged before this call, unless `level` allows a stale read. The
+    /// caller checks its client afterwards.
     pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
         // A very cheap read serves as a barrier: it returns only when the writes that `level`
         // requires have been applied.
         let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
         let request = Request::List { query, revision: None, level };
-        let origin =
-            RequestOrigin { is_barrier: true, takes_references: true, ..RequestOrigin::default() };
+        let origin = RequestOrigin {
+            client: Client::trusted(),
+            is_barrier: true,
+            takes_references: true,
+            ..RequestOrigin::default()
+        };
         self.node.serve_request(request, deadline, origin).await?;
         self.node.require_serving().and_then(RunningRaft::whole_view).map_err(Failure::from_reason)
     }

@@ -38,6 +38,19 @@ pub async fn send_request(
     Err(Failure { reason: Reason::Unreachable { cluster: id.clone() }, outcome })
 }
 
+/// Sends the same request to all these clusters at once.
+pub async fn send_to_all(
+    node: &KvNode,
+    members: &[Member],
+    request: &Request,
+    deadline: Instant,
+) -> Vec<Result<Answer, Failure>> {
+    join_all(Vec::from_iter(
+        members.iter().map(|it| send_request(node, it, request.clone(), deadline)),
+    ))
+    .await
+}
+
 /// Asks the nodes of a cluster for a status report, until one answers. The report includes the
 /// cluster's map if that map's epoch (version number) is higher than `known_epoch`.
 pub async fn survey(

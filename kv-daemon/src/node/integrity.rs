@@ -24,7 +24,7 @@ pub struct Integrity {
 impl KvNode {
     /// A token may read `/health` without access to all keys, so with tokens only the log names keys.
     pub fn has_secret_keys(&self) -> bool {
-        self.settings["tokens"] == true
+        self.settings["tokens"] == true || self.has_rights_on() || self.token_refusal().is_some()
     }
 
     pub fn without_secret_keys(&self, text: String) -> String {

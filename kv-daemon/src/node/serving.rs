@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
+use kv_service::internal::rights::{Principal, probe_to_forward, request_to_forward, with_user};
 use kv_service::internal::{
     Admission, Fault, failure_of_loading, needs_upload, read_answer, replace_copies,
 };
@@ -22,6 +23,7 @@ use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 use tokio::runtime::Handle;
 
+use super::client::Client;
 use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
 use crate::cluster::transport::Service;
 use crate::connection::batched_wake::with_batched_wake;
@@ -43,9 +45,10 @@ const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an answer of the leader waits until this node has its values.
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// Where a request comes from. The default is a client without a shard map.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Where a request comes from. The default is an anonymous client without a shard map.
+#[derive(Clone, Debug, Default)]
 pub struct RequestOrigin {
+    pub client: Client,
     /// How many times other nodes have forwarded the request.
     pub hops: u8,
     /// The epoch (version number) of the client's own shard map, if it keeps one.
@@ -83,9 +86,11 @@ impl KvNode {
             return Err(not_applied_failure(&request, reason));
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let mut call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
+        let audit = origin.client.audit(&request, self.audits_writes);
+        let call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
             .with_relay(!origin.is_barrier);
+        let mut call = with_user(call, origin.client.principal().clone());
         let (mut input, takes_references) = (Input::Begin, origin.takes_references);
         // Read the clock only once per step, because reading it takes longer than a typical step.
         let mut now = raft.handle.now();
@@ -137,7 +142,7 @@ impl KvNode {
                     with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
                 ),
                 Step::Forward { to, hops } => {
-                    let forwarding = self.forward(raft, to, call.request(), deadline, hops);
+                    let forwarding = self.forward(raft, to, &call, deadline, hops);
                     // The futures of rare steps are boxed, here and below, to keep the future of
                     // each request small.
                     let result = Box::pin(forwarding).await;
@@ -150,10 +155,12 @@ impl KvNode {
                     self.require_original()
                         .map_err(|it| not_applied_failure(call.request(), it))?;
                     self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
-                    let (request, give_up_at) = (call.request(), deadline + FORWARD_GRACE);
-                    let remote = &self.sharding.remote_clusters;
-                    let forwarding =
-                        remote.forward(&cluster, &urls, request, deadline, give_up_at, hops);
+                    let forwarding = async {
+                        let request = request_to_forward(&call, &raft.store);
+                        let (remote, give_up_at) =
+                            (&self.sharding.remote_clusters, deadline + FORWARD_GRACE);
+                        remote.forward(&cluster, &urls, &request, deadline, give_up_at, hops).await
+                    };
                     let answer = Box::pin(forwarding).await;
                     if let ForwardResult::Answered(Ok(_)) = answer.result {
                         on_details(answer.details);
@@ -175,6 +182,9 @@ impl KvNode {
             }
         };
         self.count_if_delayed_by_move(&call);
+        if let Some(line) = audit {
+            line.finish(result.as_ref());
+        }
         let loading = {
             let mut answer = result?;
             match takes_references {
@@ -210,6 +220,7 @@ impl KvNode {
         let probe = call.probe(self.me.node_id, &raft.handle.status().core.membership, last_failed);
         if let Some((to, probe)) = probe {
             let answer_by = Instant::now() + time_left;
+            let probe = probe_to_forward(call, &probe, &raft.store);
             let result = raft.peers.forward(to, &probe, answer_by, wait, HOPS_MAX).await;
             if !matches!(result, ForwardResult::Answered(Ok(_))) {
                 raft.last_failed_relay.store(to.0, Ordering::Relaxed);
@@ -284,7 +295,7 @@ impl KvNode {
         &self,
         raft: &RunningRaft,
         leader: NodeId,
-        request: &Request,
+        call: &Call,
         deadline: Instant,
         hops: u8,
     ) -> ForwardResult {
@@ -294,7 +305,9 @@ impl KvNode {
                 () = self.wait_for_leader_replacement(raft, leader) => {}
             }
         };
-        raft.peers.forward(leader, request, deadline, give_up, hops).await
+        raft.peers
+            .forward(leader, &request_to_forward(call, &raft.store), deadline, give_up, hops)
+            .await
     }
 
     /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
@@ -316,6 +329,7 @@ impl KvNode {
             is_out_of_memory: self.is_out_of_memory.load(Ordering::Relaxed),
             is_raising_level: self.is_raising_level(),
             comes_from_ac9c422: self.comes_from_ac9c422.load(Ordering::Relaxed),
+            has_certificates: self.has_certificates(),
             awaits_map_as: self.sharding.awaited_map.name(),
         }
     }
@@ -358,7 +372,7 @@ impl Service for ForwardedRequests {
         time_left: Duration,
         hops: u8,
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
-        let node = Arc::clone(&self.node);
+        let (node, (user, request)) = (Arc::clone(&self.node), Principal::open(request));
         if node.is_stopping() {
             return Box::pin(ready(
                 Err(not_applied_failure(&request, Reason::ShuttingDown).into()),
@@ -372,7 +386,8 @@ impl Service for ForwardedRequests {
         );
         let background = may_be_slow.then(|| self.background.clone());
         let serving = async move {
-            let origin = RequestOrigin { hops, ..RequestOrigin::default() };
+            let origin =
+                RequestOrigin { client: Client::new(user, None), hops, ..RequestOrigin::default() };
             Ok(node.serve_request(request, Instant::now() + time_left, origin).await?)
         }
         .boxed();

@@ -19,21 +19,32 @@ pub const CLOSED_FILE: &str = "TOKENS-REQUIRED";
 /// The gate at a start. That of a node that `is_exempt` opens for good.
 pub fn load(dir: &DataDir, is_exempt: bool) -> Result<TokenGate, StorageError> {
     let disk = &**dir.disk();
-    let names = disk.list("").map_err(|it| StorageError::io(disk.display_path(""), "list", it))?;
-    let has = |file| names.iter().any(|it| it == file);
     let gate = match is_exempt {
         true => TokenGate::Open,
-        false if has(CLOSED_FILE) => TokenGate::Closed,
-        false if has(ASKING_FILE) || dir.meta().cluster.is_none() => TokenGate::Asking,
+        false if has_file(disk, CLOSED_FILE)? => TokenGate::Closed,
+        false if has_file(disk, ASKING_FILE)? || dir.meta().cluster.is_none() => TokenGate::Asking,
         false => TokenGate::Open,
     };
     store(disk, gate).map(|()| gate)
 }
 
-/// Writes nothing if the files are right.
+pub(super) fn has_file(disk: &dyn Disk, file: &str) -> Result<bool, StorageError> {
+    let names = disk.list("").map_err(|it| StorageError::io(disk.display_path(""), "list", it))?;
+    Ok(names.iter().any(|it| it == file))
+}
+
 pub fn store(disk: &dyn Disk, gate: TokenGate) -> Result<(), StorageError> {
-    let mut files =
-        [(ASKING_FILE, gate == TokenGate::Asking), (CLOSED_FILE, gate == TokenGate::Closed)];
+    store_files(
+        disk,
+        [(ASKING_FILE, gate == TokenGate::Asking), (CLOSED_FILE, gate == TokenGate::Closed)],
+    )
+}
+
+/// Creates or removes empty files. Writes nothing if they are right.
+pub(super) fn store_files(
+    disk: &dyn Disk,
+    mut files: [(&str, bool); 2],
+) -> Result<(), StorageError> {
     // The new file is durable before the old one goes.
     files.sort_by_key(|(_, is_wanted)| !is_wanted);
     for (file, is_wanted) in files {
@@ -61,7 +72,9 @@ impl KvNode {
 
     /// Whom this node serves. One whose gate is closed is no way around tokens.
     pub fn client_access(&self) -> ClientAccess {
-        if self.settings["tokens"] == true || self.token_gate() == TokenGate::Closed {
+        if self.has_rights_on() {
+            ClientAccess::Rights
+        } else if self.settings["tokens"] == true || self.token_gate() == TokenGate::Closed {
             ClientAccess::Tokens
         } else if self.settings["allow_no_tokens"] == true {
             ClientAccess::OpenByChoice
@@ -70,16 +83,18 @@ impl KvNode {
         }
     }
 
-    /// Why clients are refused.
+    /// Why clients are refused. A node whose rights are on is no way around anything.
     pub fn token_refusal(&self) -> Option<&'static str> {
-        match self.token_gate() {
-            TokenGate::Open => None,
-            TokenGate::Asking => {
-                Some("this node does not know yet whether its cluster requires tokens")
+        let why = match self.token_gate() {
+            TokenGate::Open if !self.rights.is_unsure.load(Ordering::Relaxed) => return None,
+            TokenGate::Open if self.settings["tokens"] == true => return None,
+            TokenGate::Open | TokenGate::Asking => {
+                "this node does not know yet whether its cluster requires tokens"
             }
-            TokenGate::Closed => Some(
-                "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens",
-            ),
-        }
+            TokenGate::Closed => {
+                "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens"
+            }
+        };
+        (!self.has_rights_on()).then_some(why)
     }
 }

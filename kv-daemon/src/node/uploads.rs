@@ -109,7 +109,7 @@ impl Drop for Cleanup {
 impl KvNode {
     /// A new cluster can split large commands only once it has raised its level. Whole ones would hold
     /// up the commands that do so, and all small writes. Waits for at most half of the time that is left.
-    pub(super) async fn wait_for_first_layout(&self, raft: &RunningRaft, deadline: Instant) {
+    pub async fn wait_for_first_layout(&self, raft: &RunningRaft, deadline: Instant) {
         let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         while self.is_raising_level() && raft.store.layout().is_none() && Instant::now() < until {
             sleep(RECHECK_INTERVAL).await;
@@ -136,7 +136,7 @@ impl KvNode {
     /// Sends one part of a streamed put to the leader.
     pub async fn stage_part(&self, request: Request, deadline: Instant) -> Result<(), Failure> {
         let origin = RequestOrigin::default();
-        while let Err(fault) = self.serve_request(request.clone(), deadline, origin).await {
+        while let Err(fault) = self.serve_request(request.clone(), deadline, origin.clone()).await {
             let time_left = deadline.saturating_duration_since(Instant::now());
             sleep(pause_before_resending(Failure::from(fault).reason, time_left)?).await;
         }

@@ -1,7 +1,9 @@
 //! The one list of what is wrong with a node, or soon will be. `/health`, `kv doctor`, the metric, the
 //! page and the log all show it. `docs/problems.md` has a row for each code.
 
+use kv_service::internal::rights::{Refusal, awaits_rights};
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_client::json::status::NodeProblem;
@@ -63,6 +65,7 @@ codes! {
     TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
+    Rights, "rights", Warns, "until then, clients or other nodes are refused";
     ShardMap, "shard-map", Warns, "until then, the clusters are not one store; kv carp check compares their maps";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
@@ -94,6 +97,7 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
     add(Code::Quota, &mut node.quota.usage_from(WARN_PERCENT).into_iter());
     add(Code::TaskFailing, &mut failing_tasks(node).into_iter());
     if let Some(raft) = node.raft() {
+        add(Code::Rights, &mut rights(node, raft).into_iter());
         add(Code::Disk, &mut disk::warning(raft).into_iter());
         add(Code::LogFull, &mut disk::full_log(raft).into_iter());
         add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
@@ -126,6 +130,16 @@ pub fn add_families(text: &mut MetricsWriter, node: &KvNode) {
             list.iter().filter(|it| it.code == *code).count(),
         );
     }
+}
+
+fn rights(node: &KvNode, raft: &RunningRaft) -> Option<String> {
+    let needs_certificates = node.rights.needs_certificates.load(Ordering::Relaxed);
+    let refusal = match awaits_rights(&raft.store, node.has_certificates()) {
+        _ if needs_certificates && node.has_unverified_peers() => Refusal::needs_certificates(),
+        true => Refusal::Awaited,
+        false => return None,
+    };
+    Some(refusal.to_string().trim_end_matches('.').to_owned())
 }
 
 fn memory(node: &KvNode) -> Option<String> {

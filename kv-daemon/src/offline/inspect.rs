@@ -122,6 +122,14 @@ fn describe_command(command: &Bytes) -> String {
         Ok(Entry::File(other)) => format!("values in files: {other:?}"),
         Ok(Entry::Reservation(command)) => return format!("a place for a member: {command:?}"),
         Ok(Entry::Compare(_)) => "compare the replicas".to_owned(),
+        Ok(Entry::Rights(command)) => format!("{command:?}"),
+        Ok(Entry::Guarded(who, command)) => {
+            return format!(
+                "for {:?}: {}",
+                who.name().unwrap_or("a token or a node"),
+                describe_command(&command)
+            );
+        }
         Err(why) => format!("not a valid command: {why}"),
     };
     match text.char_indices().nth(DESCRIPTION_CHARS_MAX) {

@@ -9,8 +9,10 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
+use crate::node::rights::{random_secret, store_state};
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
+use kv_service::internal::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
@@ -260,6 +262,7 @@ impl StoppedCluster for StoppedNodes {
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(self.revision_bump.max(REVISION_BUMP));
         store.move_lease_ids(random_bits());
+        renew_rights(&mut store, random_secret());
         kv_cli::internal::remove_if_interrupted(&temp_dir);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
@@ -308,14 +311,9 @@ fn write_directory(
     log: &LogSummary,
     store: &SharedStore,
 ) -> Result<(), RecoverError> {
-    create_recovered_node(
-        &dir_opener.open(dir)?,
-        node,
-        log,
-        store,
-        &StorageOptions::new(random_bits()),
-    )
-    .map(drop)
+    let disk = dir_opener.open(dir)?;
+    create_recovered_node(&disk, node, log, store, &StorageOptions::new(random_bits()))?;
+    Ok(store_state(&*disk, store)?)
 }
 
 /// Renames a directory within its parent directory.

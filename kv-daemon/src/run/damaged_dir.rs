@@ -34,6 +34,7 @@ use super::data_dir::parent_of;
 use super::exit::{Exit, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::node::legacy::ORIGIN_FILE;
+use crate::node::rights::{ON_FILE, UNKNOWN_FILE};
 use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 
 /// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the
@@ -41,7 +42,7 @@ use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
 /// What the server adds to the files of the library.
-const SERVER_FILES: [&str; 3] = [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE];
+const SERVER_FILES: [&str; 5] = [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE, ON_FILE, UNKNOWN_FILE];
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {

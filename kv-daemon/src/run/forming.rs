@@ -47,6 +47,8 @@ impl NodeTask {
                     move || restore(dir, &node.me, &backup, (&config, &added), &options);
                 let restored = run_blocking(restoring).await??;
                 log::info!("restored {}", restored.summary);
+                let loaded = self.node.load_rights_state(&restored.dir, &self.peer_server);
+                loaded.map_err(|error| storage_error_exit(&error))?;
                 return Ok(restored.dir);
             }
             (_, Some(_)) => {

@@ -25,7 +25,7 @@ use crate::spawn;
 use crate::tasks::first_level::{self, Founder};
 use crate::tasks::{
     compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls,
-    peer_settings, stuck_moves, upkeep,
+    peer_settings, rights, stuck_moves, upkeep,
 };
 use crate::telemetry::log_lines::node_names;
 
@@ -140,6 +140,8 @@ impl NodeTask {
                 "follow its members",
                 membership::run(node(), peer_server(), Arc::clone(&disk)).boxed(),
             ),
+            ("follow the rights", rights::follow(node(), Arc::clone(&disk), peer_server()).boxed()),
+            ("get the rights of other clusters", rights::spread(node()).boxed()),
             ("compare settings", peer_settings::run(node(), Arc::clone(&disk)).boxed()),
         ] {
             self.node.spawn_watched(task, work);

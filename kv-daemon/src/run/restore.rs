@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into};
+use kv_service::internal::rights::{renew_rights, with_rights};
 use kv_service::store::files::Layout;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
@@ -26,6 +27,7 @@ use super::exit::{Exit, open_error_exit, storage_error_exit};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::node::quota::Quota;
+use crate::node::rights::{random_secret, store_state};
 use crate::sharding::identity::REVISION_BUMP;
 
 /// The log of a cluster with etcd's data begins after this entry, which no founder has.
@@ -121,6 +123,8 @@ pub fn restore(
         let _ = packs.discard();
         disk_error.map_or_else(|| refuse(backup, why), |error| open_error_exit(&error.into()))
     })?;
+    // This comes first, so that no crash leaves a cluster without it.
+    store_state(&**dir.disk(), &store).map_err(|error| storage_error_exit(&error))?;
     form_with_state(&mut dir, &membership, last_entry, &store, options)
         .map_err(|error| open_error_exit(&error))?;
     let quota = Quota::new(&flags.shares(config));
@@ -161,6 +165,13 @@ fn adapt(
             urls.entry(cluster).or_default().push(url);
         }
         store.relocate(&urls, set).map_err(|why| format!("--restore-urls: {why}"))?;
+    }
+    renew_rights(store, random_secret());
+    if with_rights(store, |it| it.is_enabled()) {
+        log::warn!(
+            "--restore: rights are on, as in the backup. Unless another cluster has newer ones, whatever was \
+             revoked since is valid again: check kv user list"
+        );
     }
     Ok(())
 }

@@ -51,8 +51,9 @@ impl Server {
         config: Config,
         added: &AddedFlags,
     ) -> Result<Server, Exit> {
-        let StartupFiles { initial_map, security, node_tls, tokens, data_dir_opener } =
+        let StartupFiles { initial_map, mut security, node_tls, tokens, data_dir_opener } =
             StartupFiles::read(&config)?;
+        security.audits_writes = added.audit_writes;
         let security = Arc::new(security);
         let tls = NodeTls {
             between_nodes: node_tls.clone(),
@@ -118,6 +119,7 @@ impl Server {
         );
         let (hello_node, settings_node) = (Arc::clone(&node), Arc::clone(&node));
         let peer_server = PeerServer::new(move || hello_node.hello());
+        node.load_rights_state(&dir, &peer_server).map_err(|it| storage_error_exit(&it))?;
         peer_server.on_settings_request(move || settings_node.settings_in_force());
         let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), tokens));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));

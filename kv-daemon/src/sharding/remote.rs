@@ -44,7 +44,8 @@ pub static LEVEL_HEADER: HeaderName = HeaderName::from_static("kv-cluster-level"
 
 /// Whom the node that answers serves: one of [`ACCESS_NAMES`].
 static ACCESS_HEADER: HeaderName = HeaderName::from_static("kv-client-access");
-const ACCESS_NAMES: [(ClientAccess, &str); 3] = [
+const ACCESS_NAMES: [(ClientAccess, &str); 4] = [
+    (ClientAccess::Rights, "rights"),
     (ClientAccess::Tokens, "tokens"),
     (ClientAccess::Open, "open"),
     (ClientAccess::OpenByChoice, "open-by-choice"),

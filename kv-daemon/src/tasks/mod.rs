@@ -13,5 +13,6 @@ pub mod own_urls;
 pub mod peer_settings;
 pub mod problem_log;
 mod reservations;
+pub mod rights;
 pub mod stuck_moves;
 pub mod upkeep;

@@ -48,6 +48,7 @@ impl NodeConditions {
             is_out_of_memory: self.is_out_of_memory,
             is_raising_level: 0 < self.raising_steps,
             comes_from_ac9c422: false,
+            has_certificates: false,
             awaits_map_as: None,
         };
         if let Input::Proposed(Outcome::Applied { reply: Reply::WrongCluster(_), .. }) = input

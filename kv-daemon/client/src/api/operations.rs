@@ -14,6 +14,7 @@ use crate::json::lease::*;
 use crate::json::map_changes::*;
 use crate::json::map_reports::*;
 use crate::json::members::*;
+use crate::json::rights::*;
 use crate::json::shard_map::MovesProgress;
 use crate::json::status::*;
 use crate::json::upgrade::UpgradeStatus;
@@ -295,6 +296,69 @@ pub const ASK_CLUSTER: Operation = Operation::new("POST", "ask_cluster", "Betwee
     .with(&[&[required(header("KV-Time-Left-Ms", NUMBER, "how long the sender waits"))], ROUTING])
     .takes(BYTES)
     .returns(&[(200, BYTES)]);
+
+const RIGHTS_CHANGED: &[(u16, Option<Body>)] =
+    &[(200, json::<RightsChanged>()), (202, json::<RightsChanged>())];
+
+pub const GET_AUTH: Operation =
+    Operation::new("GET", "get_auth", "Show whether rights are on, and what the caller may do")
+        .returns(&[(200, json::<AuthStatus>())]);
+
+pub const ENABLE_AUTH: Operation =
+    Operation::new("POST", "enable_auth", "Turn rights on, and make a token for the user root")
+        .returns(RIGHTS_CHANGED);
+
+pub const DISABLE_AUTH: Operation =
+    Operation::new("POST", "disable_auth", "Turn rights off").returns(RIGHTS_CHANGED);
+
+pub const LIST_USERS: Operation =
+    Operation::new("GET", "list_users", "List the users").returns(&[(200, json::<Vec<User>>())]);
+
+pub const ADD_USER: Operation = Operation::new("POST", "add_user", "Add a user")
+    .takes(json::<NewUser>())
+    .returns(RIGHTS_CHANGED);
+
+pub const GET_USER: Operation = Operation::new("GET", "get_user", "Show a user")
+    .with(&[NAME])
+    .returns(&[(200, json::<User>())]);
+
+pub const UPDATE_USER: Operation =
+    Operation::new("PATCH", "update_user", "Change the roles or the password of a user")
+        .with(&[NAME])
+        .takes(json::<UserUpdate>())
+        .returns(RIGHTS_CHANGED);
+
+pub const DELETE_USER: Operation =
+    Operation::new("DELETE", "delete_user", "Delete a user and its tokens")
+        .with(&[NAME])
+        .returns(RIGHTS_CHANGED);
+
+pub const ADD_TOKEN: Operation = Operation::new("POST", "add_token", "Make a token for a user")
+    .takes(json::<NewToken>())
+    .returns(RIGHTS_CHANGED);
+
+pub const REVOKE_TOKEN: Operation = Operation::new("DELETE", "revoke_token", "Revoke a token")
+    .with(&[TOKEN_ID])
+    .returns(RIGHTS_CHANGED);
+
+pub const LIST_ROLES: Operation =
+    Operation::new("GET", "list_roles", "List the roles").returns(&[(200, json::<Vec<Role>>())]);
+
+pub const ADD_ROLE: Operation =
+    Operation::new("POST", "add_role", "Add a role").takes(json::<Role>()).returns(RIGHTS_CHANGED);
+
+pub const GET_ROLE: Operation = Operation::new("GET", "get_role", "Show a role")
+    .with(&[NAME])
+    .returns(&[(200, json::<Role>())]);
+
+pub const UPDATE_ROLE: Operation =
+    Operation::new("PATCH", "update_role", "Grant keys to a role, or revoke them")
+        .with(&[NAME])
+        .takes(json::<RoleUpdate>())
+        .returns(RIGHTS_CHANGED);
+
+pub const DELETE_ROLE: Operation =
+    Operation::new("DELETE", "delete_role", "Delete a role").with(&[NAME]).returns(RIGHTS_CHANGED);
 
 pub const GET_OPENAPI: Operation = Operation::new("GET", "get_openapi", "Get this document")
     .returns(&[(200, json::<Map<String, Value>>())]);

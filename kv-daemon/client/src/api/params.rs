@@ -139,6 +139,10 @@ pub const READINESS: &[Param] = &[
 
 pub const MEMBER_ID: &[Param] = &[path("id", TEXT, "the name or the node id of the member")];
 
+pub const NAME: &[Param] = &[path("name", TEXT, "the name of the user or the role")];
+
+pub const TOKEN_ID: &[Param] = &[path("id", TEXT, "the id of the token")];
+
 pub const WAIT_FOR_ROLE: &[Param] = &[query("wait", FLAG, "wait until the member has its role")];
 
 pub const CLUSTER_ID: &[Param] = &[path("id", TEXT, "the name of the cluster")];

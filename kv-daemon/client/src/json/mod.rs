@@ -15,6 +15,7 @@ pub mod map_reports;
 pub mod members;
 #[doc(hidden)]
 pub mod problem;
+pub(crate) mod rights;
 pub mod shard_map;
 #[doc(hidden)]
 pub mod status;

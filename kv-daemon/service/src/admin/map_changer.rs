@@ -22,7 +22,7 @@ use super::map_change::{
 use crate::call::LEADER_WAIT_MAX;
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
-use crate::sharding::gate::{check_access, check_new_map};
+use crate::sharding::gate::{check_access, check_new_map, check_own_rights};
 use crate::sharding::own_urls::{Target, after_change};
 use crate::sharding::steps::{
     ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
@@ -327,7 +327,7 @@ impl MapChanger {
         let others = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         check_access(
             others
-                .filter(|(_, access)| *access == Some(ClientAccess::Tokens))
+                .filter(|(_, it)| matches!(it, Some(ClientAccess::Tokens | ClientAccess::Rights)))
                 .chain([(&self.requester.cluster, Some(self.requester.access))]),
         )?;
         let own = self.own_member(&self.current)?;
@@ -355,9 +355,12 @@ impl MapChanger {
                        without --carp";
             return Err(refuse(why.to_owned()));
         }
+        check_own_rights(Some(self.requester.access), (&member.id, finding.access))
+            .map_err(refuse)?;
         let members = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         let members = members.chain([(&self.requester.cluster, Some(self.requester.access))]);
-        let with_tokens = members.filter(|(_, access)| *access == Some(ClientAccess::Tokens));
+        let with_tokens = members
+            .filter(|(_, it)| matches!(it, Some(ClientAccess::Tokens | ClientAccess::Rights)));
         check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
     }
 
@@ -371,7 +374,7 @@ impl MapChanger {
         let has_new_pins = pins.iter().any(|it| !old_pins.contains(it));
         let needs_level = |it: &&Member| {
             has_new_pins
-                || (store.store_id.is_some() || !pins.is_empty())
+                || (store.store_id.is_some() || !pins.is_empty() || store.rights().version != 0)
                     && self.current.member(&it.id).is_none()
         };
         let is_too_old = |it: &&Member| levels.get(&it.id) < Some(&STORE_ID_LEVEL.into());

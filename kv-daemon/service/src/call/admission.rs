@@ -37,6 +37,8 @@ pub struct Admission<'a> {
     pub is_raising_level: bool,
     /// Whether the directory has held data of release ac9c422.
     pub comes_from_ac9c422: bool,
+    /// Whether nodes authenticate each other.
+    pub has_certificates: bool,
     /// The name of this cluster in a shard map that it should have, but may lack.
     pub awaits_map_as: Option<ClusterName>,
 }
@@ -45,6 +47,11 @@ impl Admission<'_> {
     /// Like [`Call::step`], with these rules.
     pub fn step(&self, call: &mut Call, now: Time, view: &LocalView<'_>, input: Input) -> Step {
         call.reservation = None;
+        if matches!(input, Input::Begin)
+            && let Err(refusal) = self.check_new_call(call)
+        {
+            return call.fail(refusal.into(), Outcome::NotApplied);
+        }
         // Each attempt during the pause of a backup would only lengthen the log.
         if matches!(input, Input::Waited)
             && call.has_waited_for_move()
@@ -67,6 +74,7 @@ impl Admission<'_> {
         {
             return call.wait(now, RETRY_PAUSE, Reason::MapMissing { cluster: cluster.clone() });
         }
+        let step = self.check_rights(call, now, step);
         let own_writes = self.store.own_writes();
         match &step {
             Step::Propose(_) => {}

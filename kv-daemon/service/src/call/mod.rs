@@ -26,6 +26,7 @@
 //! - A request about a lease that has moved follows it, and its id stays in use (`moved_leases`).
 //! - A stale read waits a moment for the writes that its node has acknowledged (`own_writes`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
+//! - A request is served only if its user may send it (`rights`).
 //!
 //! ```text
 //!   Begin
@@ -47,6 +48,7 @@ mod interface;
 mod moved_leases;
 pub(crate) mod own_writes;
 mod relay;
+pub(crate) mod rights;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -70,6 +72,7 @@ use crate::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
     Request, TransactionResult, VALUE_BYTES_MAX,
 };
+use crate::rights::{Principal, Refusal, RightsCommand};
 use crate::sharding::{ShardAnswer, ShardRequest};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply, encode_compact};
@@ -102,6 +105,9 @@ const MOVE_PAUSES_MAX: u8 = 50;
 #[derive(Clone, Debug)]
 pub struct Call {
     request: Request,
+    user: Principal,
+    /// Whether a write that was about to be refused has passed a read barrier.
+    has_caught_up: bool,
     deadline: Time,
     hops: u8,
     /// How often the call has waited for a move, up to [`MOVE_PAUSES_MAX`].
@@ -163,8 +169,11 @@ impl Call {
     /// Starts a call. `hops` is how many times other nodes have forwarded the request; 0 if it
     /// comes from a client.
     pub fn new(request: Request, deadline: Time, hops: u8, limits: Limits) -> Call {
+        let (user, request) = Principal::open(request);
         Call {
             request,
+            user,
+            has_caught_up: false,
             deadline,
             hops,
             move_pause_count: 0,
@@ -294,6 +303,9 @@ impl Call {
                 }
                 Some(self.read_at_revision(&store, *revision).map_err(Fault::from))
             }
+            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
+                Some(Ok(Answer::Transaction(store.view().report_rights(command))))
+            }
             // The transaction only reads, so it can run on a copy-on-write clone of the store.
             Request::Transaction { command, only_reads: true, .. } => {
                 match store.view().read_transaction(command) {
@@ -359,6 +371,13 @@ impl Call {
             Request::Put { value, .. } => value.len(),
             Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
                 return upload::validate(command);
+            }
+            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
+                let decoded = RightsCommand::decode(command).and_then(Result::ok);
+                return match decoded.is_some_and(|it| it.into_request() == self.request) {
+                    true => Ok(()),
+                    false => Err(Reason::invalid("the request about rights is malformed")),
+                };
             }
             Request::Transaction { command, only_reads, .. } => {
                 let decoded =
@@ -526,6 +545,12 @@ impl Call {
                 Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen)) => {
                     self.wait_for_move(now)
                 }
+                // Rights were turned on after the command was proposed, so it needs a guard now.
+                Applied::Reply(reply @ Reply::Malformed(_))
+                    if self.user != Principal::Anonymous && reply == Refusal::NoToken.into() =>
+                {
+                    self.attempt(now, view)
+                }
                 Applied::Reply(reply) => self.on_applied(reply),
             },
             proposals::Outcome::Refused(refusal) => self.on_proposal_refused(now, view, refusal),
@@ -589,6 +614,7 @@ impl Call {
             {
                 return self.attempt(now, view);
             }
+            Ok(_) if self.request.is_write() => return self.attempt(now, view),
             Ok(_) => {
                 self.stage = Stage::Reading;
                 return Step::Read;

@@ -89,7 +89,7 @@ fn unless_id_is_used(
     }
     let show =
         Request::Lease { action: LeaseAction::Show { id }, key: None, idempotency_key: None };
-    let lookup = Call::new(show, call.deadline, 0, call.limits);
+    let lookup = Call { user: call.user.clone(), ..Call::new(show, call.deadline, 0, call.limits) };
     let grant = Box::new(mem::replace(call, lookup));
     call.preparation = Some(Box::new(Preparation::LookingUpId(grant, valid_in)));
     self::step(call, (now, view, Input::Begin), store)

@@ -174,12 +174,28 @@ pub fn check_access<'a>(
 ) -> Result<(), String> {
     let first_with = |access| Some(clusters.clone().find(|it| it.1 == Some(access))?.0);
     match first_with(ClientAccess::Tokens).zip(first_with(ClientAccess::Open)) {
+        // The rights of a store close all its clusters.
+        Some(_) if first_with(ClientAccess::Rights).is_some() => Ok(()),
         Some((closed, open)) => Err(format!(
             "cluster {closed} requires tokens, but anybody can reach its keys through {open}: start the \
              nodes of {open} with --auth-file, or with --allow-no-tokens if that is intended"
         )),
         None => Ok(()),
     }
+}
+
+/// Refuses a new member that would lose its rights to a store that has none.
+pub fn check_own_rights(
+    coordinator: Option<ClientAccess>,
+    (name, access): (&ClusterName, Option<ClientAccess>),
+) -> Result<(), String> {
+    if access != Some(ClientAccess::Rights) || coordinator == access {
+        return Ok(());
+    }
+    Err(format!(
+        "cluster {name} has turned rights on, but would get those of the coordinator, which are off: run \
+         kv auth enable there, or kv auth disable on {name}"
+    ))
 }
 
 /// What to do about a member that has no map.

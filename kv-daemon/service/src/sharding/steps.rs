@@ -90,6 +90,8 @@ pub enum ClientAccess {
     Open,
     /// Everybody, and its operator has allowed that also beside nodes with tokens.
     OpenByChoice,
+    /// The users of its store, whose rights are on.
+    Rights,
 }
 
 /// Where the URLs of this cluster's entry in a map lead.

@@ -10,6 +10,8 @@ use super::fingerprint::{COMPARE_LEVEL, COMPARE_TAG, Compare};
 use super::level::{RAISE_TAG, decode_raise};
 use super::reservations::{RESERVATIONS_LEVEL, RESERVATIONS_TAG, ReservationCommand};
 use super::{LogCommand, legacy};
+use crate::rights::spread::RIGHTS_TAG;
+use crate::rights::{GUARD_TAG, Principal, RIGHTS_LEVEL, RightsCommand};
 
 /// The command of a log entry.
 #[derive(Debug)]
@@ -33,6 +35,10 @@ pub enum Entry {
     Reservation(ReservationCommand),
     /// Compares the replicas.
     Compare(Compare),
+    /// Concerns users, roles and tokens.
+    Rights(RightsCommand),
+    /// Another command, and who has sent it.
+    Guarded(Principal, Bytes),
 }
 
 type Decoder = fn(&Bytes) -> Option<Result<Entry, Malformed>>;
@@ -56,6 +62,7 @@ impl Entry {
             Entry::File(_) => FILES_LEVEL,
             Entry::Reservation(_) => RESERVATIONS_LEVEL,
             Entry::Compare(_) => COMPARE_LEVEL,
+            Entry::Rights(_) | Entry::Guarded(..) => RIGHTS_LEVEL,
         }
     }
 }
@@ -75,6 +82,13 @@ pub(super) fn decoder_of(tag: u8) -> Option<Decoder> {
             |bytes| Some(ReservationCommand::decode(bytes)?.map(Entry::Reservation))
         }
         COMPARE_TAG => |bytes| Some(Compare::decode(bytes)?.map(Entry::Compare)),
+        RIGHTS_TAG => |bytes| Some(RightsCommand::decode(bytes)?.map(Entry::Rights)),
+        GUARD_TAG => |bytes| {
+            Some(Principal::unguard(bytes)?.and_then(|(who, command)| match command.first() {
+                Some(&GUARD_TAG) => Err(Malformed::new("a command has two users")),
+                _ => Ok(Entry::Guarded(who, command)),
+            }))
+        },
         _ => return None,
     })
 }

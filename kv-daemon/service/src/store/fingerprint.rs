@@ -43,7 +43,7 @@ pub struct Compare {
 pub struct Fingerprint {
     /// The entry of the command.
     pub index: Index,
-    /// Of the revision, the level and the leases.
+    /// Of the revision, the level, the leases and the rights.
     rest: u64,
     ranges: Vec<KeyRange>,
 }
@@ -138,6 +138,9 @@ impl Fingerprinter {
             &(self.view.revision, self.view.level, self.view.leases.to_stored()),
             &mut rest,
         );
+        if self.view.knows_rights() {
+            codec::encode(&self.view.rights, &mut rest);
+        }
         Some(Fingerprint {
             rest: XxHash64::oneshot(0, &rest),
             ..std::mem::take(&mut self.fingerprint)
@@ -167,7 +170,7 @@ impl Fingerprint {
             Some((first, last)) => {
                 format!("the keys from \"{}\" to \"{}\"", first.escape_ascii(), last.escape_ascii())
             }
-            None => "its revision or its leases".to_owned(),
+            None => "its revision, its leases or its rights".to_owned(),
         }
     }
 }

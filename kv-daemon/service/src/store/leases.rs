@@ -332,7 +332,16 @@ impl Leases {
 
     /// The keys of a lease, in order.
     pub fn keys(&self, number: u64) -> impl Iterator<Item = &Key> {
-        let keys = self.attached_keys.range(Bound::Included(&(number, Key::new(b""))));
+        self.keys_from(number, b"")
+    }
+
+    /// Those of them that are not less than `first`.
+    pub fn keys_from<'a>(
+        &'a self,
+        number: u64,
+        first: &[u8],
+    ) -> impl Iterator<Item = &'a Key> + use<'a> {
+        let keys = self.attached_keys.range(Bound::Included(&(number, Key::new(first))));
         keys.take_while(move |((key_lease_number, _), ())| *key_lease_number == number)
             .map(|((_, key), ())| key)
     }

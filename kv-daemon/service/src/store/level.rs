@@ -11,7 +11,7 @@
 //! | 4 | the commands of [`super::reservations`]; snapshots hold them |
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
 //! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
-//! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it; a transaction counts and pages ranges of any size |
+//! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it; a transaction counts and pages ranges of any size; users, roles and tokens |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -96,6 +96,11 @@ impl Store {
             self.leases.move_ids(random_bits);
         }
         self.old_map = None;
+        // A new cluster can get its map before its level.
+        let is_new = !self.knows_rights() && self.key_count() == 0;
         self.level = self.level.max(level);
+        if is_new {
+            self.await_rights_of_store();
+        }
     }
 }

@@ -24,7 +24,7 @@
 //!   ([`moves`]). No read sees those keys, and their revisions can be higher than the store's.
 
 pub(crate) mod answers;
-mod codec;
+pub(crate) mod codec;
 pub mod command;
 pub(crate) mod comparison;
 #[doc(hidden)]
@@ -54,6 +54,7 @@ mod records;
 #[doc(hidden)]
 pub mod reservations;
 mod restored;
+pub(crate) mod rights;
 pub mod shared;
 pub(crate) mod snapshot;
 mod space;
@@ -124,6 +125,7 @@ pub struct Store {
     /// See [`Store::paused_at`].
     pub(crate) paused_at: Option<Index>,
     pub(crate) reservations: Arc<reservations::Reservations>,
+    pub(crate) rights: rights::ClusterRights,
 }
 
 impl Default for Store {
@@ -144,6 +146,7 @@ impl Default for Store {
             level: 0,
             paused_at: None,
             reservations: Arc::default(),
+            rights: rights::ClusterRights::default(),
         }
     }
 }
@@ -412,7 +415,8 @@ impl Store {
 
     /// The same store without what concerns only its present cluster.
     pub(crate) fn for_new_cluster(&self) -> Store {
-        Store { paused_at: None, reservations: Arc::default(), ..self.without_history() }
+        let rights = self.rights.with_secret(Default::default());
+        Store { paused_at: None, reservations: Arc::default(), rights, ..self.without_history() }
     }
 
     /// The current revision; see the rules at the top of this file. The revision also jumps

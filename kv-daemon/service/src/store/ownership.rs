@@ -149,7 +149,11 @@ impl Store {
         match checked_map {
             Ok((epoch, new_ownership)) => {
                 self.store_id = self.store_id.or(id);
+                let is_first = self.ownership.is_none();
                 let changed = new_ownership.map(|next| self.set_ownership(next, None)).is_some();
+                if is_first {
+                    self.await_rights_of_store();
+                }
                 Reply::MapSet { epoch, changed }
             }
             Err(refused) => Reply::MapRefused(Box::new(refused)),

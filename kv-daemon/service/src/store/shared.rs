@@ -21,6 +21,7 @@ use raft_core::values::ValueStore;
 use crate::call::contention::Claims;
 use crate::call::own_writes::OwnWrites;
 use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
+use crate::rights::Principal;
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Files, Layout};
@@ -359,10 +360,29 @@ impl SharedStore {
     }
 
     /// Applies an entry. After an error, the store is unchanged.
-    fn try_apply(&mut self, position: LogPosition, command: &Bytes) -> Result<Reply, Malformed> {
+    fn try_apply(
+        &mut self,
+        position: LogPosition,
+        command: &Bytes,
+        who: &Principal,
+    ) -> Result<Reply, Malformed> {
         let entry = Entry::decode(command)?;
         level::check_supported(entry.level(), self.level_max)?;
+        if let Err(refusal) = self.with_store(|store| store.check_entry(who, &entry)) {
+            if let Entry::File(FileCommand::Finish(finish)) = entry {
+                self.try_apply(position, &FileCommand::Abandon(finish.upload).encode(), who)?;
+            }
+            return Ok(refusal.into());
+        }
         let took_effect = match entry {
+            Entry::Guarded(who, command) => return self.try_apply(position, &command, &who),
+            Entry::Rights(command) => {
+                // Copying the rights takes too long for the lock.
+                let mut next_store = self.view();
+                let reply = next_store.apply_rights(command);
+                self.replace(next_store);
+                return Ok(reply);
+            }
             Entry::Legacy => {
                 let result = self.write().apply_legacy(command);
                 self.notify(StoreNotice::Changed);
@@ -521,7 +541,7 @@ impl StateMachine for SharedStore {
             self.pins.enforce_limit(&self.view());
         }
         // Skipping an entry would make this replica differ from those that can decode it.
-        self.try_apply(position, command).unwrap_or_else(|why| {
+        self.try_apply(position, command, &Principal::Anonymous).unwrap_or_else(|why| {
             let advice = advice_for_unknown_format(is_of_older_program(command));
             let failure =
                 Malformed::new(format!("entry {position} cannot be applied ({why}). {advice}"));

@@ -18,7 +18,7 @@
 //! | 4 | the level; only in version 6 |
 //! | 8 | the index of the pause that is in force, or 0; only from level 2 on |
 //! | 4, n | length and bincode of the layout, the conversion and the staged chunks (`Files`), or 0; only from level 3 on |
-//! | 4, n | length and bincode of the reservations for members; only from level 4 on |
+//! | 4, n | length and bincode of the reservations for members; only from level 4 on. From level 7 on, followed by the rights, if there are any |
 //! | 8 | the id of the store that the cluster belongs to, or 0; only from level 7 on |
 //! | 8 | revision |
 //! | 8 | number of records |
@@ -78,6 +78,7 @@ use crate::store::level::STORE_ID_LEVEL;
 use crate::store::moves::Moves;
 use crate::store::record::{Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
+use crate::store::rights::ClusterRights;
 use crate::store::{Store, codec};
 
 const VERSION_WITHOUT_LEVEL: u8 = 5;
@@ -331,7 +332,7 @@ fn put_inlined_record(
 
 fn put_version(
     out: &mut Vec<u8>,
-    &Store { level, paused_at, ref files, ref reservations, store_id, .. }: &Store,
+    &Store { level, paused_at, ref files, ref reservations, ref rights, store_id, .. }: &Store,
 ) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
@@ -345,7 +346,12 @@ fn put_version(
         put_with_length(out, |out| files.iter().for_each(|files| files.encode(out)));
     }
     if RESERVATIONS_LEVEL <= level {
-        put_with_length(out, |out| codec::encode(reservations, out));
+        put_with_length(out, |out| {
+            codec::encode(reservations, out);
+            if *rights != ClusterRights::default() {
+                codec::encode(rights, out);
+            }
+        });
     }
     if STORE_ID_LEVEL <= level {
         out.put_u64_le(store_id.map_or(0, |id| id.0.get()));
@@ -444,6 +450,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         level: _,
         paused_at: _,
         reservations: _,
+        rights: _,
     } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
     let sizes = (store.history_size(), store.answer_count_and_bytes());

@@ -41,6 +41,7 @@ impl Store {
             + stored(self.moved_history_bytes_max(), self.history.written_filed)
             + (CHUNK_BYTES + 20) * self.files.as_ref().map_or(0, Files::staged_count)
             + self.leases.bytes()
+            + self.rights().bytes
             + self.saved_answers.snapshot_bytes()
             + (head_bytes + map_bytes) as u64;
         bytes + bytes / 1024 + 1024
@@ -59,6 +60,9 @@ impl Store {
             Entry::File(FileCommand::Start(_)) => Essential,
             // A member with a larger disk may be the way out.
             Entry::Reservation(_) => FreesLittle,
+            // A token must be revocable at any time.
+            Entry::Rights(_) => FreesLittle,
+            Entry::Guarded(_, command) => self.space_priority(&command),
             Entry::Legacy
             | Entry::Raise { .. }
             | Entry::Control(Control::Pause)

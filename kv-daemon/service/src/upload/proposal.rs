@@ -7,6 +7,7 @@ use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 
 use crate::request::Reason;
+use crate::rights::Principal;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply};
 use crate::store::entry::Entry;
@@ -35,6 +36,11 @@ impl Proposal {
 
     /// `upload` must be random. Waits for the disk if the command orders values.
     pub fn new(command: &Bytes, view: &Store, upload: u64) -> Result<Proposal, Reason> {
+        if let Some(Ok((who, command))) = Principal::unguard(command) {
+            let unguarded = Proposal::new(&command, view, upload)?;
+            let last_entry = unguarded.last_entry.map(|entry| who.guard(&[&entry]));
+            return Ok(Proposal { last_entry, ..unguarded });
+        }
         let (chunks, last_entry) = (VecDeque::new(), Some(command.clone()));
         let whole = Proposal { upload, next_number: 0, chunks, last_entry, has_own_chunks: false };
         let Some(layout) = view.layout() else {
@@ -61,7 +67,9 @@ impl Proposal {
             | Entry::Control(_)
             | Entry::File(_)
             | Entry::Reservation(_)
-            | Entry::Compare(_) => return Ok(whole),
+            | Entry::Compare(_)
+            | Entry::Rights(_)
+            | Entry::Guarded(..) => return Ok(whole),
         };
         let (mut chunks, mut chunk_counts) = (VecDeque::new(), Vec::new());
         let mut take = |value: &mut Bytes| {

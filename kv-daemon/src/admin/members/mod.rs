@@ -49,6 +49,7 @@ pub async fn add(
     request: AddMemberRequest,
     should_wait: bool,
 ) -> Result<Changed, AdminError> {
+    admin.node.check_may_have_peers().map_err(AdminError::Failed)?;
     let target = if should_wait { "/cluster/nodes?wait" } else { "/cluster/nodes" };
     if let Some(answer) = admin.forward(Method::POST, target, encode(&request)).await? {
         return Changed::from_leader(&answer);

@@ -22,6 +22,7 @@ pub async fn reserve(
     address: String,
     is_learner: bool,
 ) -> Result<u64, AdminError> {
+    admin.node.check_may_have_peers().map_err(AdminError::Failed)?;
     let id = random_bits();
     propose(admin, |roster| roster.reserve(id, address, is_learner).map(Some)).await.map(|()| id)
 }

@@ -109,12 +109,11 @@ impl Shared {
                 }
             }
         };
-        let mut stopping = self.stopping.subscribe();
         let reason = tokio::select! {
             biased;
+            () = self.closing() => return,
             error = answer_writer.write_to(socket.write_half) => error.to_string(),
             reason = read_requests => reason,
-            _ = stopping.wait_for(|stop| *stop) => return,
         };
         if peer.remove_answer_writer(kind, &answer_writer) {
             debug!("the {} stream from {sender} ended: {reason}", kind.name());

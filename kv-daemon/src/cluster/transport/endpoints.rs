@@ -8,6 +8,7 @@
 //! neither a panic nor unbounded memory use.
 
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
@@ -44,6 +45,8 @@ use raft_core::bootstrap::address::canonical_address;
 use raft_core::bootstrap::{Hello, NodeState, PROTOCOL_VERSION, PeerSpec};
 use raft_core::yielding::yield_if_due;
 
+use crate::connection::tls::ONLY_FOR_NODES_ERROR;
+
 /// The size limit for control messages (votes, heartbeats, read indexes), which are always small.
 pub(super) const CONTROL_BYTES_MAX: usize = 64 << 10;
 
@@ -64,6 +67,7 @@ struct Inner {
     witness: Mutex<Option<Witness>>,
     fingerprint: Mutex<Bytes>,
     peers: OnceLock<Peers>,
+    refuses_peers: AtomicBool,
     make_settings: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
@@ -119,6 +123,7 @@ impl PeerServer {
             witness: Mutex::default(),
             fingerprint: Mutex::default(),
             peers: OnceLock::new(),
+            refuses_peers: AtomicBool::new(false),
             make_settings: OnceLock::new(),
             on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
@@ -169,6 +174,17 @@ impl PeerServer {
         let _ = self.inner.peers.set(peers);
     }
 
+    /// Refuses all requests, and ends the streams that are open. For a node that cannot tell peers from clients.
+    pub(crate) fn refuse_peers(&self, refuses: bool) {
+        self.inner.refuses_peers.store(refuses, Ordering::SeqCst);
+        if let Some(peers) = self.inner.peers.get() {
+            peers
+                .shared
+                .refuses_peers
+                .send_if_modified(|it| std::mem::replace(it, refuses) != refuses);
+        }
+    }
+
     /// The last peer that sent a Raft request while this node had no cluster yet. Such a request
     /// usually means that this node used to belong to the peer's cluster and has lost its disk.
     pub fn peer_that_expects_us(&self) -> watch::Receiver<Option<PeerSpec>> {
@@ -212,6 +228,16 @@ impl PeerServer {
         upgrade: Option<OnUpgrade>,
         body: BodyChunks,
     ) -> Result<Response, RequestRefused> {
+        // A body may arrive long after its head.
+        let (inner, (title, detail)) = (Arc::clone(&self.inner), ONLY_FOR_NODES_ERROR);
+        let body =
+            Box::pin(body.map(move |chunk| match inner.refuses_peers.load(Ordering::SeqCst) {
+                true => Err(title.to_owned()),
+                false => chunk,
+            }));
+        if self.inner.refuses_peers.load(Ordering::SeqCst) {
+            return Err(RequestRefused::other(StatusCode::FORBIDDEN, title, detail.to_owned()));
+        }
         let Some(endpoint) = Endpoint::from_name(endpoint_name) else {
             let detail = format!("there is no endpoint /raft/{endpoint_name}");
             return Err(RequestRefused::other(StatusCode::NOT_FOUND, "Not found", detail));

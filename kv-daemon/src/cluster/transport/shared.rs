@@ -47,6 +47,8 @@ pub(super) struct Shared {
     pub(super) foreign_cluster: Mutex<Option<(ClusterId, Instant)>>,
     /// Becomes true when the node stops.
     pub(super) stopping: watch::Sender<bool>,
+    /// While it is true, accepted connections end.
+    pub(super) refuses_peers: watch::Sender<bool>,
 }
 
 /// Locks a mutex of this transport. It cannot be poisoned, since no code panics while holding such
@@ -69,6 +71,17 @@ impl Shared {
             peers: Mutex::default(),
             foreign_cluster: Mutex::default(),
             stopping: watch::Sender::new(false),
+            refuses_peers: watch::Sender::new(false),
+        }
+    }
+
+    /// Waits until accepted connections have to end.
+    pub(super) async fn closing(&self) {
+        let (mut stopping, mut refusing) =
+            (self.stopping.subscribe(), self.refuses_peers.subscribe());
+        tokio::select! {
+            _ = stopping.wait_for(|it| *it) => {}
+            _ = refusing.wait_for(|it| *it) => {}
         }
     }
 

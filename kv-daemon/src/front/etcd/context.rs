@@ -10,15 +10,17 @@ use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{
     several_clusters_error, status_from_admin, status_from_failure, status_from_reason,
+    status_from_refusal,
 };
 use super::leases;
 use super::methods::Method;
 use crate::admin::Admin;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
-use crate::front::access::{Access, Role, write_audit_log};
+use crate::front::access::{Access, Denied, Modes, Role, Sender};
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
+use crate::node::client::Client;
 use crate::node::{RequestOrigin, RunningRaft};
 use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
 use kv_proto::ResponseHeader;
@@ -87,9 +89,7 @@ pub struct Context {
     pub allowance: Arc<ConnectionAllowance>,
     /// The token, as the client has sent it.
     authorization: Option<HeaderValue>,
-    /// The client's permissions; `None` if the client is not restricted.
-    access: Option<Arc<Access>>,
-    caller: Caller,
+    pub client: Client,
     /// Whether the client wants the call to end if this node has no leader.
     needs_leader: bool,
     /// Whether a follower has passed the call on.
@@ -102,13 +102,13 @@ pub struct Context {
 
 impl Context {
     /// Begins a call. Fails if the client is not allowed to use `method`.
-    pub fn begin(
+    pub async fn begin(
         connection: &Connection,
         method: &'static Method,
         encoding: Encoding,
         headers: &HeaderMap,
     ) -> Result<Arc<Context>, Status> {
-        let (shared, caller) = (Arc::clone(&connection.shared), connection.caller);
+        let shared = Arc::clone(&connection.shared);
         let allowance = Arc::clone(match method.required_role {
             Some(_) => &connection.allowance,
             None => &connection.login_allowance,
@@ -126,14 +126,16 @@ impl Context {
             encoding,
             allowance,
             authorization,
-            access: None,
-            caller,
+            client: Client::default(),
             needs_leader: has_metadata(&HAS_LEADER_HEADER, &HAS_LEADER_JSON_HEADER),
             may_scatter: has_metadata(&SCATTER_HEADER, &SCATTER_JSON_HEADER),
             lease_key: lease_key.map(|it| Bytes::copy_from_slice(it.as_bytes())),
             is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
-        context.authorize().inspect_err(|status| context.record_end(status.code))?;
+        context
+            .authorize(&connection.caller, headers)
+            .await
+            .inspect_err(|status| context.record_end(status.code))?;
         if headers.contains_key(&IDEMPOTENCY_KEY) && method.may_write() {
             context.record_end(Code::InvalidArgument);
             return Err(Status::invalid(
@@ -144,18 +146,37 @@ impl Context {
         Ok(Arc::new(context))
     }
 
-    fn authorize(&mut self) -> Result<(), Status> {
-        let role = self.method.required_role.filter(|_| !self.caller.has_node_certificate);
-        if let Some(why) = role.and(self.shared.node.token_refusal()) {
-            return Err(Status::new(Code::Unavailable, why));
-        }
-        let Some((tokens, role)) = self.shared.tokens.as_ref().zip(role) else { return Ok(()) };
-        let access = tokens.get().authenticate(self.authorization.as_ref())?;
-        Ok(self.access.insert(access).check_role(role)?)
+    async fn authorize(&mut self, caller: &Caller, headers: &HeaderMap) -> Result<(), Status> {
+        let Some(role) = self.method.required_role else { return Ok(()) };
+        let sender =
+            Sender { caller: Some(caller), authorization: self.authorization.as_ref(), headers };
+        let admitted = match self.shared.admit_at_once(sender, role) {
+            Some(client) => Ok(client),
+            None => Box::pin(self.shared.admit(sender, role, false)).await,
+        };
+        let result;
+        (self.client, result) = match admitted {
+            Ok(client) => (client, Ok(())),
+            Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
+            Err(Denied::Closed(why)) => {
+                (sender.client(Default::default()), Err(Status::new(Code::Unavailable, why)))
+            }
+        };
+        result
+    }
+
+    /// What the client may do now; `None` if that is everything.
+    pub fn access(&self) -> Result<Option<Arc<Access>>, Status> {
+        self.shared.access_of(&self.client).map_err(status_from_refusal)
     }
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {
-        Ok(self.access.as_ref().map_or(Ok(()), |access| access.check_role(role))?)
+        self.access()?.map_or(Ok(()), |it| it.check_role(role)).map_err(status_from_refusal)
+    }
+
+    /// For a request of this client.
+    pub fn origin(&self) -> RequestOrigin {
+        RequestOrigin { client: self.client.clone(), ..RequestOrigin::default() }
     }
 
     /// Records the end of the call in the metrics. If the method needs the admin role, also writes
@@ -164,14 +185,15 @@ impl Context {
         let Method { name, required_role, is_stream, .. } = self.method;
         self.shared.etcd_call_metrics.record_finished(name, *is_stream, code);
         if *required_role == Some(Role::Admin) {
-            write_audit_log(self.caller, self.access.as_deref(), format_args!("{name}: {code:?}"));
+            let revision = self.shared.node.revision();
+            self.client.write_audit_log(format_args!("{name}: {code:?}, revision {revision}"));
         }
     }
 
     /// Checks that the call can continue. Fails if the client's token was revoked, the node is
     /// stopping, or the call needs a leader and there is none.
     pub fn check_token_and_availability(&self) -> Result<(), Status> {
-        self.shared.check_token_still_valid(self.access.as_deref())?;
+        self.method.required_role.map_or(Ok(()), |role| self.check_role(role))?;
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
@@ -201,14 +223,18 @@ impl Context {
     /// Begins an administrative call.
     pub fn admin(&self, deadline: Instant) -> Result<Admin<'_>, Status> {
         let admin = Admin::new(&self.shared.node, deadline).map_err(status_from_admin)?;
-        Ok(Admin { token: self.authorization.as_ref(), is_forwarded: self.is_forwarded, ..admin })
+        Ok(Admin {
+            token: self.authorization.as_ref(),
+            client: Some(&self.client),
+            is_forwarded: self.is_forwarded,
+            ..admin
+        })
     }
 
     /// Serves a request, if the client is allowed to send it. The answer may have references.
     pub async fn serve_request(&self, request: Request) -> Result<Answer, Status> {
-        self.check_request_access(&request)?;
         let is_transaction = matches!(request, Request::Transaction { .. });
-        let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
+        let origin = RequestOrigin { takes_references: true, ..self.origin() };
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
         let fault = match answer.await {
@@ -236,16 +262,18 @@ impl Context {
         self.shared.view(Instant::now() + REQUEST_TIMEOUT, level).await.map_err(status_from_failure)
     }
 
-    pub fn check_request_access(&self, request: &Request) -> Result<(), Status> {
-        Ok(self.access.as_ref().map_or(Ok(()), |access| access.check_request(request))?)
+    /// Checks the client by this node's copy of the rights, for what is served without a `Request`.
+    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Status> {
+        self.shared.check_range(&self.client, range, modes).map_err(status_from_refusal)
     }
 
-    /// Fails if the client is not allowed to use `range`, or if the range might contain keys of
-    /// several clusters.
-    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), Status> {
-        if let Some(access) = &self.access {
-            access.check_range(range)?;
-        }
+    /// Like `check_range`, but catches up before it refuses.
+    pub async fn require_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Status> {
+        self.shared.require_range(&self.client, range, modes).await.map_err(status_from_refusal)
+    }
+
+    /// Fails if the range might contain keys of several clusters.
+    pub fn check_one_cluster(&self, range: &KeyRange) -> Result<(), Status> {
         if !self.spans_clusters(range) {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 use carp::ClusterName;
 
 use crate::connection::body::BodyError;
-use crate::front::access::Denied;
+use crate::front::access;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
 use kv_service::internal::Fault;
@@ -32,6 +32,9 @@ pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
 
 /// The error of a request that has changed nothing.
 pub fn status_from_reason(reason: Reason) -> Status {
+    if let Some(refusal) = access::Refusal::of(&reason) {
+        return status_from_refusal(refusal);
+    }
     match reason {
         Reason::NoLeader
         | Reason::LeaderLost
@@ -123,14 +126,28 @@ pub fn canceled() -> Status {
     Status::new(Code::Canceled, "the client has canceled the call")
 }
 
-impl From<Denied> for Status {
-    fn from(denied: Denied) -> Status {
-        match denied {
-            Denied::NoToken => Status::NO_TOKEN,
-            Denied::UnknownToken => Status::INVALID_TOKEN,
-            Denied::Forbidden(_) => Status::PERMISSION_DENIED,
+pub fn status_from_refusal(refusal: access::Refusal) -> Status {
+    use access::Refusal::*;
+    let text = match refusal {
+        NoToken => return Status::NO_TOKEN,
+        UnknownToken => return Status::INVALID_TOKEN,
+        Forbidden(_) => return Status::PERMISSION_DENIED,
+        Awaited => return Status::new(Code::Unavailable, refusal.to_string()),
+        Invalid(why) => return Status::invalid(why),
+        LastRoot => return Status::invalid("etcdserver: invalid auth management"),
+        NoSuchToken | NotPossible(_) => {
+            return Status::new(Code::FailedPrecondition, refusal.to_string());
         }
-    }
+        NoUser(_) => "user name not found",
+        UserExists(_) => "user name already exists",
+        NoRole(_) => "role name not found",
+        RoleExists(_) => "role name already exists",
+        RoleNotGranted => "role is not granted to the user",
+        RangeNotGranted => "permission is not granted to the role",
+        NoRoot { has_root_user: false } => "root user does not exist",
+        NoRoot { has_root_user: true } => "root user does not have root role",
+    };
+    Status::new(Code::FailedPrecondition, format!("etcdserver: {text}"))
 }
 
 impl From<BodyError> for Status {

@@ -72,7 +72,7 @@ async fn serve_call(
     }
     let encoding = if method.is_stream { Encoding::JsonStream } else { Encoding::Json };
     let connection = Connection::new(Arc::clone(&shared), caller);
-    let context = Context::begin(&connection, method, encoding, headers)?;
+    let context = Context::begin(&connection, method, encoding, headers).await?;
     // In JSON, keys and values are in base64, which turns every three bytes into four.
     let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
     let body =

@@ -69,7 +69,7 @@ async fn serve_call(
             Refusal::Forming => Status::NO_LEADER,
             Refusal::AnotherCluster(detail) => Status::new(Code::FailedPrecondition, detail),
         })?;
-        let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers)?;
+        let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers).await?;
         drop(head);
         let _call_memory = context.reserve(CALL_OVERHEAD_BYTES)?;
         // Some clients send their first request only after they have received the response headers,

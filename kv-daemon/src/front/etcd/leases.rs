@@ -15,7 +15,6 @@ use tokio::time::timeout;
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{status_from_failure, unexpected_answer};
-use crate::node::RequestOrigin;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -24,7 +23,6 @@ use kv_proto::{
 };
 use kv_service::internal::Fault;
 use kv_service::internal::sharding::{key_in_lease_id, lease_id_for};
-use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Failure, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Reason, Request, TTL_MS_RANGE,
 };
@@ -117,7 +115,10 @@ pub async fn time_to_live(
     };
     // Other clients may have attached keys to this lease. Show only the keys this client may read.
     // `request.keys` says whether the client has asked for the keys at all.
-    keys.retain(|key| request.keys && context.check_range_access(&KeyRange::of_key(key)).is_ok());
+    let access = context.access()?;
+    keys.retain(|key| {
+        request.keys && access.as_ref().is_none_or(|it| it.readable.range_of(key).is_some())
+    });
     let (ttl, granted_ttl) = (ms_to_seconds(left_ms.unwrap_or(ttl_ms)), ms_to_seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }
@@ -163,12 +164,10 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
         return Err(Status::LEASE_NOT_FOUND);
     }
     let request = |key| Request::Lease { action: action.clone(), key, idempotency_key: None };
-    context.check_request_access(&request(None))?;
     let (node, deadline) = (&context.shared.node, Instant::now() + REQUEST_TIMEOUT);
     let mut key = context.lease_key.clone();
     loop {
-        let result =
-            node.serve_request(request(key.clone()), deadline, RequestOrigin::default()).await;
+        let result = node.serve_request(request(key.clone()), deadline, context.origin()).await;
         let key_in_id = result.as_ref().err().and_then(missing_lease).and_then(key_in_lease_id);
         if key.is_some() || key_in_id.is_none() || ownership(context).is_none() {
             return result.map_err(status_from_failure);

@@ -9,9 +9,10 @@ use tokio::time::{sleep, timeout};
 
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::{canceled, status_from_failure, unexpected_answer};
+use super::errors::{canceled, status_from_failure, status_from_refusal, unexpected_answer};
 use super::transaction::MEMORY_PER_OPERATION_BYTES;
 use super::{convert, keys};
+use crate::front::access::{Modes, Refusal};
 use crate::node::RequestOrigin;
 use crate::node::watches::WatchRegistration;
 use crate::spawn;
@@ -114,7 +115,8 @@ pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
 /// Waits until the caller has won. The contender is a task of its own, because it outlives the call.
 async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Result<Won, Status> {
     let (context, CampaignRequest { name, lease, value }) = (Arc::clone(&call.context), request);
-    context.check_range_access(&queue_range(&name))?;
+    context.require_range(&queue_range(&name), Modes::BOTH).await?;
+    context.check_one_cluster(&queue_range(&name))?;
     let memory = context.reserve(TASK_BYTES + 4 * name.len() + value.len())?;
     let (sender, receiver) = oneshot::channel();
     spawn::task(async move {
@@ -163,7 +165,7 @@ async fn carry_out(
 ) -> Result<Input, Status> {
     match (step, &watched) {
         (Step::Serve(request), _) => {
-            let origin = RequestOrigin { takes_references: true, ..RequestOrigin::default() };
+            let origin = RequestOrigin { takes_references: true, ..context.origin() };
             // The contender needs no value here, so damage only makes it query again.
             let result = serve(Arc::clone(context), origin, request).await?;
             return Ok(Input::Answered(result.map_err(Into::into)));
@@ -180,10 +182,10 @@ async fn carry_out(
 async fn execute(context: &Arc<Context>, command: Command) -> Served {
     let operation_count = command.compares.len() + command.then.len();
     let _memory = context.reserve(MEMORY_PER_OPERATION_BYTES * operation_count)?;
-    command.key_ranges().iter().try_for_each(|range| context.check_range_access(range))?;
+    command.key_ranges().iter().try_for_each(|range| context.check_one_cluster(range))?;
     // A query runs on the thread that serves it, and visits the whole queue.
     let is_slow = command.only_reads();
-    let serving = serve(Arc::clone(context), RequestOrigin::default(), command.into_request());
+    let serving = serve(Arc::clone(context), context.origin(), command.into_request());
     match context.run_in_background_if(is_slow, serving).await? {
         Ok(answer) => Ok(Ok(answer)),
         Err(Fault::Failure(failure)) => Ok(Err(failure)),
@@ -196,10 +198,14 @@ async fn serve(
     origin: RequestOrigin,
     request: Request,
 ) -> Result<Result<Answer, Fault>, Status> {
-    context.check_request_access(&request)?;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let result = context.shared.node.serve_request(request, deadline, origin).await;
     if let Err(fault) = &result {
+        if let Fault::Failure(it) = fault
+            && let Some(refusal) = Refusal::of(&it.reason)
+        {
+            return Err(status_from_refusal(refusal));
+        }
         Box::pin(super::leases::explain_if_elsewhere(&context, fault)).await?;
     }
     Ok(result)

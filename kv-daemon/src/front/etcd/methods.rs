@@ -1,18 +1,13 @@
 //! The table of all supported methods of etcd's API: their names and paths, who may call them, and
 //! their handlers.
 
-use std::sync::Arc;
-
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::call::Call;
-use super::context::Context;
-use super::{health, keys, leases, locks, maintenance, members, range, transaction, watch};
+use super::{auth, health, keys, leases, locks, maintenance, members, range, transaction, watch};
 use crate::front::access::Role::{self, Admin, Read, Write};
-use kv_client::token::Credentials;
 use kv_proto::status::{Code, Status};
-use kv_proto::{AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
 
 /// The maximum size of a request that may carry values. It is the highest limit that etcd
 /// recommends; etcd's default is 1.5 MiB.
@@ -90,8 +85,37 @@ static METHODS: &[Method] = &[
     unary("Maintenance/Defragment", "maintenance/defragment", Some(Admin), |it| {
         it.serve_unary(maintenance::defragment)
     }),
-    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(authenticate)),
-    unary("Auth/AuthStatus", "auth/status", Some(Read), |it| it.serve_unary(auth_status)),
+    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(auth::authenticate)),
+    unary("Auth/AuthStatus", "auth/status", Some(Read), |it| it.serve_unary(auth::status)),
+    unary("Auth/AuthEnable", "auth/enable", Some(Admin), |it| it.serve_unary(auth::enable)),
+    unary("Auth/AuthDisable", "auth/disable", Some(Admin), |it| it.serve_unary(auth::disable)),
+    unary("Auth/UserAdd", "auth/user/add", Some(Admin), |it| it.serve_unary(auth::add_user)),
+    unary("Auth/UserGet", "auth/user/get", Some(Read), |it| it.serve_unary(auth::get_user)),
+    unary("Auth/UserList", "auth/user/list", Some(Admin), |it| it.serve_unary(auth::list_users)),
+    unary("Auth/UserDelete", "auth/user/delete", Some(Admin), |it| {
+        it.serve_unary(auth::delete_user)
+    }),
+    unary("Auth/UserChangePassword", "auth/user/changepw", Some(Admin), |it| {
+        it.serve_unary(auth::change_password)
+    }),
+    unary("Auth/UserGrantRole", "auth/user/grant", Some(Admin), |it| {
+        it.serve_unary(auth::grant_role)
+    }),
+    unary("Auth/UserRevokeRole", "auth/user/revoke", Some(Admin), |it| {
+        it.serve_unary(auth::revoke_role)
+    }),
+    unary("Auth/RoleAdd", "auth/role/add", Some(Admin), |it| it.serve_unary(auth::add_role)),
+    unary("Auth/RoleGet", "auth/role/get", Some(Read), |it| it.serve_unary(auth::get_role)),
+    unary("Auth/RoleList", "auth/role/list", Some(Admin), |it| it.serve_unary(auth::list_roles)),
+    unary("Auth/RoleDelete", "auth/role/delete", Some(Admin), |it| {
+        it.serve_unary(auth::delete_role)
+    }),
+    unary("Auth/RoleGrantPermission", "auth/role/grant", Some(Admin), |it| {
+        it.serve_unary(auth::grant_permission)
+    }),
+    unary("Auth/RoleRevokePermission", "auth/role/revoke", Some(Admin), |it| {
+        it.serve_unary(auth::revoke_permission)
+    }),
     unary("v3lockpb.Lock/Lock", "lock/lock", Some(Write), |it| locks::lock(it).boxed()),
     unary("v3lockpb.Lock/Unlock", "lock/unlock", Some(Write), |it| it.serve_unary(locks::unlock)),
     unary("v3electionpb.Election/Campaign", "election/campaign", Some(Write), |it| {
@@ -180,26 +204,6 @@ impl Method {
 
 fn unknown_method_error(code: Code) -> Status {
     Status::new(code, "raft-kv does not serve this method; docs/etcd.md lists the supported ones")
-}
-
-/// Handles etcd's login. The client sends its token as the password, and gets the same token back.
-/// No session is created, so the returned token is valid on every node and does not expire.
-async fn authenticate(
-    context: Arc<Context>,
-    request: AuthenticateRequest,
-) -> Result<AuthenticateResponse, Status> {
-    let tokens = context.shared.tokens.as_ref().ok_or(Status::AUTH_NOT_ENABLED)?;
-    let credentials = Credentials { name: Some(request.name), token: request.password };
-    tokens.get().find(&credentials).ok_or(Status::AUTH_FAILED)?;
-    Ok(AuthenticateResponse { header: context.response_header(), token: credentials.token })
-}
-
-async fn auth_status(
-    context: Arc<Context>,
-    _: AuthStatusRequest,
-) -> Result<AuthStatusResponse, Status> {
-    let enabled = context.shared.tokens.is_some();
-    Ok(AuthStatusResponse { header: context.response_header(), enabled })
 }
 
 #[cfg(test)]

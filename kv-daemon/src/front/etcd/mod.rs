@@ -6,12 +6,13 @@
 //! methods          finds the handler of the call
 //! call             receives the requests of the call and sends the responses
 //! context          checks the client's token, and lets a handler use the node and reserve memory
-//! range, keys, transaction, watch, leases, locks, members, maintenance, health    the handlers
+//! range, keys, transaction, watch, leases, locks, members, maintenance, auth, health    the handlers
 //! relay            passes a call on to the leader
 //! convert          converts keys, ranges and records
 //! errors           gives each failure the status code and message that etcd uses for it
 //! ```
 
+pub mod auth;
 mod call;
 mod context;
 mod convert;

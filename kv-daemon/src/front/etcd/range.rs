@@ -13,6 +13,7 @@ use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
 use super::{convert, scatter};
 use crate::connection::allowance::Reservation;
+use crate::front::access::Modes;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
 use kv_proto::encoding::Encoding;
@@ -124,7 +125,8 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
 async fn find(context: Arc<Context>, store: Store, query: Query) -> Result<Found, Status> {
     // The token, the leader and the shard map may have changed while this task waited.
     context.check_token_and_availability()?;
-    context.check_range_access(&query.range)?;
+    context.check_range(&query.range, Modes::READ)?;
+    context.check_one_cluster(&query.range)?;
     let is_served_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
     if routing_key(&query.range).is_some_and(is_served_elsewhere) {
         return Ok(Found::Elsewhere);

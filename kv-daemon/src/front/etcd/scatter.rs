@@ -6,15 +6,15 @@ use std::time::Instant;
 use kv_proto::status::Status;
 use kv_proto::{DeleteRangeResponse, RangeResponse};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Request};
+use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel};
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::query::{Query, SortBy};
 
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
 use super::errors::status_from_failure;
+use crate::front::access::Modes;
 use crate::front::large_values::LargeValues;
-use crate::node::RequestOrigin;
 use crate::node::scatter::Scatter;
 
 pub async fn range(
@@ -31,9 +31,9 @@ pub async fn range(
         ));
     }
     let all = ListQuery { range, shape, reverse, limit: 1, after: None };
-    context.check_request_access(&Request::List { query: all.clone(), revision: None, level })?;
+    context.require_range(&all.range, Modes::READ).await?;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let scatter = Scatter::new(&context.shared.node, deadline, RequestOrigin::default());
+    let scatter = Scatter::new(&context.shared.node, deadline, context.origin());
     let scatter = scatter.await.map_err(status_from_failure)?;
     let (mut listed, mut reservations) = (ListResult::default(), Vec::new());
     let mut is_complete = shape == ListShape::Count;
@@ -70,9 +70,9 @@ pub async fn delete(
     }
     let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
     let request = Command { then, ..Command::default() }.into_request();
-    context.check_request_access(&request)?;
+    context.require_range(&range, Modes::WRITE).await?;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let scatter = Scatter::new(&context.shared.node, deadline, RequestOrigin::default());
+    let scatter = Scatter::new(&context.shared.node, deadline, context.origin());
     let scatter = scatter.await.map_err(status_from_failure)?;
     let (deleted, revision) = scatter.delete(&range, request).await.map_err(status_from_failure)?;
     let header = context.response_header_at(revision);

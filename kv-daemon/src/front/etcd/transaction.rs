@@ -61,7 +61,7 @@ pub async fn txn(
     let task_context = Arc::clone(&context);
     let translation = context.run_in_background_if(is_large, async move {
         let (command, branches) = translate(request, 1)?;
-        command.key_ranges().iter().try_for_each(|range| task_context.check_range_access(range))?;
+        command.key_ranges().iter().try_for_each(|range| task_context.check_one_cluster(range))?;
         Ok::<_, Status>((command.into_request(), branches))
     });
     let (request, branches) = translation.await?;

@@ -17,10 +17,12 @@ use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param, has_only_basic_headers};
 use super::routes::{self, Permission, Route};
 use super::sharding::relay;
+use crate::admin::rights::TOKEN_PREFIX;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
-use crate::front::access::{Access, Role, write_audit_log};
+use crate::front::access::{Denied, Role, Sender};
 use crate::front::cluster_id::{self, Refusal};
+use crate::node::client::Client;
 use crate::sharding::remote::NOT_IN_MAP;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
@@ -64,9 +66,24 @@ async fn handle_request<'a>(
     let received_at = Instant::now();
     let _inflight = api.metrics.begin_request();
     let route_match = routes::find(path);
-    let (mut pretty, mut access) = (false, None);
-    let request = IncomingRequest { route_match, path, query, headers, caller, body, received_at };
-    let result = match dispatch(api, method, request, &mut pretty, &mut access) {
+    let (mut pretty, mut client) = (false, Client::default());
+    let sender =
+        Sender { caller: caller.as_ref(), authorization: headers.get(AUTHORIZATION), headers };
+    let request = IncomingRequest { route_match, path, query, headers, body, received_at };
+    let admitted =
+        match route_match.map(|(route, _)| (route, route.required_permission(method.as_str()))) {
+            Some((route, Permission::Role(role))) => match api.shared.admit_at_once(sender, role) {
+                Some(known) => Ok(known),
+                None => Box::pin(admit(api, (method, route), (sender, role), &mut client)).await,
+            },
+            Some((_, Permission::Node)) if !api.shared.is_peer(sender.caller) => {
+                let (title, detail) = ONLY_FOR_NODES_ERROR;
+                Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail))
+            }
+            _ => Ok(Client::default()),
+        };
+    let admitted = admitted.inspect(|it| client = it.clone());
+    let result = match dispatch(api, method, request, &mut pretty, admitted) {
         Ok(response_future) => {
             response_future.await.and_then(|response| reserve_memory(api, method, response))
         }
@@ -95,15 +112,14 @@ async fn handle_request<'a>(
         }
         response
     });
-    if let (Some((route, _)), Some(caller)) = (route_match, caller)
-        && is_audited(route, method)
-    {
+    if route_match.is_some_and(|(route, _)| is_audited(route, method)) {
         let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
-        write_audit_log(
-            caller,
-            access.as_deref(),
-            format_args!("{method} {path}{separator}{query}: {status}"),
-        );
+        // A token in the place of its id must not get into the log.
+        let path = path.find(TOKEN_PREFIX).map_or(path, |start| &path[..start]);
+        let revision = api.shared.node.revision();
+        client.write_audit_log(format_args!(
+            "{method} {path}{separator}{query}: {status}, revision {revision}"
+        ));
     }
     api.metrics.record(
         route_match.map(|(route, _)| route),
@@ -126,46 +142,27 @@ struct IncomingRequest<'a> {
     path: &'a str,
     query: &'a str,
     headers: &'a HeaderMap,
-    /// Who sent the request. To save time, `connection/accept.rs` leaves this `None` for frequent
-    /// requests that need no access check.
-    caller: Option<Caller>,
     body: Pin<&'a mut BodyStream<'a>>,
     received_at: Instant,
 }
 
 /// Calls the handler of a request, or refuses the request if it has no handler or is not allowed.
-/// `pretty` (whether to indent JSON) and `access` (the rights of the client's token) are
-/// out-parameters, because [`handle_request`] needs them even if the request fails. `access` is set
-/// only if the request needs a token.
+/// `pretty` (whether to indent JSON) is an out-parameter, because [`handle_request`] needs it even if
+/// the request fails.
 fn dispatch<'a>(
     api: &'a Arc<HttpApi>,
     method: &Method,
     request: IncomingRequest<'a>,
     pretty: &mut bool,
-    access: &mut Option<Arc<Access>>,
+    admitted: Result<Client, HttpError>,
 ) -> Result<routes::ResponseFuture<'a>, HttpError> {
-    let IncomingRequest { route_match, path, query, headers, caller, body, received_at } = request;
+    let IncomingRequest { route_match, path, query, headers, body, received_at } = request;
     let (route, path_param) = route_match.ok_or_else(|| Problem::no_route(path))?;
     let can_skip_header_lookups = has_only_basic_headers(headers);
     if !can_skip_header_lookups {
         check_cluster_id(api, headers)?;
     }
-    if let Some(caller) = caller {
-        let required = route.required_permission(method.as_str());
-        if let Some(why) = api.shared.node.token_refusal()
-            && matches!(required, Permission::Role(_))
-            && !caller.has_node_certificate
-            && !["/health", "/metrics"].contains(&route.path)
-        {
-            // Not 401: a client with a good token should try another node.
-            let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
-            let mut problem = Problem::new(status, "no-tokens", title, to_sentence(why));
-            problem.outcome =
-                (!matches!(*method, Method::GET | Method::HEAD)).then_some(Outcome::NotApplied);
-            return Err(problem);
-        }
-        authorize(api, required, caller, headers, access)?;
-    }
+    let client = admitted?;
     // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {
         return Err(Failure::from_reason(Reason::ShuttingDown).into());
@@ -206,7 +203,7 @@ fn dispatch<'a>(
         deadline,
         pretty,
         encoding,
-        access: access.clone(),
+        client,
         body_stream: body,
     };
     if let Some(name) = context.params.take_text("cluster")? {
@@ -251,24 +248,29 @@ fn check_cluster_id(api: &HttpApi, headers: &HeaderMap) -> Result<(), HttpError>
     Err(problem)
 }
 
-/// Refuses the request if the caller lacks the `required` permission. If the request needs a token,
-/// stores the token's rights in `access`, so that the handler can check access to the keys.
-fn authorize(
+/// Decides about a client that could not be let in at once. One that is refused is left in `refused`.
+async fn admit(
     api: &HttpApi,
-    required: Permission,
-    caller: Caller,
-    headers: &HeaderMap,
-    access: &mut Option<Arc<Access>>,
-) -> Result<(), HttpError> {
-    if required == Permission::Node && !caller.may_use_node_routes {
-        let (title, detail) = ONLY_FOR_NODES_ERROR;
-        return Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail));
-    }
-    let Some(tokens) = api.shared.tokens.as_ref().filter(|_| !caller.has_node_certificate) else {
-        return Ok(());
-    };
-    let Permission::Role(role) = required else { return Ok(()) };
-    Ok(access.insert(tokens.get().authenticate(headers.get(AUTHORIZATION))?).check_role(role)?)
+    (method, route): (&Method, &Route),
+    (sender, role): (Sender<'_>, Role),
+    refused: &mut Client,
+) -> Result<Client, HttpError> {
+    let is_about_node = ["/health", "/metrics"].contains(&route.path);
+    api.shared.admit(sender, role, is_about_node).await.map_err(|denied| match denied {
+        Denied::Refused(client, refusal) => {
+            *refused = client;
+            refusal.into()
+        }
+        Denied::Closed(why) => {
+            *refused = sender.client(Default::default());
+            // Not 401: a client with a good token should try another node.
+            let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
+            let mut problem = Problem::new(status, "no-tokens", title, to_sentence(why));
+            problem.outcome =
+                (!matches!(*method, Method::GET | Method::HEAD)).then_some(Outcome::NotApplied);
+            problem
+        }
+    })
 }
 
 /// Whether a request is written to the audit log: it needs the admin role, or deletes a key range.

@@ -14,7 +14,7 @@ use warp::http::header::{ETAG, HeaderName, RANGE, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::connection::body::SMALL_BODY_BYTES;
-use crate::front::access::Role;
+use crate::front::access::Modes;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::json_body::JsonBody;
@@ -29,6 +29,7 @@ use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::internal::{Fault, parse_lease_id};
+use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
 use kv_service::request::{
     Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
@@ -56,7 +57,6 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let (if_match, if_none_match) = (if_match.map(Box::new), if_none_match.map(Box::new));
     let origin = RequestOrigin { takes_references: true, ..context.origin()? };
     let key = context.key()?;
-    context.check_key_access(&key, Role::Read)?;
     match (wait, wait_index) {
         (None, None) => {}
         (Some(wait), Some(wait_index)) => {
@@ -157,7 +157,10 @@ pub fn serve_in_background(
 /// the body is JSON that contains the value.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let key = context.key()?;
-    context.check_key_access(&key, Role::Write)?;
+    // The body of a client that may not write is not read.
+    if context.access()?.is_some_and(|it| it.check_key(&key, Modes::WRITE).is_err()) {
+        context.require_range(KeyRange::of_key(&key), Modes::WRITE).await?;
+    }
     let (with_previous, expiry) = match context.params.is_empty() {
         true => (false, Expiry::Never),
         false => (context.params.take_flag("prev")?, take_expiry(&mut context)?),
@@ -236,7 +239,6 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let with_previous = context.params.take_flag("prev")?;
     let condition = take_write_condition(&mut context)?;
     let request = Request::Delete { key: context.key()?, condition };
-    context.check_access(&request)?;
     if with_previous {
         return Box::pin(write_by_transaction(context, request, true, Expiry::Never)).await;
     }

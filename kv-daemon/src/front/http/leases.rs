@@ -11,7 +11,6 @@ use kv_client::headers::REVISION;
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use kv_service::internal::parse_lease_id;
-use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, Request};
 
 /// The size limit for the body of `POST /leases`.
@@ -70,14 +69,14 @@ async fn respond_with_lease_info(
     context: RequestContext<'_>,
     action: LeaseAction,
 ) -> Result<Response, HttpError> {
-    let (pretty, access) = (context.pretty, context.access.clone());
+    let (pretty, shared, client) = (context.pretty, &context.api.shared, context.client.clone());
     let Answer::Lease(mut info) = run_action(context, action).await? else {
         return Err(internal_error());
     };
-    if let Some(access) = access {
+    if let Some(access) = shared.access_of(&client)? {
         // A lease may have keys of other clients. Hide the keys that this client is not allowed to
         // read.
-        info.keys.retain(|key| access.check_range(&KeyRange::of_key(key)).is_ok());
+        info.keys.retain(|key| access.readable.range_of(key).is_some());
     }
     Ok(reply::json(StatusCode::OK, &LeaseJson::from(info), pretty))
 }
@@ -92,7 +91,6 @@ async fn run_action(
     context.refuse_unknown_params_and_conditions()?;
     let (origin, idempotency_key) = (context.origin()?, context.idempotency_key()?);
     let request = Request::Lease { action, key, idempotency_key };
-    context.check_access(&request)?;
     Ok(context.node.serve_request(request, context.deadline, origin).await?)
 }
 

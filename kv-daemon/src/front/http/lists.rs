@@ -17,6 +17,7 @@ use super::negotiation::accepts;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::connection::body::with_reservation;
+use crate::front::access::Modes;
 use crate::front::large_values::{LargeValues, Pieces};
 use crate::front::shared::{Shared, cancelled, unreadable};
 use crate::node::scatter::Scatter;
@@ -56,7 +57,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let wants_ndjson = accepts(context.headers, "application/x-ndjson", "application/json");
     let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
     context.refuse_unknown_params_and_conditions()?;
-    context.check_range_access(&query.range)?;
+    context.require_range(query.range.clone(), Modes::READ).await?;
     let origin = context.origin()?;
     if wants_all_clusters && revision.is_some() {
         return Err(bad_param(
@@ -110,6 +111,7 @@ async fn list_folder(
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
     let store = context.api.shared.view(context.deadline, level).await?;
+    context.check_range(&query.range, Modes::READ)?;
     let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
     let with_value = query.shape == ListShape::Items;
     let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
@@ -132,6 +134,7 @@ async fn stream_ndjson(
     let permit = Arc::clone(&context.api.ndjson_permits).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
     let store = context.api.shared.view(context.deadline, level).await?;
+    context.check_range(&query.range, Modes::READ)?;
     let (revision, encoding) = (store.revision(), context.encoding);
     let view = context.require_serving()?.store.pins().view(store.without_history(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
@@ -238,7 +241,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
     let request = Command { then, ..Command::default() }.into_request();
     let request = request.with_idempotency_key(context.idempotency_key()?);
-    context.check_access(&request)?;
+    context.require_range(range.clone(), Modes::WRITE).await?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let (deleted, revision) = if wants_all_clusters {
         Scatter::new(node, deadline, origin).await?.delete(&range, request).await?

@@ -21,6 +21,7 @@ mod openapi;
 mod redirect;
 pub mod reply;
 pub mod request;
+mod rights;
 pub mod routes;
 pub mod sharding;
 mod transaction;

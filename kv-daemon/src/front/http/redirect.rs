@@ -9,7 +9,6 @@ use warp::http::{HeaderValue, StatusCode};
 use super::negotiation::prefers;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
-use crate::front::access::Role;
 
 /// Whether the client asks for a redirect. Consumes the query parameter `redirect`.
 pub fn is_requested(context: &mut RequestContext<'_>) -> Result<bool, HttpError> {
@@ -34,7 +33,6 @@ pub fn to_owner(
     query: &str,
 ) -> Result<Option<Response>, HttpError> {
     let key = context.key()?;
-    context.check_key_access(&key, Role::Read)?;
     let raft = context.node.raft().filter(|_| context.node.require_original().is_ok());
     let moved = raft.and_then(|it| it.store.ownership()?.redirect(&key));
     let urls = moved.map(|it| it.urls).unwrap_or_default();

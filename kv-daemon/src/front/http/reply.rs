@@ -11,7 +11,7 @@ use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
 
 use crate::connection::body::BodyError;
-use crate::front::access::Denied;
+use crate::front::access::Refusal as RightsRefusal;
 use crate::node::KvNode;
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
@@ -260,6 +260,9 @@ impl From<Fault> for Box<Problem> {
 
 fn problem_of(reason: Reason) -> Box<Problem> {
     const SECOND: Duration = Duration::from_secs(1);
+    if let Some(refusal) = RightsRefusal::of(&reason) {
+        return refusal.into();
+    }
     match reason {
         Reason::NoLeader => unavailable(
             "no-leader",
@@ -511,17 +514,30 @@ impl From<BodyError> for Box<Problem> {
     }
 }
 
-impl From<Denied> for Box<Problem> {
-    fn from(denied: Denied) -> Box<Problem> {
-        let detail = match denied {
-            Denied::NoToken => "Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN.",
-            Denied::UnknownToken => "The token is not known.",
-            Denied::Forbidden(detail) => {
-                let title = "this token does not allow that";
-                return Problem::new(StatusCode::FORBIDDEN, "denied", title, detail);
+impl From<RightsRefusal> for Box<Problem> {
+    fn from(refusal: RightsRefusal) -> Box<Problem> {
+        use RightsRefusal::*;
+        let (status, kind, title) = match refusal {
+            NoToken | UnknownToken => {
+                (StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed")
+            }
+            Forbidden(_) => (StatusCode::FORBIDDEN, "denied", "this token does not allow that"),
+            Awaited => {
+                return unavailable(
+                    "no-rights",
+                    "this cluster serves no clients yet",
+                    refusal.to_string(),
+                );
+            }
+            Invalid(why) => return Problem::invalid(why),
+            NoUser(_) | NoRole(_) | NoSuchToken | RoleNotGranted | RangeNotGranted => {
+                (StatusCode::NOT_FOUND, "not-in-rights", "the rights have no such entry")
+            }
+            UserExists(_) | RoleExists(_) | NoRoot { .. } | LastRoot | NotPossible(_) => {
+                (StatusCode::CONFLICT, "rights-refused", "the rights do not allow this change")
             }
         };
-        Problem::new(StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed", detail)
+        Problem::new(status, kind, title, refusal.to_string())
     }
 }
 

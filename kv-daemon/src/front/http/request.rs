@@ -22,9 +22,10 @@ use super::metrics::HttpMetrics;
 use super::reply::{self, Problem, Response};
 use crate::admin::Admin;
 use crate::connection::body::{self, Body, BodyStream};
-use crate::front::access::{Access, Role};
+use crate::front::access::{Access, Modes};
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
+use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
@@ -33,7 +34,7 @@ use kv_service::internal::Fault;
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::reference::Records;
-use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, Request};
+use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX};
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -78,8 +79,7 @@ pub struct RequestContext<'a> {
     pub pretty: bool,
     /// How values are written in the JSON of the request and of the response.
     pub encoding: ValueEncoding,
-    /// The client's permissions; `None` if the client is not restricted.
-    pub access: Option<Arc<Access>>,
+    pub client: Client,
     /// The body; read it with [`RequestContext::read_body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
 }
@@ -102,22 +102,24 @@ impl<'a> RequestContext<'a> {
         params::decode_key(self.path_param).map_err(HttpError::from)
     }
 
-    /// Refuses a request that the client is not allowed to send.
-    pub fn check_access(&self, request: &Request) -> Result<(), HttpError> {
-        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_request(request)?))
+    /// Checks the client by this node's copy of the rights, for what is served without a `Request`.
+    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), HttpError> {
+        Ok(self.api.shared.check_range(&self.client, range, modes)?)
     }
 
-    /// Refuses the request unless the client has `required_role` and may use `key`. Unlike
-    /// `check_access`, this can be called before the request body is read.
-    pub fn check_key_access(&self, key: &Bytes, required_role: Role) -> Result<(), HttpError> {
-        let Some(access) = &self.access else { return Ok(()) };
-        access.check_role(required_role)?;
-        Ok(access.check_range(&KeyRange::of_key(key))?)
+    /// Like `check_range`, but catches up before it refuses.
+    pub fn require_range(
+        &self,
+        range: KeyRange,
+        modes: Modes,
+    ) -> BoxFuture<'a, Result<(), HttpError>> {
+        let (shared, client) = (&self.api.shared, self.client.clone());
+        Box::pin(async move { Ok(shared.require_range(&client, &range, modes).await?) })
     }
 
-    /// Refuses the request unless the client may use all keys in `range`.
-    pub fn check_range_access(&self, range: &KeyRange) -> Result<(), HttpError> {
-        self.access.as_ref().map_or(Ok(()), |access| Ok(access.check_range(range)?))
+    /// What the client may do; `None` if that is everything.
+    pub fn access(&self) -> Result<Option<Arc<Access>>, HttpError> {
+        Ok(self.api.shared.access_of(&self.client)?)
     }
 
     /// The parts of the node that exist once the Raft node has started.
@@ -135,9 +137,9 @@ impl<'a> RequestContext<'a> {
     }
 
     /// Begins an administrative call that a follower forwards to the leader.
-    pub fn admin(&self) -> Result<Admin<'a>, HttpError> {
+    pub fn admin(&self) -> Result<Admin<'_>, HttpError> {
         let (token, is_forwarded) = (self.headers.get(AUTHORIZATION), 0 < self.origin()?.hops);
-        Ok(Admin { token, is_forwarded, ..self.local_admin()? })
+        Ok(Admin { token, client: Some(&self.client), is_forwarded, ..self.local_admin()? })
     }
 
     /// Begins an administrative call that this node carries out itself.
@@ -185,7 +187,9 @@ impl<'a> RequestContext<'a> {
         let body = read.await?;
         // Check the token again: a body can take hours to arrive, and the token may have been
         // revoked meanwhile.
-        self.api.shared.check_token_still_valid(self.access.as_deref())?;
+        if self.client.principal().name().is_some() {
+            self.access()?;
+        }
         self.deadline += body.upload_time;
         Ok(body)
     }
@@ -193,8 +197,9 @@ impl<'a> RequestContext<'a> {
     /// How many times the request was forwarded, and the epoch (version) of the client's shard map,
     /// if the client sent one.
     pub fn origin(&self) -> Result<RequestOrigin, HttpError> {
+        let origin = RequestOrigin { client: self.client.clone(), ..RequestOrigin::default() };
         if self.can_skip_header_lookups {
-            return Ok(RequestOrigin::default());
+            return Ok(origin);
         }
         let epoch: Option<u64> = self.parse_number_header(&EPOCH, "Carp-Epoch")?;
         // The client has this address from a shard map, but another cluster may have taken it.
@@ -212,7 +217,7 @@ impl<'a> RequestContext<'a> {
         Ok(RequestOrigin {
             hops: self.parse_number_header(&FORWARDED, "KV-Forwarded")?.unwrap_or(0),
             map_epoch: epoch.map(|epoch| NonZeroU64::new(epoch).unwrap_or(NonZeroU64::MIN)),
-            ..RequestOrigin::default()
+            ..origin
         })
     }
 
@@ -223,10 +228,7 @@ impl<'a> RequestContext<'a> {
             Some(key) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
                 Err(bad_param("`Idempotency-Key` must be 1 to 128 bytes long".to_owned()))
             }
-            key => Ok(key.map(|key| match &self.access {
-                Some(access) => access.scoped_idempotency_key(key),
-                None => Bytes::copy_from_slice(key),
-            })),
+            key => Ok(key.map(|key| self.api.shared.scoped_idempotency_key(&self.client, key))),
         }
     }
 

@@ -15,8 +15,8 @@ use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
 use super::sharding::{change, inter_cluster, moves, show};
 use super::{
-    admin, backup, digest, events, keys, leases, lists, members, openapi, transaction, ui, upgrade,
-    watch,
+    admin, backup, digest, events, keys, leases, lists, members, openapi, rights, transaction, ui,
+    upgrade, watch,
 };
 use crate::front::access::Role;
 use crate::observe::status;
@@ -344,6 +344,73 @@ pub static ROUTES: &[Route] = &[
     )
     .accesses_keys()
     .allowed_users(AllowedUsers::Nodes),
+    Route::new(
+        "/auth",
+        "whether rights are on, and what the caller may do",
+        &[(api::GET_AUTH, |it| Box::pin(rights::status(it)))],
+    ),
+    Route::new(
+        "/auth/enable",
+        "turns rights on, and makes a token for root",
+        &[(api::ENABLE_AUTH, |it| Box::pin(rights::enable(it)))],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/disable",
+        "turns rights off",
+        &[(api::DISABLE_AUTH, |it| Box::pin(rights::disable(it)))],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/users",
+        "the users; POST adds one",
+        &[
+            (api::LIST_USERS, |it| Box::pin(rights::list_users(it))),
+            (api::ADD_USER, |it| Box::pin(rights::add_user(it))),
+        ],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/users/{name}",
+        "one user; PATCH changes its roles or its password",
+        &[
+            (api::GET_USER, |it| Box::pin(rights::show_user(it))),
+            (api::UPDATE_USER, |it| Box::pin(rights::update_user(it))),
+            (api::DELETE_USER, |it| Box::pin(rights::delete_user(it))),
+        ],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/tokens",
+        "makes a token for a user",
+        &[(api::ADD_TOKEN, |it| Box::pin(rights::add_token(it)))],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/tokens/{id}",
+        "revokes a token",
+        &[(api::REVOKE_TOKEN, |it| Box::pin(rights::revoke_token(it)))],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/roles",
+        "the roles; POST adds one",
+        &[
+            (api::LIST_ROLES, |it| Box::pin(rights::list_roles(it))),
+            (api::ADD_ROLE, |it| Box::pin(rights::add_role(it))),
+        ],
+    )
+    .allowed_users(AllowedUsers::Admins),
+    Route::new(
+        "/auth/roles/{name}",
+        "one role; PATCH grants or revokes keys",
+        &[
+            (api::GET_ROLE, |it| Box::pin(rights::show_role(it))),
+            (api::UPDATE_ROLE, |it| Box::pin(rights::update_role(it))),
+            (api::DELETE_ROLE, |it| Box::pin(rights::delete_role(it))),
+        ],
+    )
+    .allowed_users(AllowedUsers::Admins),
     Route::new(
         "/openapi.json",
         "this API in OpenAPI format",

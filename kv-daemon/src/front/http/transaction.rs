@@ -10,7 +10,6 @@ use warp::http::{HeaderValue, StatusCode};
 use super::json_body::{JsonBody, form_of};
 use super::reply::{Problem, Response};
 use super::request::{HttpError, RequestContext, internal_error};
-use crate::front::access::Access;
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
@@ -34,7 +33,7 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     let body_bytes_max = 2 * (context.node.value_bytes_max + TRANSACTION_BYTES_MAX as u64);
     let body = context.read_body(body_bytes_max).await?;
     let (shared, json) = (Arc::clone(&context.api.shared), body.bytes.clone());
-    let caller = (context.access.clone(), idempotency_key, origin);
+    let caller = (idempotency_key, origin);
     let response_future =
         parse_and_execute(shared, json, caller, context.deadline, context.encoding, context.pretty);
     if body.bytes.len() <= SMALL_BODY_BYTES_MAX {
@@ -43,12 +42,11 @@ pub async fn execute(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     context.api.shared.run_in_background(response_future).await
 }
 
-/// Parses the JSON body, checks that the caller is allowed to use its keys, and runs the
-/// transaction.
+/// Parses the JSON body, and runs the transaction.
 async fn parse_and_execute(
     shared: Arc<Shared>,
     json: Bytes,
-    (access, idempotency_key, origin): (Option<Arc<Access>>, Option<Bytes>, RequestOrigin),
+    (idempotency_key, origin): (Option<Bytes>, RequestOrigin),
     deadline: Instant,
     encoding: ValueEncoding,
     is_pretty: bool,
@@ -56,9 +54,6 @@ async fn parse_and_execute(
     let command = parse_with_encoding(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
     let request = command.into_request().with_idempotency_key(idempotency_key);
-    if let Some(access) = access {
-        access.check_request(&request)?;
-    }
     let (is_write, origin) =
         (request.is_write(), RequestOrigin { takes_references: true, ..origin });
     let answer = shared.node.serve_request(request.clone(), deadline, origin).await?;

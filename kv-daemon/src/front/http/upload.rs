@@ -16,8 +16,10 @@ use warp::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use super::keys::serve_in_background;
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::connection::body::{Body, BodyError, declared_length, read_part};
+use crate::front::access::Modes;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
+use kv_service::key_range::KeyRange;
 
 /// One part is staged while the next one arrives.
 const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
@@ -95,14 +97,18 @@ impl Parts {
         let length = if self.received_bytes.is_multiple_of(PART_BYTES) { PART_BYTES } else { 0 };
         // One byte beyond the limit is enough to refuse the value.
         let length = length.min(node.value_bytes_max as usize + 1 - self.received_bytes);
+        let (shared, client, range) =
+            (&context.api.shared, &context.client, KeyRange::of_key(&context.key()?));
         let stream = context.body_stream.as_mut();
-        let part =
-            read_part(stream, &mut self.surplus, length, limits.body_timeout, body_budget).await?;
+        let part = tokio::select! {
+            part = read_part(stream, &mut self.surplus, length, limits.body_timeout, body_budget) => part?,
+            refusal = shared.revocation(client, &range, Modes::WRITE) => return Err(refusal.into()),
+        };
         self.received_bytes += part.bytes.len();
         if node.value_bytes_max < self.received_bytes as u64 {
             return Err(BodyError::TooLarge { bytes_max: node.value_bytes_max }.into());
         }
-        context.api.shared.check_token_still_valid(context.access.as_deref())?;
+        context.check_range(&range, Modes::WRITE)?;
         Ok(part)
     }
 }

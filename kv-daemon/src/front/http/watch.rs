@@ -22,7 +22,8 @@ use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
 use crate::connection::browsers::unbuffered;
-use crate::front::access::Access;
+use crate::front::access::Modes;
+use crate::node::client::Client;
 use crate::node::watches::{WatchDriver, WatchRegistration};
 use crate::node::{KvNode, RunningRaft};
 use kv_client::headers::{REVISION, position_after_event};
@@ -61,7 +62,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         Some(_) => return Err(bad_param("give `key` or a range, not both".to_owned())),
         None => range,
     };
-    context.check_range_access(&range)?;
+    context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
     if raft.handle.status().is_restoring {
         return Err(Failure::from_reason(Reason::Restoring).into());
@@ -108,7 +109,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let first_progress = unsent.is_empty().then(|| progress_event(watch));
     let events = EventStream {
         api: Arc::clone(context.api),
-        access: context.access.clone(),
+        client: context.client.clone(),
         driver,
         unsent: unsent.into_iter(),
         with_previous,
@@ -137,12 +138,13 @@ pub async fn wait_for_change(
         return Err(bad_param("`wait` must be at most 10m".to_owned()));
     }
     let (range, started_at) = (KeyRange::of_key(key), Instant::now());
+    context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
     // `store.get` fails if this cluster does not serve the key.
     if raft.store.get(key).is_err() {
         return Err(moved_error(context.node, raft, &range));
     }
-    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range);
+    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range.clone());
     let (record, current_revision) = raft.store.get(key).unwrap_or_default();
     let after_revision = match record {
         Some(record) if known_revision < record.mod_revision => return Ok(()),
@@ -154,8 +156,11 @@ pub async fn wait_for_change(
     let start = EventId { revision: after_revision.saturating_add(1), number: 0 };
     let mut driver = WatchDriver::new(raft, registration, start, WatchOptions::default());
     // A read error (the position has been compacted, or the key has moved) also ends the wait.
-    let _ = driver.next(raft, started_at + wait).await;
-    context.api.shared.check_token_still_valid(context.access.as_deref())?;
+    tokio::select! {
+        _ = driver.next(raft, started_at + wait) => {}
+        refusal = context.api.shared.revocation(&context.client, &range, Modes::READ) => return Err(refusal.into()),
+    }
+    context.access()?;
     context.deadline += started_at.elapsed();
     Ok(())
 }
@@ -176,7 +181,7 @@ fn moved_error(node: &KvNode, raft: &RunningRaft, range: &KeyRange) -> Box<Probl
 /// The state of one watch's event stream.
 struct EventStream {
     api: Arc<HttpApi>,
-    access: Option<Arc<Access>>,
+    client: Client,
     driver: WatchDriver,
     /// Events that were read and not sent yet.
     unsent: std::vec::IntoIter<Event>,
@@ -226,7 +231,10 @@ impl EventStream {
     }
 
     fn has_valid_token(&self) -> bool {
-        self.api.shared.check_token_still_valid(self.access.as_deref()).is_ok()
+        self.api
+            .shared
+            .check_range(&self.client, self.driver.subscription.watch().range(), Modes::READ)
+            .is_ok()
     }
 
     /// Converts a change to a server-sent event. `Busy` if there is no memory for it now.

@@ -6,13 +6,18 @@ use std::fs::File;
 use std::path::Path;
 
 use bytes::Bytes;
-use kv_proto::snapshot::{Contents, Place, Snapshot, is_snapshot};
+use kv_proto::snapshot::{Accounts, Contents, Place, Snapshot, is_snapshot};
+use kv_service::internal::rights::{
+    Change, RIGHTS_LEVEL, ROOT, Rights, import_rights, is_valid_name,
+};
 use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
 use kv_service::store::imported::{StoreBuilder, is_valid_key};
 use kv_service::store::shared::SharedStore;
 
 use crate::config::Config;
 use crate::config::added::AddedFlags;
+use crate::front::etcd::auth::{modes_of, range_of};
+use crate::node::rights::random_secret;
 
 /// How many keys or users a message names.
 const NAMES_MAX: usize = 20;
@@ -21,6 +26,8 @@ const NAME_BYTES_MAX: usize = 60;
 pub struct EtcdSnapshot {
     file: Snapshot<File>,
     contents: Contents,
+    /// `None` if there are none, or the level cannot hold them.
+    rights: Option<Rights>,
     /// What does not come along as it is.
     pub remarks: Vec<String>,
 }
@@ -38,25 +45,41 @@ impl EtcdSnapshot {
         let long_keys = contents.keys.keys().filter(|key| !is_valid_key(key));
         let long_keys =
             list(&format!("keys of more than {KEY_BYTES_MAX} bytes are left out"), long_keys);
-        let login = (contents.is_auth_enabled && config.security.token_file.is_none()).then(|| {
-            "etcd asked its clients to log in, but this node has no --auth-file".to_owned()
+        let is_level_low = flags.max_level.is_some_and(|it| it < RIGHTS_LEVEL);
+        let (rights, left_out) = match is_level_low {
+            true => (None, [&contents.users[..], &contents.roles].concat()),
+            false => translate_rights(file.accounts(), contents.is_auth_enabled)?,
+        };
+        let login = (contents.is_auth_enabled && is_level_low && config.security.token_file.is_none()).then(|| {
+            "etcd asked its clients to log in, but this node has no --auth-file, and --max-level leaves no room for users".to_owned()
         });
-        let needs_consent = long_keys.is_some() || login.is_some();
-        let remarks =
-            Vec::from_iter(long_keys.into_iter().chain(login).chain(remarks_on(&contents)));
+        let needs_consent =
+            long_keys.is_some() || login.is_some() || !is_level_low && !left_out.is_empty();
+        let left_out = list("users and roles are left out", left_out.iter());
+        let remarks = Vec::from_iter(
+            long_keys.into_iter().chain(login).chain(left_out).chain(remarks_on(&contents)),
+        );
         if needs_consent && !flags.restore_partial {
             let remarks = remarks.join("; ");
             return Err(format!(
                 "{remarks}. Nothing was restored: to accept this, add --restore-partial"
             ));
         }
-        Ok(Some(EtcdSnapshot { file, contents, remarks }))
+        Ok(Some(EtcdSnapshot { file, contents, rights, remarks }))
     }
 
     pub fn summary(&self) -> String {
         let Contents { keys, leases, revision, .. } = &self.contents;
         let key_count = keys.keys().filter(|key| is_valid_key(key)).count();
-        format!("{key_count} keys and {} leases of etcd, at revision {revision}", leases.len())
+        let rights = self.rights.as_ref().map_or(String::new(), |it| {
+            let (users, roles) = (it.users().len(), it.role_names().count());
+            let state = if it.is_enabled() { "on" } else { "off" };
+            format!(", with {users} users and {roles} roles (rights are {state})")
+        });
+        format!(
+            "{key_count} keys and {} leases of etcd, at revision {revision}{rights}",
+            leases.len()
+        )
     }
 
     /// `after_key` can write the values to files.
@@ -89,20 +112,67 @@ impl EtcdSnapshot {
             after_key()?;
         }
         builder.finish();
+        if let Some(rights) = self.rights {
+            import_rights(&mut store.clone(), rights);
+        }
         Ok(())
     }
 }
 
-fn remarks_on(
-    Contents { keys, leases, users, roles, .. }: &Contents,
-) -> impl Iterator<Item = String> {
+/// Also returns the names that cannot be taken. Leaving something out never allows more.
+fn translate_rights(
+    accounts: &Accounts,
+    is_enabled: bool,
+) -> Result<(Option<Rights>, Vec<Bytes>), String> {
+    let (mut changes, mut left_out) = (Vec::new(), Vec::new());
+    let mut take = |name: &Bytes| {
+        let text = str::from_utf8(name).ok().filter(|it| is_valid_name(it));
+        left_out.extend(text.is_none().then(|| name.clone()));
+        text.map(str::to_owned)
+    };
+    let mut known_roles = BTreeSet::from([ROOT.to_owned()]);
+    for it in &accounts.roles {
+        let Some(role) = take(&it.name) else { continue };
+        changes.push(Change::AddRole(role.clone()));
+        for it in &it.permissions {
+            let range = range_of(&it.key, &it.range_end)
+                .filter(|it| it.start.len().max(it.end.len()) <= KEY_BYTES_MAX + 1);
+            let grant = |(range, modes)| Change::Grant {
+                role: role.clone(),
+                range,
+                modes,
+                replaces: false,
+            };
+            changes.extend(range.zip(modes_of(it.perm_type)).map(grant));
+        }
+        known_roles.insert(role);
+    }
+    for it in &accounts.users {
+        let Some(user) = take(&it.name) else { continue };
+        let has_password = !it.password.is_empty() && !it.options.is_some_and(|it| it.no_password);
+        let hash = has_password.then(|| String::from_utf8_lossy(&it.password).into_owned());
+        changes.extend([
+            Change::AddUser(user.clone()),
+            Change::SetPassword { user: user.clone(), hash },
+        ]);
+        let roles = it.roles.iter().filter_map(|role| known_roles.get(str::from_utf8(role).ok()?));
+        changes
+            .extend(roles.map(|role| Change::GrantRole { user: user.clone(), role: role.clone() }));
+    }
+    changes.extend(is_enabled.then(|| Change::Enable(random_secret())));
+    let rights = (!changes.is_empty()).then(|| Rights::default().after(changes)).transpose();
+    Ok((
+        rights.map_err(|why| format!("the users and roles of etcd cannot be taken. {why}"))?,
+        left_out,
+    ))
+}
+
+fn remarks_on(Contents { keys, leases, .. }: &Contents) -> impl Iterator<Item = String> {
     let known_leases = BTreeSet::from_iter(leases.iter().map(|it| it.id).chain([0]));
     let orphans = keys.iter().filter(|(_, it)| !known_leases.contains(&it.lease)).map(|it| it.0);
     let long_leases = leases.iter().filter(|it| *TTL_MS_RANGE.end() < milliseconds(it.ttl));
     let long_leases = Vec::from_iter(long_leases.map(|it| Bytes::from(format!("{:x}", it.id))));
     let remarks = [
-        list("users need tokens instead, from kv token new", users.iter()),
-        list("roles are left out", roles.iter()),
         list("keys whose lease is missing never expire", orphans),
         list("leases are shortened to 10 years", long_leases.iter()),
     ];

@@ -82,6 +82,7 @@ impl Layout {
         match entry {
             Entry::File(FileCommand::Stage { chunks, .. }) => return chunks,
             Entry::File(FileCommand::Finish(finish)) => return self.chunks_in(&finish.command),
+            Entry::Guarded(_, command) => return self.chunks_in(&command),
             Entry::Command(LogCommand::Move(command)) => {
                 if let MoveCommand::ImportPiece(_, piece) = *command {
                     with_values_taken(&piece, add);
@@ -95,7 +96,8 @@ impl Layout {
             | Entry::Raise { .. }
             | Entry::Control(_)
             | Entry::Reservation(_)
-            | Entry::Compare(_) => {}
+            | Entry::Compare(_)
+            | Entry::Rights(_) => {}
         }
         chunks
     }
@@ -105,6 +107,11 @@ impl FileCommand {
     /// Whether an encoded command is of this kind.
     pub fn is_kind_of(command: &[u8]) -> bool {
         command.first() == Some(&FILES_TAG)
+    }
+
+    /// Whether an encoded command is a `Stage` or an `Abandon`.
+    pub(crate) fn is_staging(command: &[u8]) -> bool {
+        matches!(command, [FILES_TAG, 3 | 4, ..])
     }
 
     /// Encodes the command for the log.

@@ -302,8 +302,17 @@ impl SnapshotDecoder {
                 self.expect_field(Field::Reservations, (&*field).get_u32_le() as usize);
             }
             Field::Reservations => {
-                self.store.reservations = codec::decode(&field)
-                    .map_err(|why| malformed(format_args!("invalid reservations: {why}")))?;
+                let invalid =
+                    |why| malformed(format_args!("invalid reservations or rights: {why}"));
+                let rest;
+                (self.store.reservations, rest) = codec::decode_start(&field).map_err(invalid)?;
+                match rest {
+                    [] => {}
+                    _ if self.store.knows_rights() => {
+                        self.store.rights = codec::decode(rest).map_err(invalid)?
+                    }
+                    _ => return Err(invalid(format!("{} bytes after the end", rest.len()))),
+                }
                 match level::STORE_ID_LEVEL <= self.store.level {
                     true => self.expect_field(Field::StoreId, 8),
                     false => self.expect_field(Field::Header, HEADER_BYTES),

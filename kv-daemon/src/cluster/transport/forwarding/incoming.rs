@@ -83,14 +83,15 @@ impl Shared {
     ) {
         let _close_guard = CloseOnDrop(answers.clone());
         let request_permits = Arc::new(Semaphore::new(REQUESTS_IN_PROGRESS_MAX));
-        let mut stopping = self.stopping.subscribe();
+        let mut closing = std::pin::pin!(self.closing());
         let mut buffer = BytesMut::new();
         let is_closed_by_peer = 'reading: loop {
             let has_partial_request = !buffer.is_empty();
             let chunk = tokio::select! {
+                biased;
+                () = &mut closing => break false,
                 chunk = body.next() => chunk,
                 () = sleep(MID_REQUEST_PAUSE_MAX), if has_partial_request => break false,
-                _ = stopping.wait_for(|stop| *stop) => break false,
             };
             match chunk {
                 Some(Ok(chunk)) => buffer.extend_from_slice(&chunk),

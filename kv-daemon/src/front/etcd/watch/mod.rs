@@ -15,6 +15,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::watcher::{SendProgress, Watcher};
 use super::call::Call;
 use super::errors::canceled;
+use crate::front::access::Modes;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_request::RequestUnion;
 use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -95,23 +96,23 @@ impl WatchStream<'_> {
             created: true,
             ..Default::default()
         };
-        match self
-            .choose_id(request.watch_id)
-            .and_then(|id| Watcher::open(&context, id, request, revision))
-        {
+        let id = self.choose_id(request.watch_id);
+        let open =
+            || id.clone().and_then(|id| Watcher::open(&context, id, request.clone(), revision));
+        let mut opened = open();
+        if opened.as_ref().is_err_and(|it| *it == Status::PERMISSION_DENIED) {
+            context.shared.node.catch_up(false).await;
+            opened = open();
+        }
+        match opened {
             Ok((watcher, wake_ups)) => {
                 response.watch_id = watcher.id;
                 self.watchers.insert(watcher.id, watcher);
                 self.wake_ups.push(wake_ups);
             }
-            Err(Status { code, message }) => {
+            Err(status) => {
                 (response.watch_id, response.canceled) = (NO_WATCH, true);
-                // Use the text that etcd's Go code produces for a gRPC error, because clients check
-                // for that exact text.
-                response.cancel_reason = match code {
-                    Code::Unknown => message.into_owned(),
-                    _ => format!("rpc error: code = {code:?} desc = {message}"),
-                };
+                response.cancel_reason = cancel_reason(status);
             }
         }
         self.call.send(response).await
@@ -154,7 +155,14 @@ impl WatchStream<'_> {
     async fn send_next_events(&mut self, id: i64, last_revision: u64) -> Result<bool, Status> {
         self.call.context.check_token_and_availability()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
-        match watcher.send_next(&mut self.call, last_revision).await? {
+        let progress = match watcher.check_access(&self.call.context) {
+            Ok(()) => watcher.send_next(&mut self.call, last_revision).await?,
+            Err(it) => SendProgress::Ended(WatchResponse {
+                cancel_reason: cancel_reason(it),
+                ..Default::default()
+            }),
+        };
+        match progress {
             SendProgress::Open { has_more } => Ok(has_more),
             SendProgress::Ended(cancel_response) => {
                 self.cancel(id, cancel_response).await.map(|()| false)
@@ -195,8 +203,13 @@ impl WatchStream<'_> {
         self.call.context.check_token_and_availability()?;
         let Some(raft) = self.call.context.shared.node.raft() else { return Ok(()) };
         let (now, mut due_ids) = (raft.handle.now(), Vec::new());
+        let access = self.call.context.access()?;
         for watcher in self.watchers.values_mut() {
-            if watcher.driver.subscription.is_progress_due(now) {
+            // A watch that has lost its right ends instead of its report.
+            let range = watcher.driver.subscription.watch().range();
+            let is_denied =
+                access.as_ref().is_some_and(|it| it.check_range(range, Modes::READ).is_err());
+            if is_denied || watcher.driver.subscription.is_progress_due(now) {
                 watcher.driver.subscription.on_sent(now);
                 due_ids.push(watcher.id);
             }
@@ -205,5 +218,13 @@ impl WatchStream<'_> {
             self.report_progress(id, vec![id]).await?;
         }
         Ok(())
+    }
+}
+
+/// The text that etcd's Go code produces for a gRPC error. Clients check for that exact text.
+fn cancel_reason(Status { code, message }: Status) -> String {
+    match code {
+        Code::Unknown => message.into_owned(),
+        _ => format!("rpc error: code = {code:?} desc = {message}"),
     }
 }

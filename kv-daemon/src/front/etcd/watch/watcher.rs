@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, BoxStream};
 
 use crate::connection::allowance::Reservation;
+use crate::front::access::Modes;
 use crate::front::etcd::call::Call;
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
@@ -50,6 +51,11 @@ pub enum SendProgress {
 }
 
 impl Watcher {
+    /// Whether the client may still read the keys.
+    pub fn check_access(&self, context: &Context) -> Result<(), Status> {
+        context.check_range(self.driver.subscription.watch().range(), Modes::READ)
+    }
+
     /// Begins a watch. `store_revision` is the store's current revision. Also returns a stream that
     /// yields `id` whenever the watch may have new events.
     pub fn open(
@@ -68,7 +74,8 @@ impl Watcher {
         if !range.ends_after(&range.start) {
             return Err(Status::new(Code::Unknown, "mvcc: watcher range is empty"));
         }
-        context.check_range_access(&range)?;
+        context.check_range(&range, Modes::READ)?;
+        context.check_one_cluster(&range)?;
         let raft = context.require_serving()?;
         if let Some(moved) = raft.store.ownership().and_then(|it| it.redirect(routing_key(&range)?))
         {

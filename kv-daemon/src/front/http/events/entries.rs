@@ -5,9 +5,10 @@ use bytes::Bytes;
 use raft_core::types::{self, Payload};
 use serde_json::{Map, Value};
 
-use crate::front::access::Access;
+use crate::front::access::{Access, Modes};
 use kv_client::json::insert_bytes;
 use kv_service::internal::Entry;
+use kv_service::internal::rights::Principal;
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::files::FileCommand;
@@ -46,7 +47,10 @@ fn visible_kind_and_key(
     bytes: &Bytes,
     access: Option<&Access>,
 ) -> Option<(&'static str, Option<Bytes>)> {
-    let prefix_limited_access = access.filter(|access| access.has_prefixes());
+    let prefix_limited_access = access.filter(|access| !access.readable.is_everything());
+    if let Some(guarded) = Principal::unguard(bytes) {
+        return visible_kind_and_key(&guarded.ok()?.1, access);
+    }
     let is_large = DECODED_BYTES_MAX < bytes.len();
     // The last entry of an upload may be large, although its command is not.
     let entry = (!is_large || FileCommand::is_kind_of(bytes)).then(|| Entry::decode(bytes));
@@ -62,14 +66,19 @@ fn visible_kind_and_key(
             | Entry::Control(_)
             | Entry::File(_)
             | Entry::Reservation(_)
-            | Entry::Compare(_),
+            | Entry::Compare(_)
+            | Entry::Rights(_)
+            | Entry::Guarded(..),
         )
         | None => None,
     };
     let kind = match command {
         Some(LogCommand::Transaction(command, _)) => {
             let can_read_all_keys = |access: &Access| {
-                command.key_ranges().iter().all(|range| access.check_range(range).is_ok())
+                command
+                    .key_ranges()
+                    .iter()
+                    .all(|range| access.check_range(range, Modes::READ).is_ok())
             };
             return prefix_limited_access
                 .is_none_or(can_read_all_keys)

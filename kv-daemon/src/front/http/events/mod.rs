@@ -20,11 +20,13 @@ use warp::{Reply, sse};
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
 use crate::connection::browsers::unbuffered;
-use crate::front::access::{Access, Role};
+use crate::front::access::Role;
+use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::observe::leader_status::LeaderStatusCache;
 use crate::observe::status;
 use crate::spawn;
+use kv_service::internal::rights::awaits_rights;
 use kv_service::request::{Failure, Reason};
 
 /// How many streams may be open on one node. Each stream has at most one request in the Raft node's
@@ -60,12 +62,12 @@ pub async fn stream_events(mut context: RequestContext<'_>) -> Result<Response, 
     context.refuse_unknown_params_and_conditions()?;
     context.require_serving()?;
     let permits = Arc::clone(&context.api.event_streams.permits);
-    let is_admin = context.access.as_ref().is_none_or(|it| it.check_role(Role::Admin).is_ok());
+    let is_admin = context.access()?.is_none_or(|it| it.check_role(Role::Admin).is_ok());
     let may_open = is_admin || STREAMS_RESERVED_FOR_ADMINS < permits.available_permits();
     let permit = permits.try_acquire_owned().ok().filter(|_| may_open);
     let sampler = Sampler {
         api: Arc::clone(context.api),
-        access: context.access.clone(),
+        client: context.client.clone(),
         permit: Arc::new(permit.ok_or(Failure::from_reason(Reason::Busy))?),
         last_sent_role_change_number: 0,
         sent_positions: Vec::new(),
@@ -82,7 +84,7 @@ pub async fn stream_events(mut context: RequestContext<'_>) -> Result<Response, 
 /// The state of one stream.
 struct Sampler {
     api: Arc<HttpApi>,
-    access: Option<Arc<Access>>,
+    client: Client,
     permit: Arc<OwnedSemaphorePermit>,
     /// The sequence number of the last role change that was sent.
     last_sent_role_change_number: u64,
@@ -106,7 +108,7 @@ impl Sampler {
         }
         let api = Arc::clone(&self.api);
         let node = &*api.shared.node;
-        api.shared.check_token_still_valid(self.access.as_deref()).ok()?;
+        api.shared.access_of(&self.client).ok()?;
         let raft = node.require_serving().ok().filter(|_| !node.is_stopping())?;
 
         let core = &raft.handle.status().core;
@@ -155,14 +157,18 @@ impl Sampler {
         let (request, permit) =
             (raft.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
         let (newest, _) = spawn::task(async move { (request.await, permit) }).await.ok()?;
-        let newest = newest?;
+        let (newest, node) = (newest?, &self.api.shared.node);
+        if awaits_rights(&raft.store, node.has_certificates()) {
+            return None;
+        }
+        let access = self.api.shared.access_of(&self.client).ok()?;
         // An event with an empty list tells the client that a snapshot has replaced the entries
         // sent earlier.
         let was_log_emptied = newest.is_empty() && !self.sent_positions.is_empty();
         let unsent_entries =
             newest.iter().filter(|entry| !self.sent_positions.contains(&entry.position));
         let descriptions: Vec<Value> =
-            unsent_entries.map(|it| entries::describe(it, self.access.as_deref())).collect();
+            unsent_entries.map(|it| entries::describe(it, access.as_deref())).collect();
         self.sent_positions = newest.iter().map(|entry| entry.position).collect();
         (was_log_emptied || !descriptions.is_empty())
             .then(|| sse_event("entries", &descriptions.into()))

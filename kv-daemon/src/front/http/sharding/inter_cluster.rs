@@ -16,6 +16,7 @@ use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
+use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
@@ -25,6 +26,7 @@ use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::internal::Fault;
+use kv_service::internal::rights::{Principal, Refusal};
 use kv_service::internal::sharding::{Sender, Verdict};
 use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
@@ -39,7 +41,6 @@ const REQUEST_OVERHEAD_BYTES_MAX: u64 = TRANSACTION_BYTES_MAX as u64 + (1 << 20)
 /// Answers a request of another cluster.
 pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let origin = RequestOrigin { map_epoch: None, ..context.origin()? };
     let time_left_ms =
         context.headers.get(&TIME_LEFT).and_then(|left| left.to_str().ok()?.parse().ok());
     let time_left = Duration::from_millis(
@@ -54,6 +55,13 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let request = remove_checksum(body.bytes.clone());
     let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
     let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
+    let (user, request) = Principal::open(request);
+    let origin =
+        RequestOrigin { client: Client::new(user, None), map_epoch: None, ..context.origin()? };
+    // Rights may have been turned on while the body arrived.
+    if !context.node.has_certificates() && context.node.has_rights_on() {
+        return Err(Refusal::needs_certificates().into());
+    }
     if request.is_part_of_upload() {
         return Err(invalid_body("uploads stay within a cluster".to_owned()));
     }

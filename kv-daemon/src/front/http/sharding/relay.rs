@@ -35,6 +35,7 @@ pub fn to_cluster<'a>(
         return Err(bad_param(format!("the shard map has no cluster `{name}`; see kv carp show")));
     };
     request.headers = copy(context.headers, &[&AUTHORIZATION, &BACKUP_SET]);
+    context.client.add_header(&mut request.headers);
     // A token that has arrived encrypted never goes on in the clear.
     let tls = &context.node.tls;
     if request.headers.contains_key(AUTHORIZATION)

@@ -18,6 +18,7 @@ use kv_client::headers::CLUSTER;
 use kv_client::json::map_reports::{
     ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
 };
+use kv_service::internal::rights::Principal;
 use kv_service::request::Failure;
 use kv_service::store::SlotLoad;
 
@@ -142,6 +143,10 @@ pub async fn get_slot(mut context: RequestContext<'_>) -> Result<Response, HttpE
 pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let top_count = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
     context.refuse_unknown_params_and_conditions()?;
+    // The size of a slot would tell that of another team's tag.
+    let is_user = matches!(context.client.principal(), Principal::User(_));
+    let is_limited = context.access()?.is_some_and(|it| is_user && !it.readable.is_everything());
+    let top_count = if is_limited { 0 } else { top_count };
     let ownership = require_shard_map(&context)?;
     let view = context.require_serving()?.whole_view().map_err(Failure::from_reason)?;
     let (keys, bytes) = (view.key_count(), view.bytes());

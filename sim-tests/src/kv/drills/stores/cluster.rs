@@ -128,6 +128,7 @@ impl Cluster {
                 is_out_of_memory: false,
                 is_raising_level: false,
                 comes_from_ac9c422: false,
+                has_certificates: false,
                 awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
             };
             input = match admission.step(&mut call, world.now(), &view, input) {

@@ -1,0 +1,102 @@
+//! Where a call is checked against the rights.
+//!
+//! - A token of the file is checked by the node that has the file, before anything is sent.
+//! - A read is checked by the node that reads, after its barrier. So a stale read goes by that node's copy.
+//! - A write is checked when it is applied. The leader checks it before, to keep it out of the log, but may
+//!   not have applied a grant yet. So it refuses only after a barrier.
+
+use std::borrow::Cow;
+use std::mem;
+
+use raft_core::types::Time;
+
+use super::admission::Admission;
+use super::{Call, RETRY_PAUSE, Stage, Step};
+use crate::request::{Outcome, Request};
+use crate::rights::{Principal, Refusal, RightsCommand};
+use crate::store::Store;
+use crate::store::shared::SharedStore;
+
+/// Sets who has sent the request of a new call.
+pub fn with_user(call: Call, user: Principal) -> Call {
+    Call { user, ..call }
+}
+
+/// What to send for [`Step::Forward`] and [`Step::ForwardToCluster`].
+pub fn request_to_forward<'a>(call: &'a Call, store: &SharedStore) -> Cow<'a, Request> {
+    call.user.enclose(&call.request, store)
+}
+
+/// What to send for the probe of a call, which reads no key of its client.
+pub fn probe_to_forward<'a>(
+    call: &Call,
+    probe: &'a Request,
+    store: &SharedStore,
+) -> Cow<'a, Request> {
+    match call.user {
+        Principal::Anonymous => Cow::Borrowed(probe),
+        _ => Principal::Trusted.enclose(probe, store),
+    }
+}
+
+impl Admission<'_> {
+    /// What a node refuses at once.
+    pub(super) fn check_new_call(&self, Call { user, request, .. }: &Call) -> Result<(), Refusal> {
+        if let Principal::Declared(access) = user {
+            access.check_request(request)?;
+        }
+        if user.is_limited_revoker(request) && !self.store.carries_users() {
+            let why = "A token with prefixes can revoke a lease only once all clusters are at level 7; see \
+                       kv upgrade status. Delete your keys and let the lease expire.";
+            return Err(Refusal::Forbidden(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// The step that takes the place of a read or a proposal.
+    pub(super) fn check_rights(&self, call: &mut Call, now: Time, step: Step) -> Step {
+        if !matches!(step, Step::Read | Step::Propose(_)) {
+            return step;
+        }
+        let verdict = self.store.with_store(|store| self.judge(call, store));
+        match (verdict, step) {
+            (Ok(true), Step::Propose(command)) => {
+                Step::Propose(call.user.guard_for(&call.request, &[&command]))
+            }
+            (Ok(_), step) => step,
+            (Err(Refusal::Awaited), _) => call.wait(now, RETRY_PAUSE, Refusal::Awaited.into()),
+            (Err(_), Step::Propose(_)) if !mem::replace(&mut call.has_caught_up, true) => {
+                call.stage = Stage::AtBarrier;
+                Step::ReadBarrier
+            }
+            (Err(refusal), _) => call.fail(refusal.into(), Outcome::NotApplied),
+        }
+    }
+
+    /// Whether the command needs a guard.
+    fn judge(&self, Call { user, request, .. }: &Call, store: &Store) -> Result<bool, Refusal> {
+        if let Request::Transaction { command, only_reads: false, .. } = request
+            && RightsCommand::is_kind_of(command)
+            && !(if request.is_between_nodes() {
+                store.knows_rights()
+            } else {
+                store.carries_users()
+            })
+        {
+            let why = "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
+            return Err(Refusal::NotPossible(why.to_owned()));
+        }
+        if request.is_between_nodes() {
+            return Ok(false);
+        }
+        // A new cluster begins to wait only at the level that it is about to reach.
+        let is_new_member = self.is_raising_level && store.ownership().is_some();
+        if store.awaits_rights(self.has_certificates) || is_new_member && self.has_certificates {
+            return Err(Refusal::Awaited);
+        }
+        if let Principal::Anonymous | Principal::User(_) = user {
+            store.check_request(user, request)?;
+        }
+        Ok(store.rights().is_enabled || user.is_limited_revoker(request))
+    }
+}

@@ -1,0 +1,244 @@
+//! The changes of the rights. Those of one request take effect together, or not at all.
+
+use std::collections::btree_map::Entry;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Modes, ROOT, Refusal, Rights, Secret, Token, TokenId, User, describe_range};
+use crate::key_range::KeyRange;
+use crate::request::KEY_BYTES_MAX;
+use crate::store::codec;
+
+const NAME_BYTES_MAX: usize = 128;
+const USERS_MAX: usize = 10_000;
+const ROLES_MAX: usize = 10_000;
+const TOKENS_MAX: usize = 20_000;
+/// Each node merges the grants of each user, so a role counts once more for each user that has it.
+const GRANTS_MAX: usize = 250_000;
+/// All rights go to another cluster in one entry.
+const BYTES_MAX: usize = 4 << 20;
+
+/// A change. `Display` and `Debug` describe it without its secrets.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the description of each variant says what it does")]
+pub enum Change {
+    /// Has a new key for logins, which is used if rights were off.
+    Enable(Secret),
+    Disable,
+    /// Adds the user `root` with the role `root`, unless there is such a user.
+    EnsureRoot,
+    AddUser(String),
+    DeleteUser(String),
+    SetPassword {
+        user: String,
+        hash: Option<String>,
+    },
+    GrantRole {
+        user: String,
+        role: String,
+    },
+    RevokeRole {
+        user: String,
+        role: String,
+    },
+    /// Also drops the tokens that have ended at `unix_time`.
+    AddToken {
+        token: Token,
+        unix_time: u64,
+    },
+    RevokeToken(TokenId),
+    AddRole(String),
+    /// Adds the role unless it exists.
+    EnsureRole(String),
+    DeleteRole(String),
+    /// With `replaces`, the role loses the other modes that it has for exactly this range.
+    Grant {
+        role: String,
+        range: KeyRange,
+        modes: Modes,
+        replaces: bool,
+    },
+    Revoke {
+        role: String,
+        range: KeyRange,
+        modes: Modes,
+    },
+}
+
+impl Rights {
+    /// The rights after these changes, with the same version.
+    pub fn after(&self, changes: impl IntoIterator<Item = Change>) -> Result<Rights, Refusal> {
+        let mut next = self.clone();
+        changes.into_iter().try_for_each(|change| next.apply(change))?;
+        if next.is_enabled && !next.users.values().any(User::is_root) {
+            return Err(Refusal::LastRoot);
+        }
+        let mut encoded = Vec::new();
+        codec::encode(&next, &mut encoded);
+        let held_roles =
+            next.users.values().flat_map(|it| &it.roles).filter_map(|it| next.roles.get(it));
+        let grant_count = held_roles.chain(next.roles.values()).map(|it| it.len()).sum();
+        for (count, max, what) in [
+            (next.users.len(), USERS_MAX, "users"),
+            (next.roles.len(), ROLES_MAX, "roles"),
+            (next.tokens.len(), TOKENS_MAX, "tokens"),
+            (grant_count, GRANTS_MAX, "grants, counted again for each user that has them"),
+            (encoded.len(), BYTES_MAX, "bytes of rights"),
+        ] {
+            if max < count {
+                let why = format!("A store has at most {max} {what}: remove some first.");
+                return Err(Refusal::NotPossible(why));
+            }
+        }
+        Ok(Rights { bytes: encoded.len() as u64, ..next })
+    }
+
+    fn apply(&mut self, change: Change) -> Result<(), Refusal> {
+        match change {
+            Change::Enable(_) if self.is_enabled => {}
+            Change::Enable(secret) if self.users.values().any(User::is_root) => {
+                (self.is_enabled, self.secret) = (true, secret);
+            }
+            Change::Enable(_) => {
+                return Err(Refusal::NoRoot { has_root_user: self.users.contains_key(ROOT) });
+            }
+            Change::Disable => self.is_enabled = false,
+            Change::EnsureRoot => {
+                let root = User { roles: [ROOT.to_owned()].into(), ..User::default() };
+                if !self.users.entry(ROOT.to_owned()).or_insert(root).is_root() {
+                    return Err(Refusal::NoRoot { has_root_user: true });
+                }
+            }
+            Change::AddUser(name) => match self.users.entry(checked_name(name)?) {
+                Entry::Vacant(entry) => _ = entry.insert(User::default()),
+                Entry::Occupied(entry) => return Err(Refusal::UserExists(entry.key().clone())),
+            },
+            Change::DeleteUser(name) => {
+                self.tokens.retain(|_, it| it.user != name);
+                self.users.remove(&name).ok_or(Refusal::NoUser(name))?;
+            }
+            Change::SetPassword { user, hash } => self.user_mut(user)?.password_hash = hash,
+            Change::GrantRole { user, role } => {
+                let is_known = role == ROOT || self.roles.contains_key(&role);
+                let user = self.user_mut(user)?;
+                if !is_known {
+                    return Err(Refusal::NoRole(role));
+                }
+                user.roles.insert(role);
+            }
+            Change::RevokeRole { user, role } => {
+                self.user_mut(user)?.roles.take(&role).ok_or(Refusal::RoleNotGranted)?;
+            }
+            Change::AddToken { token, unix_time } => {
+                self.user(&token.user)?;
+                self.tokens.retain(|_, it| !it.has_ended(unix_time));
+                if self.tokens.insert(TokenId::of(&token.digest), token).is_some() {
+                    return Err(Refusal::NotPossible(
+                        "The id of this token is taken: try again.".into(),
+                    ));
+                }
+            }
+            Change::RevokeToken(id) => _ = self.tokens.remove(&id).ok_or(Refusal::NoSuchToken)?,
+            Change::AddRole(name) if self.roles.contains_key(&name) => {
+                return Err(Refusal::RoleExists(name));
+            }
+            Change::AddRole(name) | Change::EnsureRole(name) => {
+                self.roles.entry(checked_name(name)?).or_default();
+            }
+            Change::DeleteRole(name) if name == ROOT && self.is_enabled => {
+                return Err(Refusal::LastRoot);
+            }
+            Change::DeleteRole(name) => {
+                self.users.values_mut().for_each(|user| _ = user.roles.remove(&name));
+                self.roles.remove(&name).ok_or(Refusal::NoRole(name))?;
+            }
+            Change::Grant { role, range, modes, replaces } => {
+                let is_valid = range.ends_after(&range.start) && modes != Modes::default();
+                if !is_valid || KEY_BYTES_MAX + 1 < range.start.len().max(range.end.len()) {
+                    let why = "A grant needs a mode, and keys of at most 4096 bytes that end after they start.";
+                    return Err(Refusal::Invalid(why.to_owned()));
+                }
+                let grants = self.roles.get_mut(&role).ok_or(Refusal::NoRole(role))?;
+                let old = grants.entry(bounds_of(range)).or_default();
+                *old = if replaces { modes } else { *old | modes };
+            }
+            Change::Revoke { role, range, modes } => {
+                let (grants, bounds) =
+                    (self.roles.get_mut(&role).ok_or(Refusal::NoRole(role))?, bounds_of(range));
+                let old = grants.remove(&bounds).ok_or(Refusal::RangeNotGranted)?;
+                let left =
+                    Modes { read: old.read && !modes.read, write: old.write && !modes.write };
+                grants.extend((left != Modes::default()).then_some((bounds, left)));
+            }
+        }
+        Ok(())
+    }
+
+    fn user_mut(&mut self, name: String) -> Result<&mut User, Refusal> {
+        self.users.get_mut(&name).ok_or(Refusal::NoUser(name))
+    }
+}
+
+/// Whether a user or a role can have this name. A URL cannot name `.` or `..`.
+pub fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name.contains(char::is_control)
+        && !matches!(name, "." | "..")
+}
+
+fn checked_name(name: String) -> Result<String, Refusal> {
+    let why = "A name has 1 to 128 bytes and no control characters, and is not `.` or `..`.";
+    is_valid_name(&name).then_some(name).ok_or_else(|| Refusal::Invalid(why.to_owned()))
+}
+
+/// etcd spells the beginning of all keys as the lowest key.
+fn bounds_of(KeyRange { start, end }: KeyRange) -> (Bytes, Bytes) {
+    (if start == "\0" && end.is_empty() { Bytes::new() } else { start }, end)
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::Enable(_) => write!(f, "turn rights on"),
+            Change::Disable => write!(f, "turn rights off"),
+            Change::EnsureRoot => write!(f, "add the user \"root\" if it is missing"),
+            Change::AddUser(user) => write!(f, "add the user {user:?}"),
+            Change::DeleteUser(user) => write!(f, "delete the user {user:?}"),
+            Change::SetPassword { user, hash: Some(_) } => {
+                write!(f, "set the password of {user:?}")
+            }
+            Change::SetPassword { user, hash: None } => {
+                write!(f, "remove the password of {user:?}")
+            }
+            Change::GrantRole { user, role } => write!(f, "give {user:?} the role {role:?}"),
+            Change::RevokeRole { user, role } => write!(f, "take the role {role:?} from {user:?}"),
+            Change::AddToken { token, .. } => {
+                write!(f, "give {:?} the token {}", token.user, TokenId::of(&token.digest))
+            }
+            Change::RevokeToken(id) => write!(f, "revoke the token {id}"),
+            Change::AddRole(role) => write!(f, "add the role {role:?}"),
+            Change::EnsureRole(role) => write!(f, "add the role {role:?} if it is missing"),
+            Change::DeleteRole(role) => write!(f, "delete the role {role:?}"),
+            Change::Grant { role, range, modes, replaces } => {
+                let only = if *replaces && *modes != Modes::BOTH { "only " } else { "" };
+                write!(f, "let the role {role:?} {only}{} {}", modes.words(), describe_range(range))
+            }
+            Change::Revoke { role, range, modes } => {
+                write!(
+                    f,
+                    "no longer let the role {role:?} {} {}",
+                    modes.words(),
+                    describe_range(range)
+                )
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,220 @@
+//! Users, roles and tokens, as replicated state from level 7 on. This is etcd's model, with tokens added.
+//!
+//! - A *grant* lets its holder read or write a range of keys. A *role* is a name for grants, and the role
+//!   `root` may do everything. A *user* has roles, tokens, and perhaps a password.
+//! - The node that a client asks finds out who that is, a [`Principal`], which then travels with the
+//!   request. The owner of the keys decides by the rights that it has at that place of its log.
+//! - `access` has that decision, `change` the changes, and `spread` how clusters share them.
+//!
+//! Nothing here reads a clock, and tokens and passwords arrive as digests and hashes.
+
+mod access;
+mod audit;
+mod change;
+mod login;
+mod principal;
+mod refusal;
+pub(crate) mod spread;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub use self::access::{Access, KeySet, Modes, Role, describe_range};
+pub use self::audit::{describe_result, describe_write};
+pub use self::change::{Change, is_valid_name};
+pub use self::login::LOGIN_PREFIX;
+pub(crate) use self::principal::GUARD_TAG;
+pub use self::principal::{Principal, Proof};
+pub use self::refusal::Refusal;
+pub use self::spread::{Announcement, RightsCommand, conclude_poll, poll};
+use crate::key_range::KeyRange;
+
+/// From this level on, the store has rights, and requests and commands can say who has sent them.
+pub const RIGHTS_LEVEL: u32 = 7;
+
+/// The name of the role that may do everything, and of the first user.
+pub const ROOT: &str = "root";
+
+/// The SHA-256 of a token, or the key that signs logins.
+pub type Secret = [u8; 32];
+
+/// All rights of a store. Its clusters have the same.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rights {
+    /// Rises with each change; 0 before the first.
+    pub(crate) version: u64,
+    pub(crate) is_enabled: bool,
+    /// Signs logins. All zero in a backup.
+    pub(crate) secret: Secret,
+    users: BTreeMap<String, User>,
+    roles: BTreeMap<String, BTreeMap<(Bytes, Bytes), Modes>>,
+    tokens: BTreeMap<TokenId, Token>,
+    /// About the size of all this in a snapshot.
+    pub(crate) bytes: u64,
+}
+
+/// A user of the store.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The names of its roles.
+    pub roles: BTreeSet<String>,
+    /// The bcrypt hash of its password.
+    pub password_hash: Option<String>,
+    #[serde(skip)]
+    access: CachedAccess,
+}
+
+/// A token of a user.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    /// Its owner.
+    pub user: String,
+    /// Its SHA-256.
+    pub digest: Secret,
+    /// In seconds since 1970.
+    pub ends_at: Option<u64>,
+}
+
+/// The beginning of a token's digest, written as 16 hex digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TokenId(pub u64);
+
+/// The merged grants of a user, from its first request on. Rights are changed in a clone, which has none.
+#[derive(Default)]
+struct CachedAccess(OnceLock<Arc<Access>>);
+
+impl Rights {
+    /// Rises with each change.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Whether clients have to be users.
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// All users, by their names.
+    pub fn users(&self) -> &BTreeMap<String, User> {
+        &self.users
+    }
+
+    /// The user with this name.
+    pub fn user(&self, name: &str) -> Result<&User, Refusal> {
+        self.users.get(name).ok_or_else(|| Refusal::NoUser(name.to_owned()))
+    }
+
+    /// All tokens, by their ids.
+    pub fn tokens(&self) -> &BTreeMap<TokenId, Token> {
+        &self.tokens
+    }
+
+    /// The names of all roles. Users can have `root` even if it is not among them.
+    pub fn role_names(&self) -> impl Iterator<Item = &String> {
+        self.roles.keys()
+    }
+
+    /// The grants of a role, in the order of their ranges.
+    pub fn grants(&self, role: &str) -> Result<impl Iterator<Item = (KeyRange, Modes)>, Refusal> {
+        let grants = self.roles.get(role).ok_or_else(|| Refusal::NoRole(role.to_owned()))?;
+        let range =
+            |(start, end): &(Bytes, Bytes)| KeyRange { start: start.clone(), end: end.clone() };
+        Ok(grants.iter().map(move |(bounds, modes)| (range(bounds), *modes)))
+    }
+
+    /// The owner of the token with this digest, unless the token has ended at `unix_time`.
+    pub fn find_token(&self, digest: &Secret, unix_time: u64) -> Option<(&str, Proof)> {
+        let id = TokenId::of(digest);
+        let token =
+            self.tokens.get(&id).filter(|it| it.digest == *digest && !it.has_ended(unix_time))?;
+        Some((&token.user, Proof::Token { id, ends_at: token.ends_at }))
+    }
+
+    /// What a principal may do; `None` if that is everything.
+    pub fn access_of<'a>(&'a self, who: &'a Principal) -> Result<Option<&'a Arc<Access>>, Refusal> {
+        let claim = match who {
+            Principal::Trusted => return Ok(None),
+            Principal::Declared(access) => return Ok(Some(access)),
+            Principal::Anonymous if self.is_enabled => return Err(Refusal::NoToken),
+            Principal::Anonymous => return Ok(None),
+            Principal::User(claim) if self.is_enabled => claim,
+            Principal::User(claim) if claim.needs_rights => return Err(Refusal::UnknownToken),
+            Principal::User(_) => return Ok(None),
+        };
+        let is_proven = |user: &&User| match claim.proof {
+            Proof::Token { id, .. } => self.tokens.get(&id).is_some_and(|it| it.user == claim.name),
+            Proof::Login(stamp) => user.password_stamp() == Some(stamp),
+            Proof::Certificate => true,
+        };
+        let user =
+            self.users.get(&claim.name).filter(is_proven).ok_or_else(|| match claim.proof {
+                Proof::Certificate => Refusal::Forbidden(format!(
+                    "The certificate is for `{}`, but there is no such user.",
+                    claim.name.escape_debug()
+                )),
+                Proof::Token { .. } | Proof::Login(_) => Refusal::UnknownToken,
+            })?;
+        Ok(Some(user.access.0.get_or_init(|| {
+            let grants = user.roles.iter().filter_map(|role| self.grants(role).ok()).flatten();
+            Arc::new(Access::of_user(claim.name.clone(), user.is_root(), grants.collect()))
+        })))
+    }
+}
+
+impl User {
+    /// Whether it may do everything.
+    pub fn is_root(&self) -> bool {
+        self.roles.contains(ROOT)
+    }
+}
+
+impl Token {
+    fn has_ended(&self, unix_time: u64) -> bool {
+        self.ends_at.is_some_and(|it| it <= unix_time)
+    }
+}
+
+impl TokenId {
+    /// The id of the token with this digest.
+    pub fn of(digest: &Secret) -> TokenId {
+        TokenId(u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes")))
+    }
+
+    /// Reads what `Display` writes.
+    pub fn parse(text: &str) -> Option<TokenId> {
+        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(TokenId)
+    }
+}
+
+impl fmt::Display for TokenId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Shows no secret.
+impl fmt::Debug for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = if self.is_enabled { "on" } else { "off" };
+        let (version, users, roles) = (self.version, self.users.len(), self.roles.len());
+        write!(f, "the rights of version {version}: {state}, {users} users, {roles} roles")
+    }
+}
+
+impl Clone for CachedAccess {
+    fn clone(&self) -> CachedAccess {
+        CachedAccess::default()
+    }
+}
+
+impl PartialEq for CachedAccess {
+    fn eq(&self, _: &CachedAccess) -> bool {
+        true
+    }
+}
+
+impl Eq for CachedAccess {}

@@ -1,0 +1,209 @@
+//! How all clusters of a store get the same rights.
+//!
+//! - The coordinator's log orders the changes. The node that a client has asked then sends the new rights to
+//!   all other clusters, and names those that have not taken them.
+//! - Each leader also polls the others, and adopts newer rights from any of them.
+//! - A new or restored cluster *awaits* the rights, and serves no client until a poll has brought them.
+//!
+//! A command is the byte 18, and a [`RightsCommand`] in bincode. In a request, it takes the place of a
+//! transaction's command.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use carp::{ClusterName, Member, Ownership};
+use raft_core::state_machine::Malformed;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
+
+use super::{Change, Refusal, Rights};
+use crate::request::{
+    Answer, Failure, OperationResult, Reason, Record, Request, TransactionResult,
+};
+use crate::store::codec;
+use crate::store::shared::SharedStore;
+
+pub(crate) const RIGHTS_TAG: u8 = 18;
+
+/// Orders rights: their version, and a hash of their secret, which each restored cluster has renewed.
+type Stamp = (u64, u64);
+
+/// A command about the rights. Its answer is a [`Report`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RightsCommand {
+    /// For the coordinator.
+    Change(Vec<Change>),
+    /// Take these rights if they are newer.
+    Adopt {
+        /// `None` if no cluster has newer ones.
+        rights: Option<Arc<Rights>>,
+        /// Whether they are the newest of the store.
+        ends_wait: bool,
+    },
+    /// Only reads.
+    Fetch {
+        /// The cluster that asks.
+        asker: ClusterName,
+        /// Its rights.
+        known: Stamp,
+    },
+}
+
+/// What a cluster says about its rights.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub version: u64,
+    /// Unless nobody needs them.
+    pub rights: Option<Arc<Rights>>,
+    /// Whether they are not awaited, and all later changes will be sent to the asker.
+    pub is_current: bool,
+    /// After a change: the other members, with their URLs.
+    pub others: Vec<(ClusterName, Vec<String>)>,
+}
+
+/// What is left to do after a change.
+pub struct Announcement {
+    /// The version of the rights that have the change.
+    pub version: u64,
+    /// The clusters that still need them, and the request for those.
+    pub to_send: Option<(Vec<Member>, Request)>,
+}
+
+impl RightsCommand {
+    pub(crate) fn is_kind_of(command: &[u8]) -> bool {
+        command.first() == Some(&RIGHTS_TAG)
+    }
+
+    /// Whether an encoded command is an `Adopt` or a `Fetch`.
+    pub(crate) fn is_spreading(command: &[u8]) -> bool {
+        matches!(command, [RIGHTS_TAG, 1 | 2, ..])
+    }
+
+    /// Encodes the command for the log.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![RIGHTS_TAG];
+        codec::encode(self, &mut out);
+        out.into()
+    }
+
+    /// Decodes a command; `None` if it is of another kind.
+    pub fn decode(bytes: &[u8]) -> Option<Result<RightsCommand, Malformed>> {
+        let command = codec::decode(bytes.strip_prefix(&[RIGHTS_TAG])?);
+        Some(command.map_err(|why| Malformed::new(format!("a malformed change of rights: {why}"))))
+    }
+
+    /// The request that carries the command.
+    pub fn into_request(self) -> Request {
+        let only_reads = matches!(self, RightsCommand::Fetch { .. });
+        Request::Transaction { command: self.encode(), only_reads, idempotency_key: None }
+    }
+
+    /// The request for changes. Without certificates anybody can act as a node, so only a node without peers
+    /// may turn rights on.
+    pub fn request_for(
+        changes: Vec<Change>,
+        has_unverified_peers: bool,
+    ) -> Result<Request, Refusal> {
+        if has_unverified_peers && changes.iter().any(|it| matches!(it, Change::Enable(_))) {
+            return Err(Refusal::needs_certificates());
+        }
+        Ok(RightsCommand::Change(changes).into_request())
+    }
+}
+
+impl Refusal {
+    /// For whatever would give a store with rights a peer without a certificate.
+    pub fn needs_certificates() -> Refusal {
+        let why = "With rights on, nodes must authenticate each other: restart all of them with \
+                   --peer-cert, --peer-key and --peer-ca, which kv dev certs makes.";
+        Refusal::NotPossible(why.to_owned())
+    }
+}
+
+impl Rights {
+    pub(crate) fn stamp(&self) -> Stamp {
+        (self.version, XxHash64::oneshot(0, &self.secret))
+    }
+}
+
+impl Report {
+    pub fn into_result(self, revision: u64) -> TransactionResult {
+        let mut value = Vec::new();
+        codec::encode(&self, &mut value);
+        let record = Record {
+            value: value.into(),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+        };
+        TransactionResult {
+            succeeded: true,
+            revision,
+            operations: vec![OperationResult::Got(Some(record))],
+        }
+    }
+
+    fn of(answer: &Answer) -> Option<Report> {
+        let Answer::Transaction(result) = answer else { return None };
+        let [OperationResult::Got(Some(record))] = &result.operations[..] else { return None };
+        codec::decode(&record.value).ok()
+    }
+}
+
+impl Announcement {
+    /// From the coordinator's answer to a change; `None` if that is malformed.
+    pub fn of(answer: &Answer) -> Option<Announcement> {
+        let Report { version, rights, others, .. } = Report::of(answer)?;
+        let members =
+            Vec::from_iter(others.into_iter().map(|(name, urls)| Member::new(name, urls)));
+        let request = rights.map(|it| RightsCommand::Adopt { rights: Some(it), ends_wait: false });
+        Some(Announcement { version, to_send: request.map(|it| (members, it.into_request())) })
+    }
+
+    /// Whether the cluster that has given this answer has the change.
+    pub fn is_taken(&self, result: &Result<Answer, Failure>) -> bool {
+        result.as_ref().ok().and_then(Report::of).is_some_and(|it| self.version <= it.version)
+    }
+}
+
+/// Whom a leader polls, and with which request. Without certificates, a store cannot have turned rights on.
+pub fn poll(store: &SharedStore, has_certificates: bool) -> Option<(Vec<Member>, Request)> {
+    let view = store.view();
+    let ownership = view.ownership().filter(|it| it.has_other_clusters())?;
+    let may_have_rights = has_certificates || view.rights.is_awaited || view.rights().version != 0;
+    let fetch =
+        RightsCommand::Fetch { asker: ownership.cluster().clone(), known: view.rights().stamp() };
+    (may_have_rights && view.knows_rights())
+        .then(|| (ownership.other_clusters().cloned().collect(), fetch.into_request()))
+}
+
+/// What a leader asks of its own cluster after a poll.
+///
+/// A change that is reported as complete has reached every cluster. So one cluster with current rights ends
+/// a wait. If all were restored, they agree on the newest that any of them has.
+pub fn conclude_poll(store: &SharedStore, results: &[Result<Answer, Failure>]) -> Option<Request> {
+    let reports = Vec::from_iter(results.iter().filter_map(|result| match result {
+        Ok(answer) => Report::of(answer),
+        // An older program knows no rights.
+        Err(Failure { reason: reason @ Reason::Invalid { .. }, .. })
+            if Refusal::of(reason).is_none() =>
+        {
+            Some(Report { is_current: true, ..Report::default() })
+        }
+        Err(_) => None,
+    }));
+    let view = store.view();
+    let is_complete = reports.iter().any(|it| it.is_current) || reports.len() == results.len();
+    let newest = reports.into_iter().filter_map(|it| it.rights).max_by_key(|it| it.stamp());
+    let rights = newest.filter(|it| view.rights.would_adopt(it));
+    let ends_wait =
+        is_complete && view.rights.is_awaited && (rights.is_some() || !view.rights.are_foreign());
+    (rights.is_some() || ends_wait)
+        .then(|| RightsCommand::Adopt { rights, ends_wait }.into_request())
+}
+
+/// The coordinator, if that is another cluster.
+pub(crate) fn other_coordinator(ownership: &Ownership) -> Option<&Member> {
+    Some(ownership.shard_map().coordinator()).filter(|it| it.id != *ownership.cluster())
+}

@@ -1,0 +1,259 @@
+//! etcd's service `Auth`: logins, users and roles.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use kv_client::token::Credentials;
+use kv_proto::permission::Type;
+use kv_proto::status::{Code, Status};
+use kv_proto::{
+    AuthEmptyRequest, AuthNameRequest, AuthRevisionResponse, AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
+    AuthRolesResponse, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
+    AuthenticateResponse, HeaderResponse, Permission,
+};
+use kv_service::internal::rights::{Change, Modes, Principal, ROOT, Refusal, Rights, Role};
+use kv_service::key_range::KeyRange;
+use tokio::time::timeout;
+
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::{status_from_failure, status_from_reason, status_from_refusal};
+use crate::admin::rights::change;
+use crate::node::rights::{random_secret, unix_time};
+
+type Done = Result<HeaderResponse, Status>;
+
+/// A token is also the password of its owner, and comes back as it is.
+pub async fn authenticate(
+    context: Arc<Context>,
+    AuthenticateRequest { name, password }: AuthenticateRequest,
+) -> Result<AuthenticateResponse, Status> {
+    let (shared, credentials) =
+        (&context.shared, Credentials { name: Some(name.clone()), token: password });
+    let respond = |token| Ok(AuthenticateResponse { header: context.response_header(), token });
+    if let Some(Principal::Declared(_)) = shared.find_owner(&credentials) {
+        return respond(credentials.token);
+    }
+    // A client that hears that rights are off goes on without a token.
+    let may_have_users = shared.node.has_rights_on() || shared.node.token_refusal().is_some();
+    let is_current = shared.node.catch_up(may_have_users).await;
+    if may_have_users && !is_current {
+        return Err(Status::NO_LEADER);
+    }
+    let rights = shared.node.rights();
+    if !rights.is_enabled() {
+        return Err(if shared.tokens.is_some() {
+            Status::AUTH_FAILED
+        } else {
+            Status::AUTH_NOT_ENABLED
+        });
+    }
+    if shared.find_owner(&credentials).is_some() {
+        return respond(credentials.token);
+    }
+    let hash = rights.user(&name).ok().and_then(|it| it.password_hash.clone());
+    let verified = timeout(REQUEST_TIMEOUT, shared.passwords.verify(credentials.token, hash)).await;
+    let is_right = verified.map_err(|_| Status::TIMED_OUT)?.map_err(status_from_reason)?;
+    respond(rights.sign_login(&name, unix_time()).filter(|_| is_right).ok_or(Status::AUTH_FAILED)?)
+}
+
+pub async fn status(
+    context: Arc<Context>,
+    _: AuthStatusRequest,
+) -> Result<AuthRevisionResponse, Status> {
+    context.shared.node.catch_up(false).await;
+    let rights = context.shared.node.rights();
+    let enabled = rights.is_enabled() || context.shared.tokens.is_some();
+    // etcd counts from 1.
+    let auth_revision = rights.version().saturating_add(1);
+    Ok(AuthRevisionResponse { header: context.response_header(), enabled, auth_revision })
+}
+
+pub async fn enable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
+    apply(&context, vec![Change::Enable(random_secret())]).await
+}
+
+pub async fn disable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
+    apply(&context, vec![Change::Disable]).await
+}
+
+pub async fn add_user(context: Arc<Context>, request: AuthUserAddRequest) -> Done {
+    let AuthUserAddRequest { name, password, options } = request;
+    if name.is_empty() {
+        return Err(Status::NO_TOKEN);
+    }
+    let mut changes = vec![Change::AddUser(name.clone())];
+    if !options.is_some_and(|it| it.no_password) {
+        changes.push(set_password(&context, name, password).await?);
+    }
+    apply(&context, changes).await
+}
+
+pub async fn change_password(
+    context: Arc<Context>,
+    request: AuthUserChangePasswordRequest,
+) -> Done {
+    apply(&context, vec![set_password(&context, request.name, request.password).await?]).await
+}
+
+pub async fn delete_user(context: Arc<Context>, request: AuthNameRequest) -> Done {
+    apply(&context, vec![Change::DeleteUser(request.name)]).await
+}
+
+pub async fn grant_role(
+    context: Arc<Context>,
+    AuthUserGrantRoleRequest { user, role }: AuthUserGrantRoleRequest,
+) -> Done {
+    apply(&context, vec![Change::GrantRole { user, role }]).await
+}
+
+pub async fn revoke_role(context: Arc<Context>, request: AuthUserRevokeRoleRequest) -> Done {
+    apply(&context, vec![Change::RevokeRole { user: request.name, role: request.role }]).await
+}
+
+pub async fn get_user(
+    context: Arc<Context>,
+    AuthNameRequest { name }: AuthNameRequest,
+) -> Result<AuthRolesResponse, Status> {
+    let rights = readable_rights(&context, |caller, _| caller == name).await?;
+    let roles = rights.user(&name).map_err(status_from_refusal)?.roles.iter().cloned().collect();
+    Ok(AuthRolesResponse { header: context.response_header(), roles })
+}
+
+pub async fn list_users(
+    context: Arc<Context>,
+    _: AuthEmptyRequest,
+) -> Result<AuthUserListResponse, Status> {
+    let users = readable_rights(&context, |_, _| false).await?.users().keys().cloned().collect();
+    Ok(AuthUserListResponse { header: context.response_header(), users })
+}
+
+pub async fn add_role(context: Arc<Context>, request: AuthNameRequest) -> Done {
+    if request.name.is_empty() {
+        return Err(Status::invalid("etcdserver: role name is empty"));
+    }
+    apply(&context, vec![Change::AddRole(request.name)]).await
+}
+
+pub async fn delete_role(context: Arc<Context>, request: AuthRoleRequest) -> Done {
+    apply(&context, vec![Change::DeleteRole(request.role)]).await
+}
+
+pub async fn grant_permission(
+    context: Arc<Context>,
+    request: AuthRoleGrantPermissionRequest,
+) -> Done {
+    let permission =
+        request.perm.ok_or_else(|| Status::invalid("etcdserver: permission not given"))?;
+    let range =
+        range_of(&permission.key, &permission.range_end).filter(|_| !permission.key.is_empty());
+    let (range, modes) = range
+        .zip(modes_of(permission.perm_type))
+        .ok_or_else(|| status_from_refusal(Refusal::LastRoot))?;
+    apply(&context, vec![Change::Grant { role: request.name, range, modes, replaces: true }]).await
+}
+
+pub async fn revoke_permission(
+    context: Arc<Context>,
+    request: AuthRoleRevokePermissionRequest,
+) -> Done {
+    // No role has a grant for an empty range.
+    let nothing = || KeyRange { start: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0") };
+    let range = range_of(&request.key, &request.range_end).unwrap_or_else(nothing);
+    apply(&context, vec![Change::Revoke { role: request.role, range, modes: Modes::BOTH }]).await
+}
+
+pub async fn get_role(
+    context: Arc<Context>,
+    request: AuthRoleRequest,
+) -> Result<AuthRoleGetResponse, Status> {
+    let role = request.role;
+    let has_role = |caller: &str, rights: &Rights| {
+        rights.user(caller).is_ok_and(|it| it.roles.contains(&role))
+    };
+    let rights = readable_rights(&context, has_role).await?;
+    let mut perm =
+        Vec::from_iter(rights.grants(&role).map_err(status_from_refusal)?.map(permission_of));
+    if role == ROOT {
+        perm = vec![Permission {
+            key: Bytes::new(),
+            ..permission_of((KeyRange::default(), Modes::BOTH))
+        }];
+    }
+    Ok(AuthRoleGetResponse { header: context.response_header(), perm })
+}
+
+pub async fn list_roles(
+    context: Arc<Context>,
+    _: AuthEmptyRequest,
+) -> Result<AuthRolesResponse, Status> {
+    let roles = readable_rights(&context, |_, _| false).await?.role_names().cloned().collect();
+    Ok(AuthRolesResponse { header: context.response_header(), roles })
+}
+
+async fn apply(context: &Context, changes: Vec<Change>) -> Done {
+    let changed =
+        change(&context.shared.node, &context.client, changes, Instant::now() + REQUEST_TIMEOUT);
+    let unreached = changed.await.map_err(status_from_failure)?.unreached;
+    if !unreached.is_empty() {
+        let names = Vec::from_iter(unreached.iter().map(|it| it.as_str())).join(", ");
+        let why = format!("the change is made, but these clusters have not got it yet: {names}");
+        return Err(Status::new(Code::Unknown, why));
+    }
+    Ok(HeaderResponse { header: context.response_header() })
+}
+
+async fn set_password(context: &Context, user: String, password: String) -> Result<Change, Status> {
+    let hash = context.shared.passwords.hash(password).await.map_err(status_from_reason)?;
+    Ok(Change::SetPassword { user, hash: Some(hash) })
+}
+
+/// The current rights, for an administrator, or for a user that asks about itself.
+async fn readable_rights(
+    context: &Context,
+    is_own: impl Fn(&str, &Rights) -> bool,
+) -> Result<Arc<Rights>, Status> {
+    context.require_serving()?;
+    if !context.shared.node.catch_up(true).await {
+        return Err(Status::NO_LEADER);
+    }
+    let rights = context.shared.node.rights();
+    match context.client.principal() {
+        Principal::User(claim) if is_own(&claim.name, &rights) => context.check_role(Role::Read)?,
+        _ => context.check_role(Role::Admin)?,
+    }
+    Ok(rights)
+}
+
+fn permission_of((range, modes): (KeyRange, Modes)) -> Permission {
+    let or_lowest =
+        |key: &Bytes| if key.is_empty() { Bytes::from_static(b"\0") } else { key.clone() };
+    let range_end = range.single_key().map_or_else(|| or_lowest(&range.end), |_| Bytes::new());
+    let kind = match (modes.read, modes.write) {
+        (true, true) => Type::Readwrite,
+        (true, false) => Type::Read,
+        (false, _) => Type::Write,
+    };
+    Permission { perm_type: kind.into(), key: or_lowest(&range.start), range_end }
+}
+
+/// The keys of a permission; `None` if there are none.
+pub fn range_of(key: &Bytes, range_end: &Bytes) -> Option<KeyRange> {
+    let range = match &range_end[..] {
+        b"" if key.is_empty() => return None,
+        b"" => KeyRange::of_key(key),
+        b"\0" => KeyRange { start: key.clone(), end: Bytes::new() },
+        _ => KeyRange { start: key.clone(), end: range_end.clone() },
+    };
+    range.ends_after(key).then_some(range)
+}
+
+pub fn modes_of(perm_type: i32) -> Option<Modes> {
+    Some(match Type::try_from(perm_type).ok()? {
+        Type::Read => Modes::READ,
+        Type::Write => Modes::WRITE,
+        Type::Readwrite => Modes::BOTH,
+    })
+}

@@ -1,0 +1,270 @@
+//! `/auth`: users, roles and tokens. Each request makes its changes together, or not at all.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kv_client::internal::rights::{
+    AuthStatus, Grant, Keys, NewToken, NewUser, RightsChanged, Role, RoleUpdate, User, UserToken,
+    UserUpdate,
+};
+use kv_service::internal::rights::{
+    self, Change, KeySet, Principal, ROOT, Refusal, Rights, TokenId,
+};
+use kv_service::key_range::KeyRange;
+use kv_service::params::{BadParam, percent_decode};
+use kv_service::request::Failure;
+use kv_service::units::parse_duration;
+use serde::de::DeserializeOwned;
+use warp::http::header::CACHE_CONTROL;
+use warp::http::{HeaderValue, StatusCode};
+
+use super::reply::{self, Response};
+use super::request::{HttpError, RequestContext, bad_param, parse_json};
+use crate::admin::rights::{Changed, change, digest_of, new_token};
+use crate::front::shared::Shared;
+use crate::node::rights::random_secret;
+
+const BODY_BYTES_MAX: u64 = 1 << 20;
+
+type Reply = Result<Response, HttpError>;
+
+/// `GET /auth`
+pub async fn status(mut context: RequestContext<'_>) -> Reply {
+    context.refuse_unknown_params_and_conditions()?;
+    context.node.catch_up(false).await;
+    let (all, who) = (context.node.rights(), context.client.principal());
+    let access = all.access_of(who)?;
+    let list = |keys: Option<&KeySet>| match keys {
+        Some(keys) => keys.ranges().iter().map(Keys::of).collect(),
+        None => vec![Keys::of(&KeyRange::default())],
+    };
+    let user =
+        access.filter(|_| matches!(who, Principal::User(_))).and_then(|it| all.user(&it.name).ok());
+    Ok(context.json(&AuthStatus {
+        enabled: all.is_enabled(),
+        version: all.version(),
+        name: access.map(|it| it.name.clone()),
+        from_file: matches!(who, Principal::Declared(_)),
+        root: access.is_none_or(|it| it.role == rights::Role::Admin),
+        roles: user.iter().flat_map(|it| it.roles.clone()).collect(),
+        read: list(access.map(|it| &it.readable)),
+        write: list(access.map(|it| &it.writable)),
+    }))
+}
+
+/// `POST /auth/enable`. It also makes a token for `root`, so that nobody is locked out.
+pub async fn enable(context: RequestContext<'_>) -> Reply {
+    let (token, addition) = new_token(ROOT.to_owned(), None);
+    apply(context, vec![Change::EnsureRoot, addition, Change::Enable(random_secret())], Some(token))
+        .await
+}
+
+/// `POST /auth/disable`
+pub async fn disable(context: RequestContext<'_>) -> Reply {
+    apply(context, vec![Change::Disable], None).await
+}
+
+/// `GET /auth/users`
+pub async fn list_users(mut context: RequestContext<'_>) -> Reply {
+    let all = current_rights(&mut context)?;
+    Ok(context.json(&users(&all, all.users().iter())))
+}
+
+/// `GET /auth/users/{name}`
+pub async fn show_user(mut context: RequestContext<'_>) -> Reply {
+    let (all, name) = (current_rights(&mut context)?, name_in_path(&context)?);
+    Ok(context.json(&users(&all, [(&name, all.user(&name)?)].into_iter())[0]))
+}
+
+/// `POST /auth/users`
+pub async fn add_user(mut context: RequestContext<'_>) -> Reply {
+    let NewUser { name, roles, password } =
+        body(&mut context, r#"{"name":"pay-api","roles":["pay"]}"#).await?;
+    let update = UserUpdate {
+        grant: roles,
+        revoke: Vec::new(),
+        password: password.filter(|it| !it.is_empty()),
+    };
+    let changes = [
+        vec![Change::AddUser(name.clone())],
+        changes_of(&context.api.shared, &name, update).await?,
+    ];
+    apply(context, changes.concat(), None).await
+}
+
+/// `PATCH /auth/users/{name}`
+pub async fn update_user(mut context: RequestContext<'_>) -> Reply {
+    let (name, update) =
+        (name_in_path(&context)?, body(&mut context, r#"{"grant":["pay"]}"#).await?);
+    let changes = changes_of(&context.api.shared, &name, update).await?;
+    apply(context, changes, None).await
+}
+
+/// `DELETE /auth/users/{name}`
+pub async fn delete_user(context: RequestContext<'_>) -> Reply {
+    let name = name_in_path(&context)?;
+    apply(context, vec![Change::DeleteUser(name)], None).await
+}
+
+/// `POST /auth/tokens`
+pub async fn add_token(mut context: RequestContext<'_>) -> Reply {
+    let NewToken { user, ttl } = body(&mut context, r#"{"user":"pay-api","ttl":"90d"}"#).await?;
+    let lifetime = ttl.map(|it| parse_duration(&it)).transpose().map_err(BadParam)?;
+    if lifetime.is_some_and(|it| it.as_secs() == 0) {
+        return Err(bad_param(
+            "`ttl` must be at least 1s; leave it out for a token without end".to_owned(),
+        ));
+    }
+    let (token, addition) = new_token(user, lifetime);
+    apply(context, vec![addition], Some(token)).await
+}
+
+/// `DELETE /auth/tokens/{id}`
+pub async fn revoke_token(context: RequestContext<'_>) -> Reply {
+    let id = TokenId::parse(context.path_param).ok_or(Refusal::NoSuchToken)?;
+    apply(context, vec![Change::RevokeToken(id)], None).await
+}
+
+/// `GET /auth/roles`
+pub async fn list_roles(mut context: RequestContext<'_>) -> Reply {
+    let all = current_rights(&mut context)?;
+    Ok(context.json(&all.role_names().map(|name| role(&all, name)).collect::<Result<Vec<_>, _>>()?))
+}
+
+/// `GET /auth/roles/{name}`
+pub async fn show_role(mut context: RequestContext<'_>) -> Reply {
+    let all = current_rights(&mut context)?;
+    Ok(context.json(&role(&all, &name_in_path(&context)?)?))
+}
+
+/// `POST /auth/roles`
+pub async fn add_role(mut context: RequestContext<'_>) -> Reply {
+    let Role { name, grants } = body(&mut context, r#"{"name":"pay"}"#).await?;
+    let changes = [vec![Change::AddRole(name.clone())], grants_for(&name, &grants)?];
+    apply(context, changes.concat(), None).await
+}
+
+/// `PATCH /auth/roles/{name}`
+pub async fn update_role(mut context: RequestContext<'_>) -> Reply {
+    let example = r#"{"grant":[{"keys":{"prefix":"pay/"},"read":true,"write":true}]}"#;
+    let (name, RoleUpdate { grant, revoke }) =
+        (name_in_path(&context)?, body(&mut context, example).await?);
+    let mut changes = Vec::new();
+    for it in revoke {
+        let range = it.keys.range().map_err(BadParam)?;
+        if !it.read && !it.write {
+            return Err(bad_param("say what to revoke, with `read` or `write`".to_owned()));
+        }
+        changes.push(Change::Revoke { role: name.clone(), range, modes: it.modes() });
+    }
+    changes.extend((!grant.is_empty()).then(|| Change::EnsureRole(name.clone())));
+    changes.extend(grants_for(&name, &grant)?);
+    apply(context, changes, None).await
+}
+
+/// `DELETE /auth/roles/{name}`
+pub async fn delete_role(context: RequestContext<'_>) -> Reply {
+    let name = name_in_path(&context)?;
+    apply(context, vec![Change::DeleteRole(name)], None).await
+}
+
+async fn apply(
+    mut context: RequestContext<'_>,
+    changes: Vec<Change>,
+    token: Option<String>,
+) -> Reply {
+    context.refuse_unknown_params_and_conditions()?;
+    if changes.is_empty() {
+        return Err(bad_param("the body changes nothing".to_owned()));
+    }
+    let Changed { version, unreached } =
+        change(context.node, &context.client, changes, context.deadline).await?;
+    let status = if unreached.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED };
+    let unreached = unreached.iter().map(ToString::to_string).collect();
+    let token_id = token.as_deref().map(|it| TokenId::of(&digest_of(it)).to_string());
+    let mut response =
+        reply::json(status, &RightsChanged { version, unreached, token, token_id }, context.pretty);
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// The node has caught up before it let an administrator in.
+fn current_rights(context: &mut RequestContext<'_>) -> Result<Arc<Rights>, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    context.require_serving()?;
+    Ok(context.node.rights())
+}
+
+async fn body<T: DeserializeOwned>(
+    context: &mut RequestContext<'_>,
+    example: &str,
+) -> Result<T, HttpError> {
+    let body = context.read_body(BODY_BYTES_MAX).await?;
+    // The parser's message could quote a password.
+    parse_json(&body.bytes, example).map_err(|error| {
+        match body.bytes.windows(8).any(|it| it == b"password") {
+            true => bad_param(format!(
+                "the body is not JSON like {example}, with `password` as a string"
+            )),
+            false => error,
+        }
+    })
+}
+
+fn name_in_path(context: &RequestContext<'_>) -> Result<String, HttpError> {
+    let name = percent_decode(context.path_param.as_bytes(), false);
+    let name = name.and_then(|it| String::from_utf8(it.into_owned()).ok());
+    name.ok_or_else(|| bad_param("the name is not percent-encoded UTF-8".to_owned()))
+}
+
+async fn changes_of(
+    shared: &Shared,
+    name: &str,
+    update: UserUpdate,
+) -> Result<Vec<Change>, HttpError> {
+    let user = || name.to_owned();
+    let revoked = update.revoke.into_iter().map(|role| Change::RevokeRole { user: user(), role });
+    let granted = update.grant.into_iter().map(|role| Change::GrantRole { user: user(), role });
+    let mut changes = Vec::from_iter(revoked.chain(granted));
+    if let Some(password) = update.password {
+        let hash = match password.is_empty() {
+            true => None,
+            false => Some(shared.passwords.hash(password).await.map_err(Failure::from_reason)?),
+        };
+        changes.push(Change::SetPassword { user: user(), hash });
+    }
+    Ok(changes)
+}
+
+fn grants_for(role: &str, grants: &[Grant]) -> Result<Vec<Change>, BadParam> {
+    let change = |it: &Grant| {
+        let range = it.keys.range().map_err(BadParam)?;
+        Ok(Change::Grant { role: role.to_owned(), range, modes: it.modes(), replaces: false })
+    };
+    grants.iter().map(change).collect()
+}
+
+fn users<'a>(
+    all: &Rights,
+    users: impl Iterator<Item = (&'a String, &'a rights::User)>,
+) -> Vec<User> {
+    let mut tokens: BTreeMap<&str, Vec<UserToken>> = BTreeMap::new();
+    for (id, token) in all.tokens() {
+        tokens
+            .entry(&token.user)
+            .or_default()
+            .push(UserToken { id: id.to_string(), ends_at: token.ends_at });
+    }
+    let describe = |(name, user): (&String, &rights::User)| User {
+        name: name.clone(),
+        roles: user.roles.iter().cloned().collect(),
+        has_password: user.password_hash.is_some(),
+        tokens: tokens.remove(&**name).unwrap_or_default(),
+    };
+    users.map(describe).collect()
+}
+
+fn role(all: &Rights, name: &str) -> Result<Role, Refusal> {
+    let grants = all.grants(name)?.map(|(range, modes)| Grant::new(&range, modes));
+    Ok(Role { name: name.to_owned(), grants: grants.collect() })
+}

@@ -1,0 +1,90 @@
+//! Whom a request is served for, and the audit log.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use kv_service::internal::rights::{Principal, describe_result, describe_write};
+use kv_service::request::{Answer, Failure, Request};
+
+/// In a request that a node passes on as it is: who has sent it. It counts only with a node's certificate.
+static USER: HeaderName = HeaderName::from_static("kv-user");
+
+/// The default is anonymous. Only a client with an address gets into the audit log.
+#[derive(Clone, Debug, Default)]
+pub struct Client(Option<Arc<(Principal, Option<IpAddr>)>>);
+
+/// A request for the audit log. Its line is written when this is dropped, also if the client has gone away.
+pub struct AuditLine {
+    client: Client,
+    request: String,
+    result: Option<String>,
+}
+
+impl Client {
+    pub fn new(principal: Principal, address: Option<IpAddr>) -> Client {
+        let is_known = principal != Principal::Anonymous || address.is_some();
+        Client(is_known.then(|| Arc::new((principal, address))))
+    }
+
+    /// This node itself.
+    pub fn trusted() -> Client {
+        Client::new(Principal::Trusted, None)
+    }
+
+    pub fn principal(&self) -> &Principal {
+        self.0.as_ref().map_or(&Principal::Anonymous, |it| &it.0)
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        self.0.as_ref()?.1
+    }
+
+    pub fn without_audit(&self) -> Client {
+        Client::new(self.principal().clone(), None)
+    }
+
+    pub fn add_header(&self, headers: &mut HeaderMap) {
+        let text = STANDARD.encode(self.principal().guard(&[]));
+        headers.insert(&USER, HeaderValue::try_from(text).expect("base64 is visible ASCII"));
+    }
+
+    /// Whom a node acts for.
+    pub fn principal_in(headers: &HeaderMap) -> Principal {
+        let decode = |text| Principal::unguard(&STANDARD.decode(text).ok()?.into())?.ok();
+        headers.get(&USER).map_or(Principal::Trusted, |it| decode(it).unwrap_or_default().0)
+    }
+
+    /// `what` names the request and its result.
+    pub fn write_audit_log(&self, what: fmt::Arguments<'_>) {
+        let (principal, Some(address)) = (self.principal(), self.address()) else { return };
+        let default_name = if *principal == Principal::Trusted { "a node" } else { "somebody" };
+        let who = principal.name().unwrap_or(default_name);
+        let kind = if matches!(principal, Principal::User(_)) { "user " } else { "" };
+        log::info!(target: "audit", "{kind}{who} at {address}: {what}");
+    }
+
+    /// The line for a request, if it gets one.
+    pub fn audit(&self, request: &Request, takes_all_writes: bool) -> Option<Box<AuditLine>> {
+        self.address()?;
+        let request = describe_write(request, takes_all_writes)?;
+        Some(Box::new(AuditLine { client: self.clone(), request, result: None }))
+    }
+}
+
+impl AuditLine {
+    pub fn finish<E: Clone + Into<Failure>>(mut self: Box<Self>, result: Result<&Answer, &E>) {
+        let failure = result.map_err(|it| it.clone().into());
+        self.result = Some(describe_result(failure.as_ref().copied()));
+    }
+}
+
+impl Drop for AuditLine {
+    fn drop(&mut self) {
+        let result = self.result.as_deref().unwrap_or("the outcome is unknown");
+        self.client.write_audit_log(format_args!("{}: {result}", self.request));
+    }
+}

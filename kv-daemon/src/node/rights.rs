@@ -1,0 +1,127 @@
+//! What a node knows about the rights of its store, beyond its copy of them.
+//!
+//! After a start, that copy may be older than the one before it, and a new node has none. So an empty file in
+//! the data directory says that rights are on, or may be. Such a node serves nobody without credentials until
+//! it has caught up. Older programs ignore the files.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kv_service::call::LEADER_WAIT_MAX;
+use kv_service::internal::rights::{Access, Principal, Refusal, Rights, Secret, with_rights};
+use kv_service::request::{Failure, Outcome};
+use kv_service::store::shared::SharedStore;
+use raft_core::storage::disk::Disk;
+use raft_core::storage::error::StorageError;
+use raft_core::storage::meta::DataDir;
+use tokio::sync::{Notify, watch};
+
+use super::KvNode;
+use super::token_gate::{has_file, store_files};
+use crate::cluster::transport::PeerServer;
+
+pub const ON_FILE: &str = "RIGHTS-ON";
+pub const UNKNOWN_FILE: &str = "RIGHTS-UNKNOWN";
+
+/// How long a client waits while its node catches up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct RightsState {
+    /// Whether rights may be on although this node's copy does not say so.
+    pub is_unsure: AtomicBool,
+    /// Whether a caller without a certificate is no node, whatever the flags say.
+    pub needs_certificates: AtomicBool,
+    /// Wakes the task that keeps these fields and the files up to date.
+    pub changed: Notify,
+    /// The version of the rights that it has last seen.
+    pub followed: watch::Sender<u64>,
+}
+
+/// Records whether rights are on, in a node that has caught up or in a directory that has no log yet.
+pub fn store_state(disk: &dyn Disk, store: &SharedStore) -> Result<(), StorageError> {
+    store_files(disk, [(ON_FILE, with_rights(store, |it| it.is_enabled())), (UNKNOWN_FILE, false)])
+}
+
+pub fn random_secret() -> Secret {
+    let mut secret = Secret::default();
+    getrandom::fill(&mut secret).expect("the system has no random source");
+    secret
+}
+
+pub fn unix_time() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+impl KvNode {
+    pub fn load_rights_state(
+        &self,
+        dir: &DataDir,
+        peer_server: &PeerServer,
+    ) -> Result<(), StorageError> {
+        let disk = &**dir.disk();
+        let is_on = has_file(disk, ON_FILE)?;
+        // Only a node with a certificate can join a cluster whose rights are on.
+        let is_new = dir.meta().cluster.is_none() || has_file(disk, UNKNOWN_FILE)?;
+        let is_unknown = is_new && self.has_certificates();
+        self.rights.is_unsure.store(is_on || is_unknown, Ordering::Relaxed);
+        self.rights.needs_certificates.store(is_on, Ordering::Relaxed);
+        peer_server.refuse_peers(is_on && !self.has_certificates());
+        store_files(disk, [(ON_FILE, is_on), (UNKNOWN_FILE, is_unknown)])
+    }
+
+    /// Whether nodes authenticate each other.
+    pub fn has_certificates(&self) -> bool {
+        self.tls.between_nodes.is_some()
+    }
+
+    /// This node's copy of the rights.
+    pub fn rights(&self) -> Arc<Rights> {
+        self.raft().map_or_else(Arc::default, |raft| with_rights(&raft.store, Arc::clone))
+    }
+
+    pub fn has_rights_on(&self) -> bool {
+        self.raft().is_some_and(|raft| with_rights(&raft.store, |it| it.is_enabled()))
+    }
+
+    /// What a principal may do by that copy; `None` if that is everything.
+    pub fn access_of(&self, who: &Principal) -> Result<Option<Arc<Access>>, Refusal> {
+        let find = |rights: &Arc<Rights>| Ok(rights.access_of(who)?.cloned());
+        self.raft().map_or_else(|| find(&Arc::default()), |raft| with_rights(&raft.store, find))
+    }
+
+    /// Tries to get all acknowledged changes of the rights into that copy, and returns whether it has them.
+    pub async fn catch_up(&self, waits_for_leader: bool) -> bool {
+        let Some(raft) = self.raft() else { return false };
+        // Without certificates, only a node that is alone can have turned them on.
+        if !self.has_certificates() && !self.rights.is_unsure.load(Ordering::Relaxed) {
+            return true;
+        }
+        if waits_for_leader {
+            self.wait_for_leader_change(raft, None, LEADER_WAIT_MAX).await;
+        }
+        raft.handle.read_barrier(Some(Instant::now() + CATCH_UP_TIMEOUT)).await.is_ok()
+    }
+
+    /// Whether this node has other members or clusters, and anybody could act as one of them.
+    pub fn has_unverified_peers(&self) -> bool {
+        self.raft().filter(|_| !self.has_certificates()).is_some_and(|raft| {
+            let members = &raft.handle.status().core.membership;
+            1 < members.members().len()
+                || raft.store.reservations().pending(members).next().is_some()
+                || raft.store.ownership().is_some_and(|it| it.has_other_clusters())
+        })
+    }
+
+    /// Refuses a call that would give this node peers.
+    pub fn check_may_have_peers(&self) -> Result<(), Failure> {
+        match self.has_certificates() || !self.has_rights_on() {
+            true => Ok(()),
+            false => Err(Failure {
+                reason: Refusal::needs_certificates().into(),
+                outcome: Some(Outcome::NotApplied),
+            }),
+        }
+    }
+}
