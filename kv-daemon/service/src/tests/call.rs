@@ -776,6 +776,7 @@ fn a_write_waits_out_a_pause_in_its_own_time_unless_the_node_stops() {
         is_out_of_memory: false,
         is_raising_level: false,
         comes_from_ac9c422: false,
+        has_certificates: false,
         awaits_map_as: None,
     };
     let (mut call, leading) = (new_call(request.clone()), view_with_leader(Some(ME)));
@@ -803,6 +804,7 @@ fn a_stale_read_waits_a_moment_for_a_write_that_its_node_has_acknowledged() {
         is_out_of_memory: false,
         is_raising_level: false,
         comes_from_ac9c422: false,
+        has_certificates: false,
         awaits_map_as: None,
     };
     let following = &view_with_leader(Some(OTHER));

@@ -60,6 +60,7 @@ impl Leader {
             is_out_of_memory: false,
             is_raising_level: false,
             comes_from_ac9c422: false,
+            has_certificates: false,
             awaits_map_as: None,
         };
         match admission.step(&mut call, self.now, &view, input) {
