@@ -229,9 +229,8 @@ fn the_page_can_do_only_what_its_token_allows() {
     tab.click("dialog button", "Cancel");
 
     tab.click("nav a", "Keys");
-    tab.wait_text("p", "This token may use only keys that begin with `app/`.");
-    tab.fill("[type=search]", "app/");
-    tab.click(".row", "app/color");
+    tab.click(".row", "app/");
+    tab.click(".row", "color");
     tab.fill("textarea", "red");
     tab.click("button", "Save");
     tab.wait_text(".editor .bad", "This needs the role `write`.");

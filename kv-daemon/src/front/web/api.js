@@ -7,6 +7,13 @@
 export const credentials = () => ({ "X-Requested-With": "fetch",
   ...sessionStorage.token && { Authorization: `Bearer ${sessionStorage.token}` } });
 
+let tokenChange = null;
+
+/** Uses another token as soon as it is known. A read that is refused meanwhile is sent again. */
+export function changeToken(promise) {
+  tokenChange = promise.then(token => { sessionStorage.token = token; }, () => {});
+}
+
 /** Sends a request. If it is refused, throws an error with the fields of the error response. */
 export async function request(method, path, options = {}) {
   const headers = { ...credentials(), ...options.headers };
@@ -14,6 +21,10 @@ export async function request(method, path, options = {}) {
   const response = await fetch(path, { ...options, method, headers, cache: "no-store" })
     .catch(() => { throw new Error(`The node does not answer.${outcomeWarning}`); });
   if (response.ok) return response;
+  if (response.status === 401 && method === "GET") {
+    await tokenChange;
+    if (headers.Authorization !== credentials().Authorization) return request(method, path, options);
+  }
   const problem = await response.json().catch(() => ({}));
   const { title = `status ${response.status}`, detail = "", outcome } = problem;
   const message = `${title[0].toUpperCase()}${title.slice(1)}. ${detail}`

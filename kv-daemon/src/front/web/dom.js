@@ -59,11 +59,21 @@ export function confirm(title, text, act, ...fields) {
     }
     submit.disabled = false;
   }
-  const dialog = el("dialog", { "aria-label": title, onclose: () => dialog.remove() },
+  const dialog = openDialog(title,
     el("form", { onsubmit }, el("h2", title), el("p", text), fields, refusal,
       el("div.bar", button("Cancel", () => dialog.close()), submit)));
+}
+
+export function inform(title, ...parts) {
+  const dialog = openDialog(title, el("h2", title), parts,
+    el("div.bar", button("Close", () => dialog.close())));
+}
+
+function openDialog(title, ...parts) {
+  const dialog = el("dialog", { "aria-label": title, onclose: () => dialog.remove() }, parts);
   document.body.append(dialog);
   dialog.showModal();
+  return dialog;
 }
 
 export const sleep = ms => new Promise(resolve => setTimeout(resolve, ms));

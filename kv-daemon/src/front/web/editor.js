@@ -75,7 +75,7 @@ async function load(key, message) {
 /** Notices a change by somebody else. Unless the user has begun to edit, the new value is shown. */
 export async function update() {
   if (!current) return draw();
-  if (checkedRevision === storeVersion() || current.isBusy) return;
+  if (checkedRevision === storeVersion() || current.isBusy || current.revision == null) return;
   checkedRevision = storeVersion();
   const [checked, key] = [current, encodeKey(current.key)];
   const page = await get(`kv?keys&stale&start=${key}&end=${key}%00${isSharded() ? "&scatter" : ""}`)

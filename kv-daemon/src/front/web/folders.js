@@ -3,8 +3,9 @@
 import { encodeKey, get, keyOfItem, keyText, request } from "./api.js";
 import { button, confirm, count, el, show } from "./dom.js";
 import { isSharded, live } from "./live.js";
+import { endsAfter, followCaller, isKey, isPrefix, mayReadAll, readableParts } from "./rights.js";
 
-const [SCATTER_KEYS, SCATTER_ROUNDS_MAX, COUNT_MS] = [500, 20, 5000];
+const [SCATTER_KEYS, SCATTER_ROUNDS_MAX, COUNT_MS, PAGE_PARTS] = [500, 20, 5000, 100];
 
 export const element = el("section.card.folder", { hidden: true });
 
@@ -18,21 +19,46 @@ const itemOf = listed => ({ key: keyOfItem(listed), revision: listed.revision })
  * Reads about `limit` keys and subfolders from `start` on. A subfolder has no `revision`. If another
  * cluster does not answer, the page has the keys of this one, and a `problem`.
  */
-export async function list(prefix, separator, start, limit) {
-  const listHere = async problem => {
+export async function list({ prefix, range }, separator, start, limit) {
+  await followCaller();
+  const isWhole = mayReadAll(prefix);
+  async function listIn(scatter) {
+    if (!isWhole && !range) return listReadable(prefix, start, scatter);
+    if (!isWhole || scatter) return listAndFold(prefix, range, separator, start, limit, scatter);
     const page = await get(`kv?keys&stale&limit=${limit}&prefix=${encodeKey(prefix)}`
       + `&start=${encodeKey(start)}${separator && `&separator=${encodeKey(separator)}`}`);
-    return { items: page.items.map(itemOf), hasMore: !!page.next, problem };
-  };
-  return isSharded() ? listEverywhere(prefix, separator, start, limit).catch(listHere) : listHere();
+    return { items: page.items.map(itemOf), hasMore: !!page.next };
+  }
+  if (!isSharded()) return listIn("");
+  return listIn("&scatter").catch(async problem => ({ ...await listIn(""), problem }));
 }
 
-/** The server makes folders only of one cluster's keys, so this one skips over them itself. */
-async function listEverywhere(prefix, separator, start, limit) {
-  const items = [];
+/**
+ * An item for each part of a folder that the caller may read. A prefix is a subfolder, and so is a
+ * `range`. A key that does not exist has the revision -1.
+ */
+async function listReadable(prefix, start, scatter) {
+  const parts = readableParts(prefix).filter(part => start <= part.start);
+  const items = parts.slice(0, PAGE_PARTS).map(async part => {
+    const key = part.start;
+    if (!isKey(part)) return { key, range: isPrefix(part) ? null : part };
+    const page = await get(`kv?keys&stale&start=${encodeKey(key)}&end=${encodeKey(part.end)}${scatter}`);
+    return { key, revision: page.items[0]?.revision ?? -1 };
+  });
+  return { items: await Promise.all(items), hasMore: PAGE_PARTS < parts.length };
+}
+
+/**
+ * The server makes folders only of one cluster's keys, and below the prefix that all keys of a range
+ * share. So this function skips over them itself.
+ */
+async function listAndFold(prefix, range, separator, start, limit, scatter) {
+  const [items, bounds] = [[], range ?? { start: "", end: "" }];
+  if (start < bounds.start) start = bounds.start;
   for (let round = 0; round < SCATTER_ROUNDS_MAX && items.length < limit; round++) {
-    const page = await get(
-      `kv?keys&stale&limit=${SCATTER_KEYS}&${rangeOf(prefix)}&start=${encodeKey(start)}`);
+    if (!endsAfter(bounds, start)) return { items, hasMore: false };
+    const page = await get(`kv?keys&stale&limit=${SCATTER_KEYS}&prefix=${encodeKey(prefix)}`
+      + `&start=${encodeKey(start)}&end=${encodeKey(bounds.end)}${scatter}`);
     for (const item of page.items.map(itemOf)) {
       const end = separator ? item.key.indexOf(separator, prefix.length) + 1 : 0;
       const key = item.key.slice(0, end);
@@ -58,6 +84,7 @@ export async function update() {
   const folder = current;
   if (!folder || Date.now() < folder.countedAt + COUNT_MS) return;
   draw();
+  if (!mayReadAll(folder.prefix)) return;
   await recount(folder).catch(problem => { folder.message = ["bad", problem.message]; });
   draw();
 }
@@ -86,6 +113,10 @@ function draw() {
   const folder = current;
   if (!folder) return;
   const { prefix, keyCount, message } = folder;
+  if (!mayReadAll(prefix)) {
+    return show(element, el("h2", keyText(prefix)),
+      el("p", "You may not read all of this folder, so it cannot be counted or deleted here."));
+  }
   show(element, el("h2", keyText(prefix)),
     el("p", keyCount == null ? "Counting\u2026" : `This folder has ${count(keyCount, "key")}.`),
     el("div.bar", button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount })),

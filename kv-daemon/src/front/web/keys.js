@@ -7,6 +7,7 @@ import * as editor from "./editor.js";
 import * as folders from "./folders.js";
 import * as leases from "./leases.js";
 import { isSharded, live, storeVersion } from "./live.js";
+import { caller, endsAfter, followCaller, mayReadAll, rangeText } from "./rights.js";
 
 const [ROW_HEIGHT, PAGE_ITEMS, REFRESH_MS, HIGHLIGHT_MS] = [28, 2000, 900, 3000];
 
@@ -23,8 +24,13 @@ export const element = el("div.columns",
     note, tree),
   el("div.detail", folders.element, editor.element, leases.element));
 
-/** A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. */
-const folderOf = prefix => ({ prefix, items: [], isComplete: false });
+/**
+ * A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. A `range` that
+ * the caller may read is shown as a subfolder too, and limits the folders in it.
+ */
+const folderOf = (prefix, range) => ({ prefix, range, items: [], isComplete: false });
+const subfolderOf = ({ key, range, parent }) =>
+  (range ? folderOf(parent.prefix, range) : folderOf(key, parent.range));
 let root = folderOf("");
 /** The lines of the tree. A row without an `item` stands for the items not read yet. */
 let rows = [];
@@ -33,8 +39,15 @@ let [selected, problem, readRevision, readAt] = [null, null, null, 0];
 let scatterProblem = null;
 /** The address whose key or folder is shown, and that item while the tree has not reached it. */
 let [shownHash, sought] = ["#keys", null];
+/** The ranges that the caller was allowed to read when the tree was begun. */
+let shownRanges = JSON.stringify(caller.readable);
 
-export function update() {
+export async function update() {
+  await followCaller();
+  if (shownRanges !== JSON.stringify(caller.readable)) {
+    [shownRanges, rows] = [JSON.stringify(caller.readable), []];
+    search();
+  }
   if (location.hash !== shownHash) followUrl();
   const revision = storeVersion();
   if (readRevision !== revision && readAt + REFRESH_MS < Date.now()) {
@@ -73,15 +86,15 @@ function followUrl() {
 /** Opens the next folder on the way to the sought item, or selects the item. */
 function reveal(folder) {
   const { kind, key } = sought;
-  const item = folder.items.find(it =>
-    (it.revision ? kind === "key" && it.key === key : key.startsWith(it.key)));
+  const item = folder.items.find(it => (it.revision ? kind === "key" && it.key === key
+    : it.range ? it.key <= key && endsAfter(it.range, key) : key.startsWith(it.key)));
   if (!item) {
     if (folder.isComplete || key < folder.items.at(-1)?.key) sought = null;
     else if (!folder.isReading && !problem) readMore(folder);
     return null;
   }
-  if (!item.revision) item.folder ??= folderOf(item.key);
-  if (!item.revision && (kind === "key" || item.key !== key)) return reveal(item.folder);
+  if (!item.revision) item.folder ??= subfolderOf(item);
+  if (item.folder && (kind === "key" || item.range || item.key !== key)) return reveal(item.folder);
   [selected, sought] = [item, null];
   return item;
 }
@@ -105,6 +118,8 @@ function refresh() {
   const [first, end] = visibleRange();
   for (const { folder, item } of rows.slice(first, end)) {
     if (item && !starts.has(folder)) starts.set(folder, item === folder.items[0] ? "" : item.key);
+    // A prefix that the caller may read is shown also while it is empty.
+    if (item?.folder?.isComplete && !item.folder.items.length) starts.set(item.folder, "");
   }
   for (const [folder, start] of starts) read(folder, start, end - first, true);
 }
@@ -116,7 +131,7 @@ async function read(folder, start, limit, isRefresh) {
   const ofRoot = root;
   let failure = null;
   try {
-    const page = await folders.list(folder.prefix, keyOfText(separator.value), start, limit);
+    const page = await folders.list(folder, keyOfText(separator.value), start, limit);
     merge(folder, start, page, isRefresh && folder.wasRead);
     scatterProblem = page.problem;
   } catch (refusal) {
@@ -132,8 +147,8 @@ function merge(folder, start, page, highlights) {
   const old = new Map(folder.items.map(item => [item.key, item]));
   const end = folder.isComplete ? null : folder.items.at(-1)?.key;
   const fresh = page.items.map(listed => {
-    const { key } = listed;
-    const item = old.get(key) ?? { key };
+    const { key, range } = listed;
+    const item = old.get(key) ?? { key, range, parent: folder };
     const hasChanged = old.has(key) ? item.revision !== listed.revision : !end || key < end;
     if (highlights && hasChanged) item.changedAt = Date.now();
     return Object.assign(item, { revision: listed.revision });
@@ -167,10 +182,12 @@ function draw() {
   const visible = rows.slice(first, end);
   show(content, visible.map((row, position) => drawRow(row, first + position)));
   const where = isSharded() ? "of all clusters" : `stored on ${live.status.id}`;
+  const [which, none] = mayReadAll(root.prefix) ? ["", "No keys here."]
+    : [" that you may read", "You may read no keys here."];
   note.className = problem || scatterProblem ? "warn" : "dim";
   note.textContent = problem?.message
     ?? (scatterProblem ? `Only the keys of this cluster are shown. ${scatterProblem.message}`
-      : root.isComplete && !rows.length ? "No keys here." : `The keys ${where}.`);
+      : root.isComplete && !rows.length ? none : `The keys ${where}${which}.`);
   for (const { folder, item } of visible) {
     if (!item && !folder.isReading) readMore(folder);
   }
@@ -180,23 +197,26 @@ function drawRow({ folder, item, depth }, position) {
   const style = `top: ${position * ROW_HEIGHT}px; padding-left: ${depth * 1.2 + 0.5}rem`;
   if (!item) return el("div.row.dim", { style }, "Loading\u2026");
   const isFolder = !item.revision;
-  const name = keyText(item.key.slice(depth ? folder.prefix.length : 0) || item.key);
+  // A prefix that the caller may read can end in the middle of a name.
+  const isBelow = depth && folder.prefix.endsWith(keyOfText(separator.value));
+  const name = item.range ? rangeText(item.range)
+    : keyText(item.key.slice(isBelow ? folder.prefix.length : 0) || item.key);
   return el(Date.now() < item.changedAt + HIGHLIGHT_MS ? "div.row.changed" : "div.row", {
     style, role: "treeitem", id: item === selected && "selected-key", "aria-level": depth + 1,
     "aria-selected": `${item === selected}`, "aria-expanded": isFolder && `${!!item.folder}`,
     onclick: () => activate(item),
   }, el("span.grow", isFolder ? (item.folder ? "\u25be " : "\u25b8 ") : "  ", name),
-  !isFolder && el("small.dim", `rev ${item.revision}`));
+  !isFolder && el("small.dim", item.revision < 0 ? "does not exist" : `rev ${item.revision}`));
 }
 
 /** Opens a key in the editor, or opens or closes a folder. */
 function activate(item) {
   // The first click on an open folder only shows it.
   if (!item.revision && (!item.folder || item === selected)) {
-    item.folder = item.folder ? null : folderOf(item.key);
+    item.folder = item.folder ? null : subfolderOf(item);
   }
   [selected, sought] = [item, null];
-  select(item.revision ? "key" : "folder", item.key);
+  if (!item.range) select(item.revision ? "key" : "folder", item.key);
   layOut();
 }
 

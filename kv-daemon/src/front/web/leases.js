@@ -4,6 +4,7 @@
 import { encodeKey, get, keyOfItem, keyText, urlOf } from "./api.js";
 import { button, count, duration, el, number, show, table } from "./dom.js";
 import { isSharded, live } from "./live.js";
+import { followCaller, mayReadAll } from "./rights.js";
 
 const [PAGE_LEASES, SHOWN_KEYS_MAX, REFRESH_MS, ROUTE_PROBES_MAX] = [20, 5, 3000, 200];
 
@@ -17,6 +18,11 @@ let [routes, routesEpoch] = [new Map(), null];
 
 export async function update() {
   if (!element.open) return;
+  await followCaller();
+  if (!mayReadAll("")) {
+    return show(content, el("p.dim", "Only a client that may read all keys can list the leases, and "
+      + "you may not. Open a key to see its lease."));
+  }
   draw();
   if (Date.now() < nextRead) return;
   nextRead = Infinity;

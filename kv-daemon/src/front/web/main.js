@@ -1,6 +1,7 @@
 // Starts the page: chooses the panel, asks for the token, and redraws when the cluster changes.
 // A panel is a module with an `element`, and a function `update` that is called while it is shown.
 
+import * as access from "./access.js";
 import * as cluster from "./cluster.js";
 import { confirm, el, field, show } from "./dom.js";
 import { verdict } from "./explain.js";
@@ -11,7 +12,7 @@ import * as rates from "./rates.js";
 import * as shards from "./shards.js";
 
 const panels = { "#cluster": cluster, "#log": log, "#keys": keys, "#rates": rates,
-  "#shards": shards };
+  "#shards": shards, "#access": access };
 const find = id => document.getElementById(id);
 
 function update() {
@@ -39,8 +40,8 @@ function update() {
 
 function askForToken(why = "") {
   if (document.querySelector("dialog [name=token]")) return;
-  const text = `${why} Enter a token from "kv token new", or leave this empty to sign out. `
-    + "It is kept until this tab is closed.";
+  const text = `${why} Enter a token from "kv user token" or "kv token new", or leave this empty `
+    + "to sign out. It is kept until this tab is closed.";
   // Reloading discards everything that was read with the previous token.
   confirm("Use token", text, ({ token }) => {
     sessionStorage.token = token.trim();

@@ -25,6 +25,7 @@ pub const PAGE: File = embed!("index.html");
 
 /// The files that [`PAGE`] loads.
 pub static FILES: &[File] = &[
+    embed!("access.js"),
     embed!("api.js"),
     embed!("cluster.js"),
     embed!("dom.js"),
@@ -41,6 +42,7 @@ pub static FILES: &[File] = &[
     embed!("main.js"),
     embed!("page.css"),
     embed!("rates.js"),
+    embed!("rights.js"),
     embed!("shards.js"),
 ];
 
@@ -60,9 +62,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_together_have_less_than_90_kb() {
+    fn all_files_together_have_less_than_105_kb() {
         let bytes: usize = FILES.iter().chain([&PAGE]).map(|file| file.text.len()).sum();
-        assert!(bytes < 90_000, "{bytes} bytes");
+        assert!(bytes < 105_000, "{bytes} bytes");
     }
 
     /// Not every browser enforces Trusted Types, so the scripts must avoid these functions anyway.
