@@ -11,7 +11,7 @@ use std::ffi::OsString;
 /// - `--timeout 10` becomes `--timeout 10s`.
 pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let mut translated: Vec<OsString> = Vec::with_capacity(arguments.len());
-    let mut is_key_command = false;
+    let (mut is_key_command, mut has_names) = (false, false);
     // Where the argument of `-v` is in `translated`. The key has to come before it.
     let mut value_index = None;
     let mut arguments = arguments.into_iter().peekable();
@@ -22,6 +22,12 @@ pub fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
                 translated.push(argument);
                 translated.extend(arguments);
                 return translated;
+            }
+            // A user or a role may be called `get` or `backup`, and `--key` is a flag of `kv role`.
+            Some(word) if has_names && word != "--timeout" => translated.push(argument),
+            Some("role" | "user") if !is_key_command => {
+                has_names = true;
+                translated.push(argument);
             }
             Some("join-cluster") if translated.is_empty() => translated.push("serve".into()),
             Some("restore")
@@ -80,6 +86,7 @@ mod tests {
             ("join-cluster -p 3002", "serve -p 3002"),
             ("--timeout 10 get a", "--timeout 10s get a"),
             ("lock a -- put -k 1", "lock a -- put -k 1"),
+            ("user grant backup restore", "user grant backup restore"),
             ("list --timeout 5s", "list --timeout 5s"),
         ] {
             let translated = translate(line.split(' ').map(OsString::from).collect());

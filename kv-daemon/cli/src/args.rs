@@ -6,6 +6,7 @@ mod dev;
 pub mod examples;
 mod keys;
 mod measure;
+mod rights;
 mod shard_map;
 
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ pub use admin::*;
 pub use dev::*;
 pub use keys::*;
 pub use measure::{BenchArgs, Chart, DistributionArgs, KeyFamilyArg};
+pub use rights::*;
 pub use shard_map::*;
 
 /// The beginning of `kv --help`.
@@ -243,7 +245,16 @@ pub enum Command {
     /// Show or change the members of a cluster
     #[command(subcommand)]
     Member(MemberCommand),
-    /// Make tokens for clients
+    /// Turn the rights of users on or off, or show your own
+    #[command(subcommand)]
+    Auth(AuthCommand),
+    /// Show or change the roles, which say what their users may read and write
+    #[command(subcommand)]
+    Role(RoleCommand),
+    /// Show or change the users, and make tokens for them
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Make tokens for clients, in the file that servers read with --auth-file
     #[command(subcommand)]
     Token(TokenCommand),
     /// Show or choose which member leads

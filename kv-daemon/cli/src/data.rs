@@ -13,6 +13,7 @@ use serde_json::{Map, Value, json};
 use crate::args::{DeleteArgs, Format, GetArgs, ListArgs, PutArgs};
 use crate::exit::{CliError, KEY_NOT_FOUND};
 use crate::output::{self, Table, count_with_noun, escaped};
+use crate::rights::listing::ReadableListing;
 use crate::session::Session;
 use crate::transfer::{self, Source};
 
@@ -142,7 +143,7 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
 /// `kv list`: prints page by page, so that a long list needs little memory. Only the table format
 /// is buffered, because the column widths depend on all rows.
 pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
-    let mut listing = session.client.list(ListOptions {
+    let options = ListOptions {
         prefix: session.bytes(&args.prefix)?,
         start: session.bytes(&args.start)?,
         end: session.bytes(&args.end)?,
@@ -150,7 +151,8 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         keys_only: args.keys,
         level: session.read_level,
         same_revision: false,
-    });
+    };
+    let mut listing = ReadableListing::new(session, options);
     let mut keys_left = if args.all { u64::MAX } else { args.limit };
     // A `>` before a heading aligns that column to the right.
     let headings: &[&str] = match args.keys {

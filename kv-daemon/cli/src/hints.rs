@@ -18,7 +18,7 @@ pub(crate) const RESTORE_STEPS: &str = "\
 Later starts can use the usual commands again. See docs/backups.md.";
 
 /// Commands and flags of other tools, each with its `kv` equivalent.
-const EQUIVALENTS: [(&[&str], &str); 10] = [
+const EQUIVALENTS: [(&[&str], &str); 11] = [
     (&["save"], "kv backup FILE"),
     (&["restore"], RESTORE_STEPS),
     (&["set"], "kv put KEY VALUE"),
@@ -28,7 +28,8 @@ const EQUIVALENTS: [(&[&str], &str); 10] = [
     (&["--endpoints"], "--server URL,URL"),
     (&["--name"], "--id NAME"),
     (&["--cacert"], "--ca FILE"),
-    (&["--user", "--password"], "--token TOKEN"),
+    (&["--user"], "--token TOKEN"),
+    (&["--password"], "--token TOKEN, or --password-stdin with kv user add"),
 ];
 
 /// Keeps `--help` from showing a secret that a variable has in place of a path.

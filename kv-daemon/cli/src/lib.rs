@@ -6,7 +6,7 @@
 //! - keys: `data` with `transfer`, `transaction`, `watch`, `lease`, `lock`; many keys at once:
 //!   `export`, `import/`, `mirror/`, `backup`;
 //! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `doctor`, `recover`, `serve`, `dev/`,
-//!   `from_etcd/`;
+//!   `from_etcd/`, `rights/`;
 //! - measurements: `bench/`, `distribution/`;
 //! - for people at a terminal: `shell`, `manual`. `aliases` translates the command syntax of
 //!   similar tools, and `hints` explains the commands that cannot be translated.
@@ -47,6 +47,7 @@ mod output;
 mod probe;
 mod received;
 pub mod recover;
+mod rights;
 mod serve;
 mod session;
 mod shard_map;
@@ -270,6 +271,9 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
             }
             Command::Snapshot => member::run_snapshot(&session).await,
             Command::Upgrade(command) => upgrade::run(&session, command).await,
+            Command::Auth(command) => rights::run(&session, command).await,
+            Command::Role(command) => rights::role::run(&session, command).await,
+            Command::User(command) => rights::user::run(&session, command).await,
             Command::Token(command) => token::run(&session, command),
             Command::Recover(args) => {
                 recover::run(&session, args, server_hooks.read_stopped_cluster).await

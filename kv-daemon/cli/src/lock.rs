@@ -89,8 +89,8 @@ fn with_needed_prefix(error: Error, prefix: &str) -> CliError {
     let mut error = CliError::from(error);
     if is_forbidden {
         error.message += &format!(
-            " This lock needs a token with the role `write` and the prefix `{prefix}`; `locks/` \
-             allows all locks."
+            " This lock needs the right to write the prefix `{prefix}`, from kv role grant or kv \
+             token new; `locks/` allows all locks."
         );
     }
     error
@@ -220,8 +220,8 @@ impl Lease<'_> {
 
     async fn release(&self) -> Result<(), Error> {
         match self.client.revoke_lease(self.prefix.as_bytes(), self.id).await {
-            // An access token that is limited to some prefixes cannot revoke leases, but it can
-            // delete the lock's key.
+            // Older servers let no token with prefixes revoke a lease, and newer ones refuse if
+            // somebody has attached a key that we may not write.
             Err(Error::Denied(_)) => {
                 let key = lock_key(self.prefix, self.id);
                 self.client.delete(key.as_bytes(), Precondition::Always).await.map(drop)

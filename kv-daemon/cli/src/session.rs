@@ -189,8 +189,11 @@ fn print_exchange(exchange: &Exchange<'_>) {
         // With escapes in it, the command would send another value.
         let is_printable =
             |text: &str| !io::stderr().is_terminal() || terminal::sanitize(text.as_bytes()) == text;
-        match std::str::from_utf8(&request.body) {
-            Ok(text) if text.len() <= 200 && !text.starts_with('@') && is_printable(text) => {
+        let has_password = |text: &str| {
+            request.path_and_query.starts_with("/auth/") && text.contains(r#""password":""#)
+        };
+        match std::str::from_utf8(&request.body).ok().filter(|it| !has_password(it)) {
+            Some(text) if text.len() <= 200 && !text.starts_with('@') && is_printable(text) => {
                 line += &format!(" --data-binary '{}'", text.replace('\'', r"'\''"));
             }
             _ => line += &format!(" --data-binary @VALUE_OF_{}_BYTES", request.body.len()),

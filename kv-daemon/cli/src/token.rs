@@ -144,7 +144,7 @@ impl NewToken {
 
 /// Adds the keys of the locks whose names begin with one of the prefixes. `kv lock` puts a name in
 /// braces, unless it has a tag of its own.
-fn with_locks(mut prefixes: Vec<String>) -> Vec<String> {
+pub fn with_locks(mut prefixes: Vec<String>) -> Vec<String> {
     for prefix in prefixes.clone().iter().filter(|it| !it.starts_with("locks/")) {
         let in_braces = (!prefix.contains('{')).then(|| format!("locks/{{{prefix}"));
         for locks in in_braces.into_iter().chain([format!("locks/{prefix}")]) {

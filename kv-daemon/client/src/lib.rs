@@ -90,6 +90,7 @@ pub mod pool;
 #[doc(hidden)]
 pub mod reloadable;
 mod retry;
+mod rights;
 mod route_cache;
 mod shard_map;
 #[doc(hidden)]
@@ -341,8 +342,9 @@ pub mod internal {
     pub use crate::shard_map::{MoveTagRequest, blocking_leases, plan_with_map};
     pub use crate::trust::Trust;
 
-    /// The JSON bodies of `/auth`.
+    /// The requests to `/auth`, and their JSON bodies.
     pub mod rights {
         pub use crate::json::rights::*;
+        pub use crate::rights::{change, path_of, read};
     }
 }

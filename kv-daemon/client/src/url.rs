@@ -108,7 +108,7 @@ pub(super) fn push_param(target: &mut String, name: &str, value: &[u8]) {
 }
 
 /// Writes letters, digits and the bytes in `unescaped` as they are, and every other byte as `%xx`.
-fn percent_encode(out: &mut String, bytes: &[u8], unescaped: &[u8]) {
+pub(super) fn percent_encode(out: &mut String, bytes: &[u8], unescaped: &[u8]) {
     for byte in bytes {
         if byte.is_ascii_alphanumeric() || unescaped.contains(byte) {
             out.push(char::from(*byte));

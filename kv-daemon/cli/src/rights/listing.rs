@@ -1,0 +1,68 @@
+//! The pages of `kv list`. A client that asks for all keys, but may read only some, gets those.
+
+use kv_client::internal::rights::{AuthStatus, read};
+use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing};
+
+use super::{describe, range_of};
+use crate::session::Session;
+
+/// So many ranges are named in the note.
+const NAMED_RANGES_MAX: usize = 5;
+
+pub struct ReadableListing<'a> {
+    session: &'a Session,
+    options: ListOptions,
+    current: Listing,
+    /// The ranges after the current one, with the next one last.
+    remaining: Vec<KeyRange>,
+    /// Whether a refusal may still be answered by listing less.
+    may_narrow: bool,
+}
+
+impl<'a> ReadableListing<'a> {
+    pub fn new(session: &'a Session, options: ListOptions) -> ReadableListing<'a> {
+        let may_narrow =
+            [&options.prefix, &options.start, &options.end].iter().all(|it| it.is_empty());
+        let current = session.client.list(options.clone());
+        ReadableListing { session, options, current, remaining: Vec::new(), may_narrow }
+    }
+
+    pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
+        let may_narrow = std::mem::take(&mut self.may_narrow);
+        let mut page = match self.current.next_page(limit).await {
+            // A refusal over gRPC has no status.
+            Err(Error::Denied(problem)) if may_narrow && problem.status != 401 => {
+                self.narrow().await.ok_or(Error::Denied(problem))?;
+                ListPage { items: Vec::new(), has_more: false, revision: None }
+            }
+            result => result?,
+        };
+        // Skip the empty ranges, so that `has_more` is exact.
+        while !page.has_more
+            && let Some(KeyRange { start, end }) = self.remaining.pop()
+        {
+            let options = ListOptions { start, end, ..self.options.clone() };
+            let mut probe =
+                self.session.client.list(ListOptions { keys_only: true, ..options.clone() });
+            page.has_more = !probe.next_page(1).await?.items.is_empty();
+            self.current = self.session.client.list(options);
+        }
+        Ok(page)
+    }
+
+    /// `None` if the client may read nothing, or the server is too old to say what it may.
+    async fn narrow(&mut self) -> Option<()> {
+        let status: AuthStatus = read(&self.session.client, "/auth").await.ok()?;
+        let ranges = status.read.iter().map(range_of).collect::<Result<Vec<_>, _>>();
+        self.remaining = ranges.ok().filter(|it| !it.is_empty())?;
+        let named = Vec::from_iter(self.remaining.iter().take(NAMED_RANGES_MAX).map(describe));
+        let rest =
+            if named.len() < self.remaining.len() { ", ...; see kv auth whoami" } else { "" };
+        let named = named.join(", ");
+        self.session.print_note(format!("only what you may read is listed: {named}{rest}"));
+        if !self.options.reverse {
+            self.remaining.reverse();
+        }
+        Some(())
+    }
+}
