@@ -40,6 +40,10 @@ fn all_members_but_one_join() {
 fn what_needs_attention_is_named() {
     for (text, expected) in [
         ("--client-cert-auth", "KV_TLS_CLIENT_CA=\n"),
+        ("--client-cert-auth", "names its user"),
+        ("--name a", "users, roles and passwords"),
+        ("--auth-token jwt", "signs its own logins"),
+        ("--name a --initial-cluster a=http://a:1,b=http://b:1", "need KV_PEER_CERT"),
         ("--listen-client-urls https://[::1]:1", "KV_TLS_CERT=\n"),
         ("--trusted-ca-file ca --peer-trusted-ca-file ca", "a CA of their own"),
         ("--listen-client-urls http://10.0.0.1:1,http://localhost:1", "KV_HOST=10.0.0.1\n"),

@@ -27,9 +27,10 @@ const NUMBERS: [(&str, &str, &str); 3] = [
 ];
 
 /// What to know about the flags that contain one of these words.
-const ADVICE: [(&str, &str); 8] = [
+const ADVICE: [(&str, &str); 9] = [
     ("allowed- crl-file", "every certificate of the CA is accepted"),
-    ("auth-token bcrypt-", "see --auth-file"),
+    ("auth-token", "the cluster signs its own logins, which last 24 hours"),
+    ("bcrypt-", "restored passwords keep their cost, and new ones have 10"),
     ("discovery", "name the other nodes in KV_JOIN"),
     ("log-level debug", "set RUST_LOG"),
     ("force-new-cluster", "see kv recover"),
@@ -59,6 +60,7 @@ pub fn to_env_file(mut settings: Settings) -> Result<String, String> {
     let dir = it.take("data-dir")?.unwrap_or(format!("{name}.etcd"));
     it.set("ID", &name);
     it.data_dir(dir.trim_end_matches('/'));
+    it.note("--restore brings etcd's users, roles and passwords along, and keeps rights on if they were");
     let has_peers = it.cluster(&name)?;
     it.certificates()?;
     it.addresses(has_peers)?;
@@ -109,6 +111,9 @@ impl Translation {
                 "Start this node first, with --restore FILE: a file of etcdctl snapshot save",
             );
         }
+        if !others.is_empty() && !self.unread.contains_key("peer-cert-file") {
+            self.note("If etcd asks its clients to log in, the nodes need KV_PEER_CERT");
+        }
         Ok(!others.is_empty())
     }
 
@@ -126,6 +131,11 @@ impl Translation {
             if !self.take(flag)?.is_none_or(is_off) {
                 self.require(variable, flag);
             }
+        }
+        if self.get("TLS_CLIENT_CA").is_some() {
+            self.note(
+                "While rights are on, the common name of a client's certificate names its user",
+            );
         }
         if self
             .get("PEER_CA")
