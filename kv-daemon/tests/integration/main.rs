@@ -101,6 +101,7 @@ mod proxy;
 mod recover;
 mod release_ac9c422;
 mod releases;
+mod rights_cli;
 mod secure;
 mod shutdown;
 mod signals;
