@@ -72,18 +72,19 @@ impl KvNode {
     }
 
     /// Like [`serve_request`](KvNode::serve_request). Calls `on_details` if another node answers.
-    pub async fn serve_with_details(
+    /// This is no `async fn`, whose future would keep room for the request beside the call that has it.
+    pub fn serve_with_details(
         &self,
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
         mut on_details: impl FnMut(ReadDetails),
-    ) -> Result<Answer, Fault> {
+    ) -> impl Future<Output = Result<Answer, Fault>> {
         let Some(raft) = self.raft() else {
-            return self.serve_when_started(request, deadline, origin).await;
+            return self.serve_when_started(request, deadline, origin).left_future();
         };
         if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
-            return Err(not_applied_failure(&request, reason));
+            return ready(Err(not_applied_failure(&request, reason))).boxed().left_future();
         }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
         let audit = origin.client.audit(&request, self.audits_writes);
@@ -91,113 +92,125 @@ impl KvNode {
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
             .with_relay(!origin.is_barrier);
         let mut call = with_user(call, origin.client.principal().clone());
-        let (mut input, takes_references) = (Input::Begin, origin.takes_references);
-        // Read the clock only once per step, because reading it takes longer than a typical step.
-        let mut now = raft.handle.now();
-        let result = loop {
-            let (step, leader) = {
-                let ownership = raft.store.ownership();
-                let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
-                (self.admission(raft).step(&mut call, now, &view, input), view.leader)
-            };
-            input = match step {
-                Step::Answer(result) => {
-                    if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
-                        self.require_original()
-                            .map_err(|it| not_applied_failure(call.request(), it))?;
-                        self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
+        let takes_references = origin.takes_references;
+        let serving = async move {
+            let mut input = Input::Begin;
+            // Read the clock only once per step, because reading it takes longer than a typical step.
+            let mut now = raft.handle.now();
+            let result = loop {
+                let (step, leader) = {
+                    let ownership = raft.store.ownership();
+                    let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
+                    (self.admission(raft).step(&mut call, now, &view, input), view.leader)
+                };
+                input = match step {
+                    Step::Answer(result) => {
+                        if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
+                            self.require_original()
+                                .map_err(|it| not_applied_failure(call.request(), it))?;
+                            self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
+                        }
+                        if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = &result {
+                            let epoch = raft.store.map_epoch().unwrap_or(0);
+                            self.sharding.epoch_at_refusal.store(epoch, Ordering::Relaxed);
+                        }
+                        // A call reads no file, so only another node's answer can name a damaged value.
+                        break result.map_err(Fault::from_wire);
                     }
-                    if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = &result {
-                        let epoch = raft.store.map_epoch().unwrap_or(0);
-                        self.sharding.epoch_at_refusal.store(epoch, Ordering::Relaxed);
+                    Step::Read if call.reads_files() => {
+                        match Box::pin(read_files(raft, &call, now)).await {
+                            Some(result) => break result,
+                            None => Input::WrongCluster,
+                        }
                     }
-                    // A call reads no file, so only another node's answer can name a damaged value.
-                    break result.map_err(Fault::from_wire);
-                }
-                Step::Read if call.reads_files() => {
-                    match Box::pin(read_files(raft, &call, now)).await {
+                    Step::Read => match read_answer(&call, now, &raft.store) {
                         Some(result) => break result,
                         None => Input::WrongCluster,
+                    },
+                    Step::Propose(command)
+                        if needs_upload(&command, Some(&call), Layout::STANDARD) =>
+                    {
+                        self.warn_of_new_map(raft, call.request());
+                        Box::pin(self.wait_for_first_layout(raft, deadline)).await;
+                        let outcome =
+                            Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
+                                .await;
+                        Input::Proposed(
+                            outcome.map_err(|it| not_applied_failure(call.request(), it))?,
+                        )
                     }
-                }
-                Step::Read => match read_answer(&call, now, &raft.store) {
-                    Some(result) => break result,
-                    None => Input::WrongCluster,
-                },
-                Step::Propose(command) if needs_upload(&command, Some(&call), Layout::STANDARD) => {
-                    self.warn_of_new_map(raft, call.request());
-                    Box::pin(self.wait_for_first_layout(raft, deadline)).await;
-                    let outcome =
-                        Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
-                            .await;
-                    Input::Proposed(outcome.map_err(|it| not_applied_failure(call.request(), it))?)
-                }
-                Step::Propose(command) => {
-                    self.warn_of_new_map(raft, call.request());
-                    Input::Proposed(
-                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
-                    )
-                }
-                Step::ReadBarrier => Input::ReadBarrier(
-                    with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
-                ),
-                Step::Forward { to, hops } => {
-                    let forwarding = self.forward(raft, to, &call, deadline, hops);
-                    // The futures of rare steps are boxed, here and below, to keep the future of
-                    // each request small.
-                    let result = Box::pin(forwarding).await;
-                    if let ForwardResult::Answered(Ok(Answer::Got { .. })) = result {
-                        on_details(ReadDetails::default());
+                    Step::Propose(command) => {
+                        self.warn_of_new_map(raft, call.request());
+                        Input::Proposed(
+                            with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
+                        )
                     }
-                    Input::Forwarded(result)
-                }
-                Step::ForwardToCluster { cluster, urls, hops } => {
-                    self.require_original()
-                        .map_err(|it| not_applied_failure(call.request(), it))?;
-                    self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
-                    let forwarding = async {
-                        let request = request_to_forward(&call, &raft.store);
-                        let (remote, give_up_at) =
-                            (&self.sharding.remote_clusters, deadline + FORWARD_GRACE);
-                        remote.forward(&cluster, &urls, &request, deadline, give_up_at, hops).await
-                    };
-                    let answer = Box::pin(forwarding).await;
-                    if let ForwardResult::Answered(Ok(_)) = answer.result {
-                        on_details(answer.details);
+                    Step::ReadBarrier => Input::ReadBarrier(
+                        with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
+                    ),
+                    Step::Forward { to, hops } => {
+                        let forwarding = self.forward(raft, to, &call, deadline, hops);
+                        // The futures of rare steps are boxed, here and below, to keep the future of
+                        // each request small.
+                        let result = Box::pin(forwarding).await;
+                        if let ForwardResult::Answered(Ok(Answer::Got { .. })) = result {
+                            on_details(ReadDetails::default());
+                        }
+                        Input::Forwarded(result)
                     }
-                    Input::Forwarded(answer.result)
-                }
-                Step::WaitToRetry { until } => {
-                    // A removed node will never learn of a leader, so fail now. No proposal or
-                    // forwarded request is pending, so the request was not applied.
-                    if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
-                        return Err(not_applied_failure(call.request(), reason));
+                    Step::ForwardToCluster { cluster, urls, hops } => {
+                        self.require_original()
+                            .map_err(|it| not_applied_failure(call.request(), it))?;
+                        self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
+                        let forwarding = async {
+                            let request = request_to_forward(&call, &raft.store);
+                            let (remote, give_up_at) =
+                                (&self.sharding.remote_clusters, deadline + FORWARD_GRACE);
+                            remote
+                                .forward(&cluster, &urls, &request, deadline, give_up_at, hops)
+                                .await
+                        };
+                        let answer = Box::pin(forwarding).await;
+                        if let ForwardResult::Answered(Ok(_)) = answer.result {
+                            on_details(answer.details);
+                        }
+                        Input::Forwarded(answer.result)
                     }
-                    Box::pin(self.wait_to_retry(raft, &mut call, leader, until)).await
+                    Step::WaitToRetry { until } => {
+                        // A removed node will never learn of a leader, so fail now. No proposal or
+                        // forwarded request is pending, so the request was not applied.
+                        if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
+                            return Err(not_applied_failure(call.request(), reason));
+                        }
+                        Box::pin(self.wait_to_retry(raft, &mut call, leader, until)).await
+                    }
+                };
+                let step_started_at = std::mem::replace(&mut now, raft.handle.now());
+                if matches!(input, Input::Proposed(_)) {
+                    self.commit_durations.observe(now.since(step_started_at));
                 }
             };
-            let step_started_at = std::mem::replace(&mut now, raft.handle.now());
-            if matches!(input, Input::Proposed(_)) {
-                self.commit_durations.observe(now.since(step_started_at));
-            }
-        };
-        self.count_if_delayed_by_move(&call);
-        if let Some(line) = audit {
-            line.finish(result.as_ref());
-        }
-        let loading = {
-            let mut answer = result?;
-            match takes_references {
-                true if has_copies(raft, &mut answer) => {
-                    without_copies(raft, call.request().clone(), answer).boxed()
+            self.count_if_delayed_by_move(&call);
+            let loading = {
+                // What is borrowed outside of this block would take room in the future.
+                let result: Result<Answer, Fault> = result;
+                if let Some(line) = audit {
+                    line.finish(result.as_ref());
                 }
-                false if answer.load_cached(raft.store.values()) != 0 => {
-                    raft.reader.load(answer).boxed()
+                let mut answer = result?;
+                match takes_references {
+                    true if has_copies(raft, &mut answer) => {
+                        without_copies(raft, call.request().clone(), answer).boxed()
+                    }
+                    false if answer.load_cached(raft.store.values()) != 0 => {
+                        raft.reader.load(answer).boxed()
+                    }
+                    _ => return Ok(answer),
                 }
-                _ => return Ok(answer),
-            }
+            };
+            loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
         };
-        loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
+        serving.right_future()
     }
 
     fn warn_of_new_map(&self, raft: &RunningRaft, request: &Request) {
