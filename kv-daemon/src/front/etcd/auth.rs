@@ -14,7 +14,7 @@ use kv_proto::{
     AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
     AuthenticateResponse, HeaderResponse, Permission,
 };
-use kv_service::internal::rights::{Change, Modes, Principal, ROOT, Refusal, Rights, Role};
+use kv_service::internal::rights::{Change, Modes, Principal, Refusal, Rights, Role};
 use kv_service::key_range::KeyRange;
 use tokio::time::timeout;
 
@@ -95,7 +95,12 @@ pub async fn change_password(
     context: Arc<Context>,
     request: AuthUserChangePasswordRequest,
 ) -> Done {
-    apply(&context, vec![set_password(&context, request.name, request.password).await?]).await
+    // As in etcd, the empty password lets nobody in. A client that sends only a hash leaves it empty.
+    let change = match request.password.is_empty() {
+        true => Change::SetPassword { user: request.name, hash: None },
+        false => set_password(&context, request.name, request.password).await?,
+    };
+    apply(&context, vec![change]).await
 }
 
 pub async fn delete_user(context: Arc<Context>, request: AuthNameRequest) -> Done {
@@ -174,14 +179,7 @@ pub async fn get_role(
         rights.user(caller).is_ok_and(|it| it.roles.contains(&role))
     };
     let rights = readable_rights(&context, has_role).await?;
-    let mut perm =
-        Vec::from_iter(rights.grants(&role).map_err(status_from_refusal)?.map(permission_of));
-    if role == ROOT {
-        perm = vec![Permission {
-            key: Bytes::new(),
-            ..permission_of((KeyRange::default(), Modes::BOTH))
-        }];
-    }
+    let perm = rights.grants(&role).map_err(status_from_refusal)?.map(permission_of).collect();
     Ok(AuthRoleGetResponse { header: context.response_header(), perm })
 }
 

@@ -112,7 +112,12 @@ impl<'a> Call<'a> {
         let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
         let request =
             context.run_in_background_if(is_long, async move { encoding.decode(request) });
-        Ok((request.await?, inflight))
+        // The parser's message could quote a password.
+        let hide = |status| match context.method.has_password() {
+            true => Status::invalid("the request is malformed; `name` and `password` are strings"),
+            false => status,
+        };
+        Ok((request.await.map_err(hide)?, inflight))
     }
 
     /// Sends the response of a call that has only one.

@@ -197,6 +197,10 @@ impl Method {
         matches!(self.json_path, "lock/lock" | "election/campaign")
     }
 
+    pub fn has_password(&self) -> bool {
+        matches!(self.json_path, "auth/authenticate" | "auth/user/add" | "auth/user/changepw")
+    }
+
     pub fn may_write(&self) -> bool {
         matches!(self.required_role, Some(Write | Admin)) || self.json_path == "kv/txn"
     }
