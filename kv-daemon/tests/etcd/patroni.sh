@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Two instances of PostgreSQL, managed by Patroni through three nodes of raft-kv. Shows that the primary
-# stays when the leader of raft-kv is killed, and that the replica takes over when the primary is killed.
+# Two instances of PostgreSQL, managed by Patroni through three nodes of raft-kv, with a user and a password.
+# Shows that the primary stays when the leader of raft-kv is killed, and that the replica takes over when
+# the primary is killed.
 # Needs PostgreSQL and `pip install patroni[etcd3,psycopg2-binary]`. Takes about a minute and a half.
 #
 #   patroni.sh target/debug/kv-daemon [FIRST OF SEVEN PORTS]
 set -euo pipefail
-daemon=$(realpath "$1") base=${2:-18001}
+daemon=$(realpath "$1") base=${2:-18001} root=
 PATH=$PATH:$(printf '%s:' /usr/lib/postgresql/*/bin)
 nodes=127.0.0.1:$base,127.0.0.1:$((base + 1)),127.0.0.1:$((base + 2))
 # How long the lock of the primary lives, in seconds. Patroni allows no less.
@@ -35,20 +36,26 @@ sql() { psql -qAt -h 127.0.0.1 -p $((base + 5 + $1)) -U postgres -c "$2"; }
 has_rows() { [[ $(sql "$1" 'select count(*) from t') == "$2" ]]; }
 find_primary() { for primary in 0 1; do has_role $primary primary && return; done; }
 find_leader() {
-  for leader in 0 1 2; do curl -s "127.0.0.1:$((base + leader))/health" | grep '"role":"leader"' && return; done
+  for leader in 0 1 2; do ask "$leader" health | grep '"role":"leader"' && return; done
 }
+ask() { curl -sf ${root:+-H "Authorization: Bearer $root"} "127.0.0.1:$((base + $1))/$2" "${@:3}"; }
 
+"$(dirname "$daemon")/kv" dev certs certs &>certs.log
 for i in 0 1 2; do
-  "$daemon" --id "node$i" --port $((base + i)) --peers "$nodes" &>"node$i.log" &
+  "$daemon" --id "node$i" --port $((base + i)) --peers "$nodes" \
+    --peer-cert certs/node.pem --peer-key certs/node-key.pem --peer-ca certs/ca.pem &>"node$i.log" &
   node_pids[i]=$!
 done
 wait_until find_leader
+wait_until ask 0 auth/roles/patroni -X PATCH -d '{"grant":[{"keys":{"prefix":"/service/"},"read":true,"write":true}]}'
+ask 0 auth/users -o /dev/null -d '{"name":"patroni","password":"sesame","roles":["patroni"]}'
+root=$(ask 0 auth/enable -X POST | grep -o 'kvt\.[^"]*')
 
 for i in 0 1; do
   cat >"pg$i.yml" <<END
 scope: demo
 name: pg$i
-etcd3: { hosts: "$nodes" }
+etcd3: { hosts: "$nodes", username: patroni, password: sesame }
 restapi: { listen: "127.0.0.1:$((base + 3 + i))", connect_address: "127.0.0.1:$((base + 3 + i))" }
 bootstrap:
   dcs: { ttl: $ttl, loop_wait: 2, retry_timeout: 9 }

@@ -43,8 +43,7 @@ fn every_method_checks_the_token() {
         ("kv/txn", &json!({ "compare": [key_body] }), "rwa"),
         ("kv/txn", &nested_in_failure_branch("request_range"), "rwa"),
         ("kv/txn", &nested_in_failure_branch("request_put"), "wa"),
-        ("lease/grant lease/keepalive", &lease_body, "wao"),
-        ("kv/lease/revoke", &lease_body, "wa"),
+        ("lease/grant lease/keepalive kv/lease/revoke", &lease_body, "wao"),
         ("lease/leases", &lease_body, "rwa"),
         (
             "lease/timetolive cluster/member/list maintenance/status maintenance/alarm auth/status",
@@ -173,7 +172,7 @@ fn requests_beyond_the_limits_are_refused() {
         ("kv/put", json!({ "key": "YQ==", "value": base64(vec![7; 600_000]) }), "too large"),
         ("kv/txn", nested_txn, "at most 8 levels"),
         ("kv/txn", json!({ "compare": vec![json!({}); 50_000] }), "too many operations"),
-        ("auth/enable", json!({}), "does not serve"),
+        ("maintenance/downgrade", json!({}), "does not serve"),
     ] {
         let answer = post_json(port, path, request);
         assert!(
@@ -187,8 +186,8 @@ fn requests_beyond_the_limits_are_refused() {
         json!({ "key": long_key, "range_end": long_key, "prev_kv": true }),
     );
     assert_eq!(deleted["header"]["revision"], "1");
-    let unknown_method_result =
-        GrpcClient::connect(port).call::<StatusResponse>("Auth/UserList", &StatusRequest {});
+    let unknown_method_result = GrpcClient::connect(port)
+        .call::<StatusResponse>("Maintenance/Downgrade", &StatusRequest {});
     assert_eq!(unknown_method_result.unwrap_err().code, Code::Unimplemented);
 
     let put = |n: u8| {

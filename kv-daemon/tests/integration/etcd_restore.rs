@@ -96,8 +96,10 @@ fn what_cannot_come_along_is_named_first() {
         etcdctl(etcd.port, line);
     }
     let mut cluster = prepare_from(&etcd, "--user=root:x ");
+    // This level has no users.
+    cluster.node_setup_mut(0).flags.push("--max-level=6".to_owned());
     let refusal = refusal_of(cluster.node_setup_mut(0));
-    for text in ["left out: longgg", "--auth-file", "kv token new: root", "--restore-partial"] {
+    for text in ["left out: longgg", "--auth-file", "left out: root", "--restore-partial"] {
         assert!(refusal.contains(text), "{refusal}");
     }
     assert_eq!(all_keys(start(&mut cluster, "--restore-partial"), 3)["count"], "1");

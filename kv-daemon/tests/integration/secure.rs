@@ -38,7 +38,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("POST", "/leases", "w"),
     ("GET", "/leases/7", "r"),
     ("POST", "/leases/7/keepalive", "w"),
-    ("DELETE", "/leases/7", "wx"),
+    ("DELETE", "/leases/7", "w"),
     ("GET", "/api/v1/kv/app/a", "rx"),
     ("PUT", "/api/v1/kv/app/a", "wx"),
     ("DELETE", "/api/v1/kv/app/a", "wx"),
@@ -94,6 +94,21 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("POST", "/backup/pause?unknown", "a"),
     ("DELETE", "/backup/pause/1", "a"),
     ("POST", "/carp/ask", "n"),
+    ("GET", "/auth", "r"),
+    ("POST", "/auth/enable?unknown", "a"),
+    ("POST", "/auth/disable", "a"),
+    ("GET", "/auth/users", "a"),
+    ("POST", "/auth/users", "a"),
+    ("GET", "/auth/users/ada", "a"),
+    ("PATCH", "/auth/users/ada", "a"),
+    ("DELETE", "/auth/users/ada", "a"),
+    ("POST", "/auth/tokens", "a"),
+    ("DELETE", "/auth/tokens/7", "a"),
+    ("GET", "/auth/roles", "a"),
+    ("POST", "/auth/roles", "a"),
+    ("GET", "/auth/roles/ada", "a"),
+    ("PATCH", "/auth/roles/ada", "a"),
+    ("DELETE", "/auth/roles/ada", "a"),
 ];
 
 #[test]
@@ -183,6 +198,7 @@ fn every_endpoint_enforces_its_required_role() {
     let tested_endpoints: BTreeSet<_> = tested_endpoints
         .map(|(method, path)| {
             let path = path.replace("main.js", "{file}").replace("pause/1", "pause/{index}");
+            let path = path.replace("/ada", "/{name}");
             (method, path.replace("app/a", "{key}").replace("slots/1", "slots/{n}"))
         })
         .collect();
@@ -264,7 +280,7 @@ fn idempotency_keys_are_per_token_and_revoking_a_token_ends_its_open_requests() 
     wait_until("the watch and the long poll are waiting", || watcher_count() == 2);
     // Revoke the second token.
     fs::write(&token_file, file_with_one_token).unwrap();
-    wait_until("the watch has ended", || watcher_count() == 1);
+    wait_until("both have ended", || watcher_count() == 0);
     node.request("PUT", "/kv/a", &[&kept_header], b"secret");
     assert_eq!(long_poll.receive("GET").unwrap().status, 401);
     upload.send(b"1").unwrap();

@@ -11,6 +11,7 @@
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `dev` | clusters that `kv dev up` starts |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
+//! | `rights` | clients with a token, and their users and roles |
 //! | `browser` | a headless Chromium, for the web page |
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
@@ -47,6 +48,7 @@ pub mod one_node;
 pub mod peers;
 pub mod problems;
 pub mod random;
+pub mod rights;
 pub mod sharded_clusters;
 pub mod small_disk;
 

@@ -1,0 +1,122 @@
+//! All clusters of a shard map have the same rights, whichever of them is down, new or restored.
+
+use std::fs;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::certificates::peer_flags;
+use crate::support::cluster::Cluster;
+use crate::support::etcd::base64;
+use crate::support::kv::new_token;
+use crate::support::rights::Caller;
+use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
+use crate::support::wait_until;
+
+fn start(cluster: &mut Cluster) {
+    cluster.start_node(0);
+    cluster.daemon(0).wait_alive();
+}
+
+#[test]
+fn rights_reach_every_cluster() {
+    let dir = TempDir::new().unwrap();
+    let flags = peer_flags(dir.path());
+    let layout =
+        ShardingLayout { member_count: 3, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut store = ShardedClusters::start_with(layout, |setup| setup.flags.extend(flags.clone()));
+    assert_eq!(store.shard_map().coordinator().id.as_str(), "a");
+    let [a, b, c, d] = [0, 1, 2, 3].map(|i| store.port(i));
+    let keys = [0, 1, 2].map(|i| store.key_of(i, "pay/"));
+    let reads = keys.each_ref().map(|key| format!("GET /kv/{key}"));
+    let foreign_key = store.key_of(1, "other/");
+    store.write_keys(&[&keys[..], std::slice::from_ref(&foreign_key)].concat(), 1);
+    let expect_everywhere = |caller: &Caller, status, ports: &[u16]| {
+        for port in ports {
+            reads.iter().for_each(|line| _ = caller.at(*port).expect(status, line));
+        }
+    };
+
+    let nobody = Caller::nobody(b);
+    wait_until("the clusters are ready for rights", || {
+        nobody.send(r#"POST /auth/roles {"name":"pay"}"#, &[]).status == 200
+    });
+    let root = nobody.enable();
+    expect_everywhere(&nobody, 401, &[a, b, c]);
+    let pay = root.add_team("pay");
+    expect_everywhere(&pay, 200, &[c, b, a]);
+
+    // A delete in all clusters has one line in the audit log.
+    let range = json!({ "key": base64("pay/"), "range_end": base64("pay0") });
+    for (line, port) in
+        [("DELETE /kv?prefix=pay/&scatter", 0), (&format!("POST /v3/kv/deleterange {range}"), 2)]
+    {
+        let response = pay.at(store.port(port)).send(line, &["Grpc-Metadata-Scatter: true"]);
+        assert_eq!(response.status, 200, "{}", response.text());
+        let text = "user pay at 127.0.0.1: delete the prefix \"pay/\": 3 keys deleted, revision ";
+        store.clusters[port].daemon(0).wait_for_log_text(text);
+        keys.iter().for_each(|key| _ = pay.expect(201, &format!("PUT /kv/{key}")));
+    }
+
+    // A cluster that is down is named, and catches up.
+    let (revoked, revocation) = root.new_token("pay");
+    store.clusters[2].stop(0);
+    assert_eq!(root.expect(202, &revocation).json()["unreached"], json!(["c"]));
+    revoked.at(a).expect(401, &reads[1]);
+    let file = store.path("tokens").display().to_string();
+    let declared =
+        pay.with_token(&new_token(&file, "pay", &["--role", "write", "--prefix", "pay/"]));
+    store.clusters[2].node_setup_mut(0).flags.push(format!("--auth-file={file}"));
+    start(&mut store.clusters[2]);
+    wait_until("c has caught up", || revoked.at(c).send(&reads[2], &[]).status == 401);
+
+    // A node passes a request on with the rights of its client, not with its own.
+    for caller in [pay.at(c), declared.at(c)] {
+        assert!(caller.expect(200, "GET /kv?prefix=pay/&scatter").text().contains(&keys[1]));
+        caller.expect(403, "GET /kv?prefix=other/&scatter");
+        caller.expect(403, &format!("GET /kv/{foreign_key}"));
+        // A list cannot be relayed at all.
+        caller.expect(400, "GET /kv?prefix=other/&cluster=b");
+        assert!(!caller.expect(200, "GET /carp/stats?cluster=b").text().contains("other/"));
+        caller.expect(403, "GET /backup?cluster=b");
+    }
+
+    store.clusters[0].stop(0);
+    let response = root.send("DELETE /auth/users/pay?timeout=1s", &[]);
+    assert!([503, 504].contains(&response.status), "{}", response.text());
+    pay.at(b).expect(200, &reads[2]);
+    pay.at(c).expect(200, &format!("PUT /kv/{}", keys[1]));
+    start(&mut store.clusters[0]);
+    pay.at(a).expect(200, &reads[0]);
+
+    let member = json!({ "id": "d", "urls": [format!("http://127.0.0.1:{d}")] });
+    let added = root.at(a).send(&format!("POST /carp/members {member}"), &[]);
+    assert!(added.status < 300, "{}", added.text());
+    wait_until("d has the map", || root.at(d).send("GET /carp", &[]).status == 200);
+    expect_everywhere(&nobody, 401, &[d]);
+    expect_everywhere(&pay, 200, &[d]);
+    wait_until("the slots have moved", || {
+        let moves = store.kv(&["--token", &root.token, "carp", "moves", "--watch"]);
+        moves.code == Some(0)
+    });
+
+    // The backup has a token that is revoked later.
+    let ((revoked, revocation), backup) = (root.new_token("pay"), store.path("backup"));
+    fs::write(&backup, root.expect(200, "GET /backup").body).unwrap();
+    root.expect(200, &revocation);
+    store.clusters.iter_mut().for_each(Cluster::stop_all);
+    let setup = store.clusters[1].node_setup_mut(0);
+    setup.data_dir.set_file_name("restored");
+    setup.flags = [flags, vec![format!("--restore={}", backup.display())]].concat();
+    start(&mut store.clusters[1]);
+    let list = "GET /kv?prefix=pay/&consistency=stale&timeout=200ms";
+    wait_until("b says what it waits for", || {
+        let response = revoked.send(list, &[]);
+        assert!([503, 504].contains(&response.status), "{}", response.text());
+        response.text().contains("waits for the rights")
+    });
+    [0, 2, 3].into_iter().for_each(|i| start(&mut store.clusters[i]));
+    root.expect(200, "POST /carp/attach");
+    revoked.expect(401, list);
+    expect_everywhere(&pay, 200, &[b]);
+}

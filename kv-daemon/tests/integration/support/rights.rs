@@ -1,0 +1,115 @@
+//! Clients with a token, for the tests of users and roles.
+
+use serde_json::{Value, json};
+
+use super::etcd::GrpcClient;
+use super::http::{Connection, Request, Response, send_once};
+use super::wait_for;
+
+/// A client of one node. It writes a request as one line: the method, the target and perhaps a body.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    pub port: u16,
+    /// Empty for nobody.
+    pub token: String,
+}
+
+impl Caller {
+    pub fn nobody(port: u16) -> Caller {
+        Caller { port, token: String::new() }
+    }
+
+    pub fn at(&self, port: u16) -> Caller {
+        Caller { port, ..self.clone() }
+    }
+
+    pub fn with_token(&self, token: &str) -> Caller {
+        Caller { port: self.port, token: token.to_owned() }
+    }
+
+    pub fn send(&self, line: &str, headers: &[&str]) -> Response {
+        let mut parts = line.splitn(3, ' ');
+        let [method, target, body] = [(); 3].map(|()| parts.next().unwrap_or_default());
+        let authorization = self.authorization();
+        let headers = &Vec::from_iter(headers.iter().copied().chain(authorization.as_deref()));
+        let request = Request { method, target, headers, body: body.as_bytes() };
+        send_once(self.port, &request).unwrap_or_else(|error| panic!("{line}: {error:?}"))
+    }
+
+    /// Repeats a request while the node is unavailable. Its first other answer must have this status.
+    #[track_caller]
+    pub fn expect(&self, status: u16, line: &str) -> Response {
+        let is_final = |it: &Response| it.status == status || !matches!(it.status, 503 | 504);
+        let response = wait_for(line, || Some(self.send(line, &[])).filter(is_final));
+        assert_eq!(response.status, status, "{line}: {}", String::from_utf8_lossy(&response.body));
+        response
+    }
+
+    /// Sends the head of a request, and does not wait for the answer.
+    pub fn begin(&self, line: &str, headers: &[&str]) -> Connection {
+        let (mut connection, authorization) =
+            (Connection::to_port(self.port), self.authorization());
+        let headers = headers.iter().copied().chain(authorization.as_deref());
+        let headers = String::from_iter(headers.map(|it| format!("{it}\r\n")));
+        let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
+        connection.send(head.as_bytes()).unwrap();
+        connection
+    }
+
+    /// Calls a method of etcd's API, as JSON.
+    pub fn etcd(&self, path: &str, request: Value) -> Value {
+        self.send(&format!("POST /v3/{path} {request}"), &[]).json()
+    }
+
+    pub fn grpc(&self) -> GrpcClient {
+        let mut grpc = GrpcClient::connect(self.port);
+        if !self.token.is_empty() {
+            grpc.channel.metadata.insert("token", self.token.parse().unwrap());
+        }
+        grpc
+    }
+
+    /// Turns rights on, and returns `root`.
+    pub fn enable(&self) -> Caller {
+        self.with_token_in(&self.expect(200, "POST /auth/enable").json())
+    }
+
+    /// Adds a user and a role of this name, who may read and write the prefix `NAME/`.
+    pub fn add_team(&self, name: &str) -> Caller {
+        self.change_role(name, "grant", &format!("{name}/"), "read write");
+        self.expect(200, &format!("POST /auth/users {}", json!({ "name": name, "roles": [name] })));
+        self.new_token(name).0
+    }
+
+    /// Also returns the request that revokes the token.
+    pub fn new_token(&self, user: &str) -> (Caller, String) {
+        let made =
+            self.expect(200, &format!("POST /auth/tokens {}", json!({ "user": user }))).json();
+        let id = made["token_id"].as_str().unwrap();
+        (self.with_token_in(&made), format!("DELETE /auth/tokens/{id}"))
+    }
+
+    pub fn change_role(&self, role: &str, verb: &str, prefix: &str, modes: &str) {
+        let (read, write) = (modes.contains("read"), modes.contains("write"));
+        let body =
+            json!({ verb: [{ "keys": { "prefix": prefix }, "read": read, "write": write }] });
+        self.expect(200, &format!("PATCH /auth/roles/{role} {body}"));
+    }
+
+    pub fn log_in(&self, name: &str, password: &str) -> Caller {
+        let request = json!({ "name": name, "password": password });
+        // A busy machine can delay the check of a password beyond the time of a call.
+        let is_final = |it: &Value| it["code"] != 14;
+        let login = || Some(self.etcd("auth/authenticate", request.clone())).filter(is_final);
+        self.with_token_in(&wait_for("the answer to a login", login))
+    }
+
+    fn with_token_in(&self, answer: &Value) -> Caller {
+        self.with_token(answer["token"].as_str().unwrap_or_else(|| panic!("no token: {answer}")))
+    }
+
+    /// Without `Bearer`, which etcd does not take.
+    fn authorization(&self) -> Option<String> {
+        (!self.token.is_empty()).then(|| format!("Authorization: {}", self.token))
+    }
+}
