@@ -27,6 +27,7 @@ mod recorded_logs;
 mod reservations;
 mod retention;
 mod retries;
+mod rights;
 mod scatter;
 mod snapshot;
 mod space;
