@@ -122,6 +122,8 @@ pub mod decisions {
     pub mod submitted_commands_are_answered_locally {}
     #[doc = include_str!("decisions/the-destination-drives-a-move.md")]
     pub mod the_destination_drives_a_move {}
+    #[doc = include_str!("decisions/a-request-carries-its-user.md")]
+    pub mod a_request_carries_its_user {}
     #[doc = include_str!("decisions/the-history-is-indexed-by-its-readers.md")]
     pub mod the_history_is_indexed_by_its_readers {}
     #[doc = include_str!("decisions/a-segment-becomes-a-pack.md")]
