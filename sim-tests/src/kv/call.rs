@@ -1,10 +1,12 @@
 //! Runs the daemon's request handling. Some puts are streamed, and every answer gets its values
 //! before it leaves the node.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
+use kv_service::internal::rights::{Principal, request_to_forward, with_user};
 use kv_service::internal::{Fault, can_stream, failure_of_loading, pause_before_resending};
 use kv_service::quota::Meter;
 use kv_service::reference::Records;
@@ -27,6 +29,9 @@ const RESEND_TIME: Duration = Duration::from_millis(100);
 pub struct KvCall {
     /// For a streamed put, the call of its current request.
     call: call::Call,
+    user: Principal,
+    /// The request with its user, from a step that forwards it until the next step.
+    forwarded: Option<Request>,
     id: u64,
     is_from_client: bool,
     conditions: NodeConditions,
@@ -55,10 +60,20 @@ impl Call<Kv> for KvCall {
         // The client knows only the first shard map (epoch 1), so a node with a newer map can
         // redirect it.
         let client_epoch = follows_redirects.then_some(1);
-        let call = call::Call::new(request, deadline, hops, Limits::default());
+        let (user, request) = Principal::open(request);
+        let call =
+            with_user(call::Call::new(request, deadline, hops, Limits::default()), user.clone());
         let call = call.with_client_epoch(client_epoch).with_relay(true);
         let conditions = NodeConditions::default();
-        KvCall { call, id: 0, is_from_client: hops == 0, conditions, stream: None }
+        KvCall {
+            call,
+            user,
+            forwarded: None,
+            id: 0,
+            is_from_client: hops == 0,
+            conditions,
+            stream: None,
+        }
     }
 
     fn set_id(&mut self, id: u64) {
@@ -70,7 +85,7 @@ impl Call<Kv> for KvCall {
     }
 
     fn request(&self) -> &Request {
-        self.call.request()
+        self.forwarded.as_ref().unwrap_or(self.call.request())
     }
 
     fn step(
@@ -80,6 +95,7 @@ impl Call<Kv> for KvCall {
         state: &SharedStore,
         input: CallInput<Kv>,
     ) -> CallStep<Kv> {
+        self.forwarded = None;
         if matches!(input, CallInput::Begin) && self.is_from_client && self.stream.is_none() {
             self.begin_stream(state);
         }
@@ -107,7 +123,13 @@ impl Call<Kv> for KvCall {
             phase,
             ownership: ownership.as_deref(),
         };
-        match self.conditions.step(&mut self.call, (now, &local_view, input), state) {
+        let step = self.conditions.step(&mut self.call, (now, &local_view, input), state);
+        if let Step::Forward { .. } | Step::ForwardToCluster { .. } = step
+            && let Cow::Owned(request) = request_to_forward(&self.call, state)
+        {
+            self.forwarded = Some(request);
+        }
+        match step {
             Step::Propose(command) => CallStep::Propose(command),
             Step::ReadBarrier => CallStep::ReadBarrier,
             Step::Read => CallStep::Read,
@@ -185,8 +207,8 @@ impl KvCall {
     }
 
     fn begin_request(&mut self, request: Request) {
-        self.call =
-            call::Call::new(request, self.call.deadline(), 0, Limits::default()).with_relay(true);
+        let call = call::Call::new(request, self.call.deadline(), 0, Limits::default());
+        self.call = with_user(call.with_relay(true), self.user.clone());
     }
 
     /// Takes the result of the current request. Returns `None` if another one has begun.

@@ -489,6 +489,16 @@ described_enum! {
     SeveralClustersForgotten,
     /// a cluster restarted empty, and was forgotten
     EmptiedClusterForgotten,
+    /// a request was refused by a change of the rights that was not acknowledged when it began
+    RightEndedDuringRequest,
+    /// a lease with a key of another team was refused, and then revoked without that key
+    LeaseOfOthersRefused,
+    /// a restored cluster that reached no other one refused a client
+    RestoredClusterAwaitedRights,
+    /// all clusters were restored, from backups with different rights
+    RestoredClustersAgreedOnRights,
+    /// a cluster that had rights of its own was added to a store
+    NewClusterGaveUpRights,
     /// a submitted command was sent again after a refusal
     SubmissionRetried,
     /// a submitted command was sent again because another entry had taken its place

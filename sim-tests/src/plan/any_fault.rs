@@ -122,6 +122,8 @@ pub enum Drill {
     Folders,
     /// Two sharded stores run side by side. A story of `kv/drills`.
     Stores,
+    /// Rights are given and taken, in this cluster and in a sharded store. A story of `kv/drills`.
+    Rights,
 }
 
 /// One of the two entries that change the voters.

@@ -27,5 +27,8 @@ pub(super) fn add_app_drills(script: &mut Script) {
     if Rng::stream(script.plan.seed, "stores", 0).below(3) == 0 && script.plan.clusters == 1 {
         add(script, at + Duration::from_micros(150), AddedFault::Drill { drill: Drill::Stores });
     }
+    if Rng::stream(script.plan.seed, "rights", 0).below(3) == 0 && script.plan.clusters == 1 {
+        add(script, at + Duration::from_micros(200), AddedFault::Drill { drill: Drill::Rights });
+    }
     script.faults.sort_by_key(|fault| fault.at);
 }

@@ -2,6 +2,7 @@
 
 mod locks;
 mod reservations;
+mod rights;
 mod stores;
 
 use super::Kv;
@@ -13,6 +14,7 @@ pub(super) fn run(drill: Drill, testbed: &mut Testbed<'_, Kv>) -> Option<()> {
         Drill::Locks => locks::run(testbed),
         Drill::Reservations => reservations::run(testbed),
         Drill::Stores => stores::run(testbed),
+        Drill::Rights => rights::run(testbed).and_then(|()| stores::run_with_rights(testbed)),
         _ => Some(()),
     }
 }

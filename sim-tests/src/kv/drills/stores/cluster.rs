@@ -10,6 +10,9 @@ use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
 use kv_service::internal::Admission;
+use kv_service::internal::rights::{
+    Principal, conclude_poll, poll, request_to_forward, with_rights,
+};
 use kv_service::internal::sharding::{
     Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
     Requester, Sender, Step, StoreId, Verdict,
@@ -85,6 +88,9 @@ impl Cluster {
         self.world.executor.spawn(Rc::clone(self).sync_maps());
         self.world.executor.spawn(Rc::clone(self).import());
         self.world.executor.spawn(Rc::clone(self).keep_up());
+        if self.world.has_certificates {
+            self.world.executor.spawn(Rc::clone(self).spread_rights());
+        }
     }
 
     pub fn is_running(&self) -> bool {
@@ -128,7 +134,7 @@ impl Cluster {
                 is_out_of_memory: false,
                 is_raising_level: false,
                 comes_from_ac9c422: false,
-                has_certificates: false,
+                has_certificates: world.has_certificates,
                 awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
             };
             input = match admission.step(&mut call, world.now(), &view, input) {
@@ -145,7 +151,8 @@ impl Cluster {
                     None => call::Input::WrongCluster,
                 },
                 call::Step::ForwardToCluster { cluster, urls, hops } => {
-                    let (to, request) = (Member::new(cluster, urls), call.request().clone());
+                    let (to, request) =
+                        (Member::new(cluster, urls), request_to_forward(&call, store).into_owned());
                     call::Input::Forwarded(Box::pin(self.forward(&to, request, hops)).await)
                 }
                 call::Step::WaitToRetry { until } => {
@@ -180,11 +187,12 @@ impl Cluster {
         let Some(other) = self.reach(to) else {
             return ForwardResult::NothingSent;
         };
-        if Sender::needs_barrier(&request, &other.store) {
+        let (_, opened) = Principal::open(request.clone());
+        if Sender::needs_barrier(&opened, &other.store) {
             self.world.delay().await;
         }
         let verdict =
-            self.as_sender(to, |it| it.judge(&request, &other.store, Some(&other.name), true));
+            self.as_sender(to, |it| it.judge(&opened, &other.store, Some(&other.name), true));
         let result = match verdict {
             Verdict::Serve => other.serve(request, hops).await,
             Verdict::Refuse(failure) => Err(failure),
@@ -205,6 +213,39 @@ impl Cluster {
                 outcome: Some(Outcome::NotApplied),
             }),
         }
+    }
+
+    pub async fn ask_all(
+        &self,
+        members: &[Member],
+        request: &Request,
+    ) -> Vec<Result<Answer, Failure>> {
+        let mut results = Vec::new();
+        for member in members {
+            results.push(self.ask(member, request.clone()).await);
+        }
+        results
+    }
+
+    fn client_access(&self) -> ClientAccess {
+        if with_rights(&self.store, |it| it.is_enabled()) {
+            ClientAccess::Rights
+        } else {
+            self.access
+        }
+    }
+
+    async fn spread_rights(self: Rc<Self>) -> Checked {
+        while self.is_running() {
+            self.world.sleep(8 * TICK).await;
+            if let Some((members, request)) = poll(&self.store, true)
+                && let Some(request) =
+                    conclude_poll(&self.store, &self.ask_all(&members, &request).await)
+            {
+                drop(self.serve(request, 0).await);
+            }
+        }
+        Ok(())
     }
 
     async fn survey(
@@ -237,7 +278,7 @@ impl Cluster {
             _ => Err(Absence::Down("it has just gone".into())),
         };
         let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
-        Finding { report, store_id, level, access: Some(other.access) }
+        Finding { report, store_id, level, access: Some(other.client_access()) }
     }
 
     async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
@@ -288,7 +329,7 @@ impl Cluster {
     ) -> Result<ShardMap, Failure> {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
-        let (cluster, access) = (self.name.clone(), self.access);
+        let (cluster, access) = (self.name.clone(), self.client_access());
         let requester = Requester { cluster, is_copy, access, clients_use_tls: false };
         let times = (world.now(), world.now() + REQUEST_TIMEOUT);
         let mut changer =

@@ -6,6 +6,7 @@ mod cluster;
 mod executor;
 mod mistakes;
 mod operator;
+mod rights;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ use kv_service::internal::sharding::ClientAccess;
 use raft_core::types::Time;
 
 use self::cluster::Cluster;
-use self::executor::Executor;
+use self::executor::{Checked, Executor};
 use crate::kv::Kv;
 use crate::observers::marks::AddedMark;
 use crate::rng::Rng;
@@ -30,6 +31,8 @@ struct World {
     /// All that have been started.
     clusters: RefCell<Vec<Rc<Cluster>>>,
     marks: RefCell<Vec<AddedMark>>,
+    /// Whether its nodes authenticate each other, so that stores can have rights.
+    has_certificates: bool,
 }
 
 struct Store {
@@ -53,15 +56,28 @@ struct Store {
 }
 
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
+    run_story(bed, false, operator::run)
+}
+
+/// One store, whose rights change.
+pub(super) fn run_with_rights(bed: &mut Testbed<'_, Kv>) -> Option<()> {
+    run_story(bed, true, rights::run)
+}
+
+fn run_story<F: Future<Output = Checked> + 'static>(
+    bed: &mut Testbed<'_, Kv>,
+    has_certificates: bool,
+    story: fn(Rc<World>) -> F,
+) -> Option<()> {
     let rng = RefCell::new(Rng::stream(bed.rng.below(u64::MAX), "stores", 0));
     let (executor, clusters, marks) = Default::default();
-    let world = Rc::new(World { executor, rng, clusters, marks });
-    let result = world.executor.run(operator::run(Rc::clone(&world)));
+    let world = Rc::new(World { executor, rng, clusters, marks, has_certificates });
+    let result = world.executor.run(story(Rc::clone(&world)));
     // The clusters refer to the world.
     world.clusters.take();
     world.marks.take().into_iter().for_each(|it| bed.hit(it));
     bed.require(result.is_ok(), || {
-        format!("after {:?} of two stores: {}", world.now(), result.clone().unwrap_err())
+        format!("after {:?} of sharded stores: {}", world.now(), result.clone().unwrap_err())
     })
 }
 

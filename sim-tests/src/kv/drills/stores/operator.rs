@@ -106,7 +106,7 @@ async fn exchange_addresses(
 }
 
 impl Store {
-    fn new(world: &Rc<World>, number: u8, has_file: bool) -> Rc<Store> {
+    pub(super) fn new(world: &Rc<World>, number: u8, has_file: bool) -> Rc<Store> {
         let domain = format!("http://store{number}-");
         let member = |it: &&str| Member::new(name(it), vec![format!("{domain}{it}:1")]);
         let members = NAMES[..if has_file { 3 } else { 1 }].iter().map(member).collect();
@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// The client is at work already.
-    async fn start(&self, level: u32, has_file: bool) -> Checked {
+    pub(super) async fn start(&self, level: u32, has_file: bool) -> Checked {
         for name in NAMES.map(name) {
             let has_file = has_file && self.first_map.member(&name).is_some();
             let url = format!("{}{name}:1", self.domain);
@@ -184,7 +184,7 @@ impl Store {
         Ok(())
     }
 
-    async fn await_ids(&self) -> Checked {
+    pub(super) async fn await_ids(&self) -> Checked {
         let id_of = |it: &Rc<Cluster>| StoreId::of(&it.store);
         let have_ids = || {
             self.clusters
@@ -408,7 +408,7 @@ impl Store {
         self.any_member().change_map(intent, &self.first_map, false).await
     }
 
-    async fn must(&self, intent: Intent) -> Checked {
+    pub(super) async fn must(&self, intent: Intent) -> Checked {
         self.change(intent.clone())
             .await
             .map(drop)

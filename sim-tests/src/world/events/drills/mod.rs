@@ -67,7 +67,7 @@ impl<A: App> World<A> {
                     Drill::LastCopy => self.drill_last_copy()?,
                     Drill::LostValue => self.drill_lost_value()?,
                     Drill::Removal => self.drill_removal()?,
-                    Drill::Locks | Drill::Reservations | Drill::Stores => {
+                    Drill::Locks | Drill::Reservations | Drill::Stores | Drill::Rights => {
                         self.drill_application(drill)?
                     }
                     // The replicas stay different.

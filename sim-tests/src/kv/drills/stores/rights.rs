@@ -1,0 +1,201 @@
+//! The rights of a sharded store change, while its clusters are cut off, added and restored. Once a change has
+//! reached all of them, no cluster serves by a right that it has taken, and in the end all have the same rights.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_service::internal::rights::{
+    Announcement, Change, Principal, Refusal, RightsCommand, awaits_rights, renew_rights,
+    with_rights,
+};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Condition, ReadLevel, Request};
+use kv_service::store::level::LEVEL_MAX;
+use raft_core::state_machine::{RestoreStep, StateMachine};
+
+use super::client::{KEY_COUNT, key};
+use super::cluster::Cluster;
+use super::executor::Checked;
+use super::operator::{members, name};
+use super::{Store, World};
+use crate::kv::drills::rights::{life_of_user, refusal_in};
+use crate::observers::marks::AddedMark;
+
+const USER_COUNT: u8 = 4;
+
+/// A cluster, and the pieces of its snapshot.
+type Backup = (Rc<Cluster>, Vec<Bytes>);
+
+pub(super) async fn run(world: Rc<World>) -> Checked {
+    let has_file = world.below(2) == 0;
+    let store = Store::new(&world, 0, has_file);
+    store.start(LEVEL_MAX, has_file).await?;
+    store.await_ids().await?;
+    store.await_same_rights().await?;
+    let before_rights = store.back_up();
+    store.change_everywhere(vec![Change::EnsureRoot, Change::Enable([1; 32])]).await?;
+    store.restore_one(&before_rights, &Principal::Anonymous).await?;
+    for number in 0..USER_COUNT {
+        let (grant, user, revocations) = life_of_user(number, KeyRange::with_prefix(b"key-"));
+        store.change_everywhere(grant).await?;
+        store.check_clients(&user, true).await?;
+        let (before, revocation) =
+            (store.back_up(), world.pick(&revocations).into_iter().collect());
+        match world.below(5) {
+            0 => store.change_beside_lost_cluster(revocation).await?,
+            1 => {
+                store.change_everywhere(revocation).await?;
+                store.restore_one(&before, &user).await?;
+            }
+            2 => {
+                store.change_everywhere(revocation).await?;
+                store.add_cluster(number, &user).await?;
+            }
+            3 => {
+                store.change_everywhere(revocation).await?;
+                // One of the backups suffices for the change.
+                let newest = store.back_up().pop().expect("the store has members");
+                before
+                    .iter()
+                    .filter(|it| !Rc::ptr_eq(&it.0, &newest.0))
+                    .chain([&newest])
+                    .for_each(|it| store.restore(it));
+                world.hit(AddedMark::RestoredClustersAgreedOnRights);
+            }
+            _ => store.change_everywhere(revocation).await?,
+        }
+        store.check_clients(&user, false).await?;
+        store.await_same_rights().await?;
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Returns the number of clusters that it has not reached.
+    async fn change_rights(&self, via: &Cluster, changes: Vec<Change>) -> Checked<usize> {
+        let request = RightsCommand::request_for(changes, false).map_err(|it| it.to_string())?;
+        let result =
+            via.serve(Principal::Trusted.enclose(&request, &via.store).into_owned(), 0).await;
+        let announcement = result.as_ref().ok().and_then(Announcement::of);
+        let announcement =
+            announcement.ok_or_else(|| format!("a change of rights gets {result:?}"))?;
+        let (members, request) =
+            announcement.to_send.as_ref().ok_or("the store has one cluster")?;
+        let results = via.ask_all(members, request).await;
+        Ok(results.iter().filter(|it| !announcement.is_taken(it)).count())
+    }
+
+    async fn change_everywhere(&self, changes: Vec<Change>) -> Checked {
+        match self.change_rights(&self.any_member(), changes).await? {
+            0 => Ok(()),
+            count => Err(format!("a change has missed {count} clusters that run")),
+        }
+    }
+
+    async fn change_beside_lost_cluster(&self, changes: Vec<Change>) -> Checked {
+        let map = self.map();
+        let [coordinator, lost] = [0, 1].map(|it| self.cluster(&map.members()[it].id));
+        lost.is_cut_off.set(true);
+        if self.change_rights(&coordinator, changes).await? != 1 {
+            return Err("a change does not name the cluster that it has missed".to_owned());
+        }
+        // The third cluster, if there is one, has to pass the change on.
+        coordinator.is_cut_off.set(2 < map.members().len());
+        lost.is_cut_off.set(false);
+        self.await_same_rights().await?;
+        coordinator.is_cut_off.set(false);
+        Ok(())
+    }
+
+    async fn add_cluster(&self, number: u8, revoked: &Principal) -> Checked {
+        let Some(spare) = self.members_and_spares().1.pop() else { return Ok(()) };
+        if self.world.below(2) == 0 {
+            // Its own rights have a higher version than those of the store, and allow more.
+            let (grant, ..) = life_of_user(number, KeyRange::default());
+            spare.apply(&RightsCommand::Change(grant).encode());
+            (0..20).for_each(|it| {
+                drop(
+                    spare.apply(
+                        &RightsCommand::Change(vec![Change::AddRole(it.to_string())]).encode(),
+                    ),
+                )
+            });
+            spare.apply(
+                &RightsCommand::Change(vec![Change::EnsureRoot, Change::Enable([2; 32])]).encode(),
+            );
+            self.world.hit(AddedMark::NewClusterGaveUpRights);
+        }
+        self.must(members(carp::Change::Add(spare.member()))).await?;
+        self.check_clients(revoked, false).await?;
+        self.settle().await
+    }
+
+    fn back_up(&self) -> Vec<Backup> {
+        let back_up = |cluster: Rc<Cluster>| {
+            let mut source = cluster.store.snapshot();
+            (cluster, std::iter::from_fn(|| source.next_piece()).collect())
+        };
+        self.members().into_iter().map(back_up).collect()
+    }
+
+    fn restore(&self, (cluster, pieces): &Backup) {
+        let (mut store, pieces) =
+            (cluster.store.clone(), pieces.iter().cloned().map(RestoreStep::Piece));
+        for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {
+            store.restore(step).expect("the snapshot is whole");
+        }
+        renew_rights(&mut store, [1 + self.world.below(255) as u8; 32]);
+    }
+
+    /// For a while, it reaches no other cluster.
+    async fn restore_one(&self, backups: &[Backup], revoked: &Principal) -> Checked {
+        let backup = self.world.pick(backups).ok_or("the store has no members")?;
+        self.restore(&backup);
+        backup.0.is_cut_off.set(true);
+        let own_key = (0..KEY_COUNT).map(key).find(|it| backup.0.store.get(it).is_ok());
+        if let Some(key) = own_key {
+            let get =
+                Request::Get { key, revision: None, level: ReadLevel::Stale { max_stale: None } };
+            let result =
+                backup.0.serve(revoked.enclose(&get, &backup.0.store).into_owned(), 0).await;
+            if refusal_in(&result) != Some(Refusal::Awaited) {
+                return Err(format!(
+                    "a restored cluster answers {result:?} by the rights of its backup"
+                ));
+            }
+            self.world.hit(AddedMark::RestoredClusterAwaitedRights);
+        }
+        backup.0.is_cut_off.set(false);
+        self.check_clients(revoked, false).await?;
+        self.await_same_rights().await
+    }
+
+    async fn check_clients(&self, who: &Principal, is_allowed: bool) -> Checked {
+        for _ in 0..8 {
+            let (via, key) = (self.any_member(), key(self.world.below(KEY_COUNT)));
+            let request = match self.world.below(2) {
+                0 => Request::Get { key, revision: None, level: ReadLevel::Linearizable },
+                _ => Request::Put { key, value: Bytes::new(), condition: Condition::default() },
+            };
+            // A cluster that has no map yet is no part of the store.
+            if via.store.ownership().is_some() {
+                let result = via.serve(who.enclose(&request, &via.store).into_owned(), 0).await;
+                if result.is_ok() != is_allowed {
+                    return Err(format!("{request:?} of {who:?} at {} gets {result:?}", via.name));
+                }
+            }
+            self.world.sleep(Duration::from_millis(self.world.below(60))).await;
+        }
+        Ok(())
+    }
+
+    async fn await_same_rights(&self) -> Checked {
+        let rights_of = |it: &Cluster| with_rights(&it.store, Clone::clone);
+        let first = self.cluster(&name("a"));
+        let agrees = |it: &Rc<Cluster>| {
+            !awaits_rights(&it.store, true) && rights_of(it) == rights_of(&first)
+        };
+        self.expect("all members have the same rights", || self.members().iter().all(agrees)).await
+    }
+}
