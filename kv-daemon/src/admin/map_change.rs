@@ -7,8 +7,9 @@ use std::time::Instant;
 use carp::{ClusterName, Member, ShardMap};
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::{MapChange, map_refused_failure, newest_map_of};
+use kv_service::internal::rights::{Refusal, awaits_rights};
 use kv_service::internal::sharding::{Changed, Input, Intent, MapChanger, Requester};
-use kv_service::request::Failure;
+use kv_service::request::{Failure, Outcome};
 use kv_service::sharding::own_urls::Standing;
 use raft_core::node::random_bits;
 
@@ -38,6 +39,14 @@ pub async fn change_map(
     deadline: Instant,
 ) -> Result<MapChanged, Failure> {
     node.check_may_have_peers()?;
+    // Its own rights may let anybody do this. These two changes can end the wait.
+    let is_remedy = matches!(intent, Intent::Change(MapChange::Forget(_) | MapChange::Attach));
+    if !is_remedy && awaits_rights(&raft.store, node.has_certificates()) {
+        return Err(Failure {
+            reason: Refusal::Awaited.into(),
+            outcome: Some(Outcome::NotApplied),
+        });
+    }
     let standing = node.require_original();
     let is_copy = standing.is_err();
     if !matches!(intent, Intent::Change(MapChange::Replace(_) | MapChange::Attach)) {

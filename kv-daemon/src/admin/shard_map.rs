@@ -15,7 +15,7 @@ use kv_service::admin::map_change::{
     MapChange, explain_map_error, map_refused_failure, newest_map_of,
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
-use kv_service::internal::sharding::{Intent, REPORT_TIMEOUT, check_access, check_own_rights};
+use kv_service::internal::sharding::{Intent, REPORT_TIMEOUT, check_access, check_rights};
 use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::sharding::Report;
 use twox_hash::XxHash64;
@@ -44,10 +44,11 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     let surveys =
         map.members().iter().map(|it| survey(admin.node, it, Epoch(u64::MAX), REPORT_TIMEOUT));
     let findings = join_all(Vec::from_iter(surveys)).await;
-    let mut clusters =
-        map.members().iter().zip(&findings).map(|(member, it)| (&member.id, it.access));
-    check_access(clusters.clone())
-        .and_then(|()| clusters.try_for_each(|it| check_own_rights(findings[0].access, it)))
+    let mut clusters = map.members().iter().map(|it| &it.id).zip(&findings);
+    check_access(clusters.clone().map(|(name, it)| (name, it.access)))
+        .and_then(|()| {
+            clusters.try_for_each(|(name, it)| check_rights(findings[0].has_rights, name, it))
+        })
         .map_err(|why| explain(map_refused_failure(why)))?;
     let slots_left = Some(map.slots_to_move());
     let request = Request::SetMap { cluster, map_json: map.to_json().into() };

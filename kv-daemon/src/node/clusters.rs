@@ -71,12 +71,13 @@ pub async fn survey(
             store_id: StoreId::of(&raft.store),
             level: raft.store.cluster_level().into(),
             access: Some(node.client_access()),
+            has_rights: node.has_rights_on(),
         };
     }
     let mut absence = Absence::Down(no_answer());
     for _ in urls {
         let deadline = Instant::now() + timeout;
-        let RemoteAnswer { result, store_id, level, access, has_met_stranger, .. } =
+        let RemoteAnswer { result, store_id, level, access, has_rights, has_met_stranger, .. } =
             remote.forward(id, urls, &request, deadline, deadline, 1).await;
         match result {
             ForwardResult::Answered(result) => {
@@ -88,7 +89,13 @@ pub async fn survey(
                 match report {
                     Some(Err(stranger)) => return Finding::absent(stranger),
                     Some(report) => {
-                        return Finding { report, store_id, level: level.unwrap_or(0), access };
+                        return Finding {
+                            report,
+                            store_id,
+                            level: level.unwrap_or(0),
+                            access,
+                            has_rights,
+                        };
                     }
                     None => {}
                 }

@@ -72,9 +72,7 @@ impl KvNode {
 
     /// Whom this node serves. One whose gate is closed is no way around tokens.
     pub fn client_access(&self) -> ClientAccess {
-        if self.has_rights_on() {
-            ClientAccess::Rights
-        } else if self.settings["tokens"] == true || self.token_gate() == TokenGate::Closed {
+        if self.settings["tokens"] == true || self.token_gate() == TokenGate::Closed {
             ClientAccess::Tokens
         } else if self.settings["allow_no_tokens"] == true {
             ClientAccess::OpenByChoice

@@ -108,6 +108,7 @@ pub fn restore(
                 store.raise_revisions(bump.max(REVISION_BUMP));
             }
             store.move_lease_ids(random_bits());
+            renew_rights(&mut store, random_secret());
             return Ok((LAST_ENTRY_OF_ETCD, summary));
         }
         let restored =

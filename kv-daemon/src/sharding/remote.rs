@@ -44,12 +44,14 @@ pub static LEVEL_HEADER: HeaderName = HeaderName::from_static("kv-cluster-level"
 
 /// Whom the node that answers serves: one of [`ACCESS_NAMES`].
 static ACCESS_HEADER: HeaderName = HeaderName::from_static("kv-client-access");
-const ACCESS_NAMES: [(ClientAccess, &str); 4] = [
-    (ClientAccess::Rights, "rights"),
+const ACCESS_NAMES: [(ClientAccess, &str); 3] = [
     (ClientAccess::Tokens, "tokens"),
     (ClientAccess::Open, "open"),
     (ClientAccess::OpenByChoice, "open-by-choice"),
 ];
+
+/// Present if the rights of the cluster that answers are on.
+pub static RIGHTS_HEADER: HeaderName = HeaderName::from_static("kv-rights");
 
 /// The kind of problem with which a cluster refuses a sender of another store.
 pub const NOT_IN_MAP: &str = "not-in-map";
@@ -66,6 +68,7 @@ pub struct RemoteAnswer {
     pub level: Option<u64>,
     pub store_id: Option<StoreId>,
     pub access: Option<ClientAccess>,
+    pub has_rights: bool,
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
     pub details: ReadDetails,
@@ -80,6 +83,7 @@ impl RemoteAnswer {
             level: None,
             store_id: None,
             access: None,
+            has_rights: false,
             has_met_stranger: false,
             details: ReadDetails::default(),
         }
@@ -94,6 +98,7 @@ impl RemoteAnswer {
             level: reply.numeric_header(&LEVEL_HEADER),
             store_id: reply.header(&STORE_ID).and_then(StoreId::parse),
             access: access.map(|(access, _)| *access),
+            has_rights: reply.headers.contains_key(&RIGHTS_HEADER),
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
                 && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,
             details: ReadDetails::of(&reply),

@@ -22,7 +22,7 @@ use super::map_change::{
 use crate::call::LEADER_WAIT_MAX;
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
-use crate::sharding::gate::{check_access, check_new_map, check_own_rights};
+use crate::sharding::gate::{check_access, check_new_map, check_rights};
 use crate::sharding::own_urls::{Target, after_change};
 use crate::sharding::steps::{
     ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
@@ -83,6 +83,8 @@ pub struct MapChanger {
     is_first: bool,
     /// The id that goes with that first map.
     first_id: Option<StoreId>,
+    /// Whether the rights of the store are on.
+    has_rights: bool,
     /// The new clusters that have a map of this store.
     admitted: BTreeSet<ClusterName>,
     /// How the last attempt has failed, and until when to look for a newer map that explains it.
@@ -147,6 +149,7 @@ impl MapChanger {
             current: Arc::new(map),
             is_first,
             first_id: has_id.then(|| StoreId::new(random_bits)),
+            has_rights: store.rights().is_enabled(),
             admitted: BTreeSet::new(),
             failure: None,
             attempt: Attempt::default(),
@@ -327,7 +330,7 @@ impl MapChanger {
         let others = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         check_access(
             others
-                .filter(|(_, it)| matches!(it, Some(ClientAccess::Tokens | ClientAccess::Rights)))
+                .filter(|(_, access)| *access == Some(ClientAccess::Tokens))
                 .chain([(&self.requester.cluster, Some(self.requester.access))]),
         )?;
         let own = self.own_member(&self.current)?;
@@ -342,6 +345,7 @@ impl MapChanger {
         let refuse = |why: String| Stop::Failed(refuse_new_member(member, &why));
         check_scheme(member, self.requester.clients_use_tls).map_err(refuse)?;
         let finding = self.patient_survey(now, member)?;
+        let rights_check = check_rights(self.has_rights, &member.id, &finding);
         let hint =
             "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
         let report = finding.report.map_err(|absence| match absence {
@@ -355,12 +359,10 @@ impl MapChanger {
                        without --carp";
             return Err(refuse(why.to_owned()));
         }
-        check_own_rights(Some(self.requester.access), (&member.id, finding.access))
-            .map_err(refuse)?;
+        rights_check.map_err(refuse)?;
         let members = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         let members = members.chain([(&self.requester.cluster, Some(self.requester.access))]);
-        let with_tokens = members
-            .filter(|(_, it)| matches!(it, Some(ClientAccess::Tokens | ClientAccess::Rights)));
+        let with_tokens = members.filter(|(_, access)| *access == Some(ClientAccess::Tokens));
         check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
     }
 
@@ -374,7 +376,7 @@ impl MapChanger {
         let has_new_pins = pins.iter().any(|it| !old_pins.contains(it));
         let needs_level = |it: &&Member| {
             has_new_pins
-                || (store.store_id.is_some() || !pins.is_empty() || store.rights().version != 0)
+                || (store.store_id.is_some() || !pins.is_empty())
                     && self.current.member(&it.id).is_none()
         };
         let is_too_old = |it: &&Member| levels.get(&it.id) < Some(&STORE_ID_LEVEL.into());

@@ -340,10 +340,14 @@ impl Call {
             }
         };
         let term = self.barrier_term;
-        store
-            .show_or_renew_lease(id, now, term, should_renew)
-            .map(Answer::Lease)
-            .ok_or(Reason::NoLease { id })
+        let mut info =
+            store.show_or_renew_lease(id, now, term, should_renew).ok_or(Reason::NoLease { id })?;
+        if let Some(access) =
+            store.with_store(|it| it.rights().access_of(&self.user).map(Option::<&_>::cloned))?
+        {
+            info.keys.retain(|key| access.readable.range_of(key).is_some());
+        }
+        Ok(Answer::Lease(info))
     }
 
     /// The answer from the state at an older revision.

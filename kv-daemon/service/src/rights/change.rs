@@ -27,7 +27,7 @@ pub enum Change {
     /// Has a new key for logins, which is used if rights were off.
     Enable(Secret),
     Disable,
-    /// Adds the user `root` with the role `root`, unless there is such a user.
+    /// Adds the role `root`, and the user `root` with that role unless there is such a user.
     EnsureRoot,
     AddUser(String),
     DeleteUser(String),
@@ -106,12 +106,13 @@ impl Rights {
             }
             Change::Disable => self.is_enabled = false,
             Change::EnsureRoot => {
+                self.roles.entry(ROOT.to_owned()).or_default();
                 let root = User { roles: [ROOT.to_owned()].into(), ..User::default() };
                 if !self.users.entry(ROOT.to_owned()).or_insert(root).is_root() {
                     return Err(Refusal::NoRoot { has_root_user: true });
                 }
             }
-            Change::AddUser(name) => match self.users.entry(checked_name(name)?) {
+            Change::AddUser(name) => match self.users.entry(check_name(&name).map(|()| name)?) {
                 Entry::Vacant(entry) => _ = entry.insert(User::default()),
                 Entry::Occupied(entry) => return Err(Refusal::UserExists(entry.key().clone())),
             },
@@ -145,7 +146,8 @@ impl Rights {
                 return Err(Refusal::RoleExists(name));
             }
             Change::AddRole(name) | Change::EnsureRole(name) => {
-                self.roles.entry(checked_name(name)?).or_default();
+                check_name(&name)?;
+                self.roles.entry(name).or_default();
             }
             Change::DeleteRole(name) if name == ROOT && self.is_enabled => {
                 return Err(Refusal::LastRoot);
@@ -181,16 +183,13 @@ impl Rights {
     }
 }
 
-/// Whether a user or a role can have this name. A URL cannot name `.` or `..`.
-pub fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len())
+/// Refuses a name that no user or role can have. A URL cannot name `.` or `..`.
+pub fn check_name(name: &str) -> Result<(), Refusal> {
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
         && !name.contains(char::is_control)
-        && !matches!(name, "." | "..")
-}
-
-fn checked_name(name: String) -> Result<String, Refusal> {
+        && !matches!(name, "." | "..");
     let why = "A name has 1 to 128 bytes and no control characters, and is not `.` or `..`.";
-    is_valid_name(&name).then_some(name).ok_or_else(|| Refusal::Invalid(why.to_owned()))
+    is_valid.then_some(()).ok_or_else(|| Refusal::Invalid(why.to_owned()))
 }
 
 /// etcd spells the beginning of all keys as the lowest key.

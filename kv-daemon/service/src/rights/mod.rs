@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::access::{Access, KeySet, Modes, Role, describe_range};
 pub use self::audit::{describe_result, describe_write};
-pub use self::change::{Change, is_valid_name};
+pub use self::change::{Change, check_name};
 pub use self::login::LOGIN_PREFIX;
 pub(crate) use self::principal::GUARD_TAG;
 pub use self::principal::{Principal, Proof};
@@ -143,6 +143,10 @@ impl Rights {
             Principal::Anonymous => return Ok(None),
             Principal::User(claim) if self.is_enabled => claim,
             Principal::User(claim) if claim.needs_rights => return Err(Refusal::UnknownToken),
+            // Its node knows of rights that this cluster has never had.
+            Principal::User(claim) if self.version == 0 && claim.proof != Proof::Certificate => {
+                return Err(Refusal::Awaited);
+            }
             Principal::User(_) => return Ok(None),
         };
         let is_proven = |user: &&User| match claim.proof {

@@ -68,7 +68,8 @@ impl fmt::Display for Refusal {
             Refusal::Forbidden(why) | Refusal::Invalid(why) | Refusal::NotPossible(why) => why,
             Refusal::Awaited => {
                 "This cluster is new or restored, and waits for the rights of the other clusters. Start \
-                 one of them, or give them up with kv carp forget."
+                 them, or give up those that are lost with kv carp forget. To serve a backup by itself, restore \
+                 it with --restore-alone."
             }
             Refusal::NoUser(name) => return write!(f, "There is no user {name:?}; see kv user list."),
             Refusal::UserExists(name) => return write!(f, "The user {name:?} exists already."),

@@ -55,7 +55,7 @@ pub(crate) struct Report {
     pub version: u64,
     /// Unless nobody needs them.
     pub rights: Option<Arc<Rights>>,
-    /// Whether they are not awaited, and all later changes will be sent to the asker.
+    /// Whether they are the coordinator's, which does not await any, and sends all later ones to the asker.
     pub is_current: bool,
     /// After a change: the other members, with their URLs.
     pub others: Vec<(ClusterName, Vec<String>)>,
@@ -180,8 +180,8 @@ pub fn poll(store: &SharedStore, has_certificates: bool) -> Option<(Vec<Member>,
 
 /// What a leader asks of its own cluster after a poll.
 ///
-/// A change that is reported as complete has reached every cluster. So one cluster with current rights ends
-/// a wait. If all were restored, they agree on the newest that any of them has.
+/// Any cluster but the coordinator may have missed a change. So a wait ends with the coordinator's rights, or
+/// with the newest of all others.
 pub fn conclude_poll(store: &SharedStore, results: &[Result<Answer, Failure>]) -> Option<Request> {
     let reports = Vec::from_iter(results.iter().filter_map(|result| match result {
         Ok(answer) => Report::of(answer),

@@ -5,9 +5,10 @@
 use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot};
 use raft_core::state_machine::StateMachine;
 
-use super::steps::ClientAccess;
+use super::steps::{ClientAccess, Finding};
 use crate::admin::map_change::map_refused_failure;
 use crate::request::{Failure, Request};
+use crate::rights::RIGHTS_LEVEL;
 use crate::store::Store;
 use crate::store::level::STORE_ID_LEVEL;
 use crate::store::shared::SharedStore;
@@ -174,8 +175,6 @@ pub fn check_access<'a>(
 ) -> Result<(), String> {
     let first_with = |access| Some(clusters.clone().find(|it| it.1 == Some(access))?.0);
     match first_with(ClientAccess::Tokens).zip(first_with(ClientAccess::Open)) {
-        // The rights of a store close all its clusters.
-        Some(_) if first_with(ClientAccess::Rights).is_some() => Ok(()),
         Some((closed, open)) => Err(format!(
             "cluster {closed} requires tokens, but anybody can reach its keys through {open}: start the \
              nodes of {open} with --auth-file, or with --allow-no-tokens if that is intended"
@@ -184,18 +183,23 @@ pub fn check_access<'a>(
     }
 }
 
-/// Refuses a new member that would lose its rights to a store that has none.
-pub fn check_own_rights(
-    coordinator: Option<ClientAccess>,
-    (name, access): (&ClusterName, Option<ClientAccess>),
+/// Refuses a new member that could not take the rights of the store, or would lose its own.
+pub fn check_rights(
+    store_has_rights: bool,
+    name: &ClusterName,
+    found: &Finding,
 ) -> Result<(), String> {
-    if access != Some(ClientAccess::Rights) || coordinator == access {
-        return Ok(());
+    match (store_has_rights, found.has_rights) {
+        (true, _) if found.level < RIGHTS_LEVEL.into() => Err(format!(
+            "rights are on, so all clusters need level {RIGHTS_LEVEL}, but {name} is below it, or does not \
+             answer: see kv upgrade status there"
+        )),
+        (false, true) => Err(format!(
+            "cluster {name} has turned rights on, but would get those of the coordinator, which are off: run \
+             kv auth enable there, or kv auth disable on {name}"
+        )),
+        _ => Ok(()),
     }
-    Err(format!(
-        "cluster {name} has turned rights on, but would get those of the coordinator, which are off: run \
-         kv auth enable there, or kv auth disable on {name}"
-    ))
 }
 
 /// What to do about a member that has no map.

@@ -18,7 +18,7 @@ use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMap
 use raft_core::types::Time;
 
 use super::Report;
-use super::gate::{check_access, check_new_map, lost_data, owns_slots};
+use super::gate::{check_access, check_new_map, check_rights, lost_data, owns_slots};
 use super::own_urls::Target;
 use super::steps::{
     ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
@@ -284,6 +284,11 @@ impl MapSync {
         if let Err(why) = self.check_access(&cluster, found)
             && self.access == ClientAccess::Open
         {
+            return self.complain_of(&file, why);
+        }
+        let has_rights = store.rights().is_enabled();
+        let mut others = found.iter().filter(|_| has_rights);
+        if let Err(why) = others.try_for_each(|(member, it)| check_rights(true, &member.id, it)) {
             return self.complain_of(&file, why);
         }
         // This cluster may have lost its data, which only the others know.

@@ -68,6 +68,8 @@ pub struct Finding {
     pub level: u64,
     /// `None` for a program that does not tell.
     pub access: Option<ClientAccess>,
+    /// Whether its rights are on, which `access` does not consider.
+    pub has_rights: bool,
 }
 
 /// Why a cluster gives no report. The text is for operators.
@@ -90,8 +92,6 @@ pub enum ClientAccess {
     Open,
     /// Everybody, and its operator has allowed that also beside nodes with tokens.
     OpenByChoice,
-    /// The users of its store, whose rights are on.
-    Rights,
 }
 
 /// Where the URLs of this cluster's entry in a map lead.
@@ -106,7 +106,7 @@ pub struct Location {
 impl Finding {
     /// The finding for a cluster that has not answered.
     pub fn absent(absence: Absence) -> Finding {
-        Finding { report: Err(absence), store_id: None, level: 0, access: None }
+        Finding { report: Err(absence), store_id: None, level: 0, access: None, has_rights: false }
     }
 
     /// The report of a cluster that has answered, and has a map.

@@ -96,11 +96,10 @@ impl Store {
             self.leases.move_ids(random_bits);
         }
         self.old_map = None;
-        // A new cluster can get its map before its level.
-        let is_new = !self.knows_rights() && self.key_count() == 0;
+        let had_rights = self.knows_rights();
         self.level = self.level.max(level);
-        if is_new {
-            self.await_rights_of_store();
+        if !had_rights {
+            self.on_rights_level();
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use carp::Ownership;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Command, Reply};
@@ -16,6 +17,7 @@ use crate::rights::spread::{Report, other_coordinator};
 use crate::rights::{
     Access, Change, Principal, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, Role, Secret,
 };
+use crate::sharding::gate::REVISION_BUMP;
 
 /// A cluster that begins to order changes may not know the last ones of the cluster before it. It skips this
 /// many versions, so that its own prevail.
@@ -92,6 +94,15 @@ impl Store {
             self.rights =
                 ClusterRights { rights: Arc::new(own), is_awaited: true, is_ordering: false };
         }
+    }
+
+    /// A new cluster can get its map before its level, and a restored one may come from an older backup.
+    pub(super) fn on_rights_level(&mut self) {
+        if self.key_count() == 0 {
+            self.await_rights_of_store();
+        }
+        let is_restored = REVISION_BUMP <= self.revision;
+        self.rights.is_awaited |= is_restored && self.knows_rights() && self.has_other_clusters();
     }
 
     /// Decides a request, apart from the keys of its leases.
@@ -216,9 +227,11 @@ impl Store {
         if let Some(Ok(RightsCommand::Fetch { asker, known })) = RightsCommand::decode(command) {
             report.rights =
                 (known.0 <= own.version && known != own.stamp()).then(|| Arc::clone(own));
-            let lists_asker =
-                self.ownership().is_some_and(|it| it.shard_map().member(&asker).is_some());
-            report.is_current = lists_asker && !self.rights.is_awaited;
+            let orders_for_asker = |it: &&Arc<Ownership>| {
+                other_coordinator(it).is_none() && it.shard_map().member(&asker).is_some()
+            };
+            report.is_current =
+                self.ownership().filter(orders_for_asker).is_some() && !self.rights.is_awaited;
         }
         report.into_result(self.revision)
     }

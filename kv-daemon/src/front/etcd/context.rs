@@ -82,6 +82,7 @@ impl Connection {
     }
 }
 
+#[derive(Clone)]
 pub struct Context {
     pub shared: Arc<Shared>,
     pub method: &'static Method,
@@ -172,6 +173,11 @@ impl Context {
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {
         self.access()?.map_or(Ok(()), |it| it.check_role(role)).map_err(status_from_refusal)
+    }
+
+    /// For cleaning up after the call.
+    pub fn for_node(&self) -> Arc<Context> {
+        Arc::new(Context { client: Client::trusted(), ..self.clone() })
     }
 
     /// For a request of this client.

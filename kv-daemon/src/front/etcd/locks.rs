@@ -149,7 +149,9 @@ async fn drive(
                 } => result,
                 () = caller.closed() => Err(canceled()),
             },
-            (step, _) => carry_out(context, step, &mut watched).await,
+            (step, Some(_)) => carry_out(context, step, &mut watched).await,
+            // A client that has lost its right must not keep its place in the queue.
+            (step, None) => carry_out(&context.for_node(), step, &mut watched).await,
         };
         input = result.unwrap_or_else(|status| {
             drop(caller.take().map(|it| it.send(Err(status))));

@@ -8,7 +8,7 @@ use kv_client::internal::rights::{
     UserUpdate,
 };
 use kv_service::internal::rights::{
-    self, Change, KeySet, Principal, ROOT, Refusal, Rights, TokenId,
+    self, Change, KeySet, Principal, ROOT, Refusal, Rights, TokenId, check_name,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::params::{BadParam, percent_decode};
@@ -149,6 +149,7 @@ pub async fn update_role(mut context: RequestContext<'_>) -> Reply {
     let example = r#"{"grant":[{"keys":{"prefix":"pay/"},"read":true,"write":true}]}"#;
     let (name, RoleUpdate { grant, revoke }) =
         (name_in_path(&context)?, body(&mut context, example).await?);
+    check_name(&name)?;
     let mut changes = Vec::new();
     for it in revoke {
         let range = it.keys.range().map_err(BadParam)?;
@@ -222,6 +223,7 @@ async fn changes_of(
     name: &str,
     update: UserUpdate,
 ) -> Result<Vec<Change>, HttpError> {
+    check_name(name)?;
     let user = || name.to_owned();
     let revoked = update.revoke.into_iter().map(|role| Change::RevokeRole { user: user(), role });
     let granted = update.grant.into_iter().map(|role| Change::GrantRole { user: user(), role });
@@ -236,7 +238,8 @@ async fn changes_of(
     Ok(changes)
 }
 
-fn grants_for(role: &str, grants: &[Grant]) -> Result<Vec<Change>, BadParam> {
+fn grants_for(role: &str, grants: &[Grant]) -> Result<Vec<Change>, HttpError> {
+    check_name(role)?;
     let change = |it: &Grant| {
         let range = it.keys.range().map_err(BadParam)?;
         Ok(Change::Grant { role: role.to_owned(), range, modes: it.modes(), replaces: false })
@@ -265,6 +268,10 @@ fn users<'a>(
 }
 
 fn role(all: &Rights, name: &str) -> Result<Role, Refusal> {
-    let grants = all.grants(name)?.map(|(range, modes)| Grant::new(&range, modes));
+    let everything = (name == ROOT).then(|| (KeyRange::default(), rights::Modes::BOTH));
+    let grants = everything
+        .into_iter()
+        .chain(all.grants(name)?)
+        .map(|(range, modes)| Grant::new(&range, modes));
     Ok(Role { name: name.to_owned(), grants: grants.collect() })
 }

@@ -7,9 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_proto::snapshot::{Accounts, Contents, Place, Snapshot, is_snapshot};
-use kv_service::internal::rights::{
-    Change, RIGHTS_LEVEL, ROOT, Rights, import_rights, is_valid_name,
-};
+use kv_service::internal::rights::{Change, RIGHTS_LEVEL, ROOT, Rights, check_name, import_rights};
 use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
 use kv_service::store::imported::{StoreBuilder, is_valid_key};
 use kv_service::store::shared::SharedStore;
@@ -126,7 +124,7 @@ fn translate_rights(
 ) -> Result<(Option<Rights>, Vec<Bytes>), String> {
     let (mut changes, mut left_out) = (Vec::new(), Vec::new());
     let mut take = |name: &Bytes| {
-        let text = str::from_utf8(name).ok().filter(|it| is_valid_name(it));
+        let text = str::from_utf8(name).ok().filter(|it| check_name(it).is_ok());
         left_out.extend(text.is_none().then(|| name.clone()));
         text.map(str::to_owned)
     };

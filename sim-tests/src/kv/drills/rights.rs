@@ -256,5 +256,5 @@ impl Story<'_, '_> {
 }
 
 fn is_decided(result: &Result<Answer, Failure>) -> bool {
-    result.is_ok() || refusal_in(result).is_some()
+    result.is_ok() || refusal_in(result).is_some_and(|it| it != Refusal::Awaited)
 }

@@ -20,7 +20,8 @@ use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
-    LEVEL_HEADER, RAFT_CLUSTER_HEADER, add_access, add_checksum, add_store_id, remove_checksum,
+    LEVEL_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER, add_access, add_checksum, add_store_id,
+    remove_checksum,
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::call::LEADER_WAIT_MAX;
@@ -96,6 +97,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     if let Some(raft) = context.node.raft() {
         response.headers_mut().insert(&LEVEL_HEADER, raft.store.cluster_level().into());
         add_store_id(response.headers_mut(), &raft.store);
+    }
+    if context.node.has_rights_on() {
+        response.headers_mut().insert(&RIGHTS_HEADER, 1.into());
     }
     add_access(response.headers_mut(), context.node.client_access());
     Ok(response)

@@ -227,14 +227,6 @@ impl Cluster {
         results
     }
 
-    fn client_access(&self) -> ClientAccess {
-        if with_rights(&self.store, |it| it.is_enabled()) {
-            ClientAccess::Rights
-        } else {
-            self.access
-        }
-    }
-
     async fn spread_rights(self: Rc<Self>) -> Checked {
         while self.is_running() {
             self.world.sleep(8 * TICK).await;
@@ -278,7 +270,8 @@ impl Cluster {
             _ => Err(Absence::Down("it has just gone".into())),
         };
         let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
-        Finding { report, store_id, level, access: Some(other.client_access()) }
+        let has_rights = with_rights(&other.store, |it| it.is_enabled());
+        Finding { report, store_id, level, access: Some(other.access), has_rights }
     }
 
     async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
@@ -329,7 +322,7 @@ impl Cluster {
     ) -> Result<ShardMap, Failure> {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
-        let (cluster, access) = (self.name.clone(), self.client_access());
+        let (cluster, access) = (self.name.clone(), self.access);
         let requester = Requester { cluster, is_copy, access, clients_use_tls: false };
         let times = (world.now(), world.now() + REQUEST_TIMEOUT);
         let mut changer =
