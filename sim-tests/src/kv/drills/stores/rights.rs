@@ -56,11 +56,9 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
                 store.change_everywhere(revocation).await?;
                 // One of the backups suffices for the change.
                 let newest = store.back_up().pop().expect("the store has members");
-                before
-                    .iter()
-                    .filter(|it| !Rc::ptr_eq(&it.0, &newest.0))
-                    .chain([&newest])
-                    .for_each(|it| store.restore(it));
+                let others = before.iter().filter(|it| !Rc::ptr_eq(&it.0, &newest.0));
+                store.restore(&Vec::from_iter(others.chain([&newest]))).await;
+                before.iter().for_each(|it| it.0.is_cut_off.set(false));
                 world.hit(AddedMark::RestoredClustersAgreedOnRights);
             }
             _ => store.change_everywhere(revocation).await?,
@@ -139,20 +137,25 @@ impl Store {
         self.members().into_iter().map(back_up).collect()
     }
 
-    fn restore(&self, (cluster, pieces): &Backup) {
-        let (mut store, pieces) =
-            (cluster.store.clone(), pieces.iter().cloned().map(RestoreStep::Piece));
-        for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {
-            store.restore(step).expect("the snapshot is whole");
+    /// Leaves the clusters cut off.
+    async fn restore(&self, backups: &[&Backup]) {
+        backups.iter().for_each(|it| it.0.is_cut_off.set(true));
+        // What the former processes have begun ends with them.
+        self.world.sleep(Duration::from_secs(1)).await;
+        for (cluster, pieces) in backups {
+            let (mut store, pieces) =
+                (cluster.store.clone(), pieces.iter().cloned().map(RestoreStep::Piece));
+            for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {
+                store.restore(step).expect("the snapshot is whole");
+            }
+            renew_rights(&mut store, [1 + self.world.below(255) as u8; 32]);
         }
-        renew_rights(&mut store, [1 + self.world.below(255) as u8; 32]);
     }
 
     /// For a while, it reaches no other cluster.
     async fn restore_one(&self, backups: &[Backup], revoked: &Principal) -> Checked {
         let backup = self.world.pick(backups).ok_or("the store has no members")?;
-        self.restore(&backup);
-        backup.0.is_cut_off.set(true);
+        self.restore(&[&backup]).await;
         let own_key = (0..KEY_COUNT).map(key).find(|it| backup.0.store.get(it).is_ok());
         if let Some(key) = own_key {
             let get =
