@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use kv_service::internal::rights::is_valid_name;
+use kv_service::internal::rights::check_name;
 use kv_service::units::parse_duration;
 
 /// `kv auth`.
@@ -152,7 +152,6 @@ pub struct Extent {
     pub all: bool,
 }
 
-fn parse_name(text: &str) -> Result<String, &'static str> {
-    let why = "a name has 1 to 128 bytes and no control characters, and is not `.` or `..`";
-    is_valid_name(text).then(|| text.to_owned()).ok_or(why)
+fn parse_name(text: &str) -> Result<String, String> {
+    check_name(text).map(|()| text.to_owned()).map_err(|why| why.to_string())
 }
