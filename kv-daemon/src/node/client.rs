@@ -76,7 +76,7 @@ impl Client {
 }
 
 impl AuditLine {
-    pub fn finish<E: Clone + Into<Failure>>(mut self: Box<Self>, result: Result<&Answer, &E>) {
+    pub fn finish<E: Clone + Into<Failure>>(mut self, result: Result<&Answer, &E>) {
         let failure = result.map_err(|it| it.clone().into());
         self.result = Some(describe_result(failure.as_ref().copied()));
     }
