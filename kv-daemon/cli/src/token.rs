@@ -145,7 +145,10 @@ impl NewToken {
 /// Adds the keys of the locks whose names begin with one of the prefixes. `kv lock` puts a name in
 /// braces, unless it has a tag of its own.
 pub fn with_locks(mut prefixes: Vec<String>) -> Vec<String> {
-    for prefix in prefixes.clone().iter().filter(|it| !it.starts_with("locks/")) {
+    // `locks/{a` has the locks whose names begin with `a`, so half a tag gets none.
+    let has_locks =
+        |it: &&String| !it.starts_with("locks/") && (!it.starts_with('{') || it.contains('}'));
+    for prefix in prefixes.clone().iter().filter(has_locks) {
         let in_braces = (!prefix.contains('{')).then(|| format!("locks/{{{prefix}"));
         for locks in in_braces.into_iter().chain([format!("locks/{prefix}")]) {
             if !prefixes.iter().any(|it| locks.starts_with(it)) {
@@ -256,5 +259,18 @@ impl<'a> TokenFile<'a> {
             self.file.sync_all()
         };
         write().map_err(|error| CliError::file(self.path, error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_gets_only_the_locks_whose_names_begin_with_it() {
+        let with = |prefix: &str| with_locks(vec![prefix.to_owned()]).join(" ");
+        assert_eq!(with("pay/"), "pay/ locks/{pay/ locks/pay/");
+        assert_eq!(with("{pay}/"), "{pay}/ locks/{pay}/");
+        assert_eq!(with("{"), "{");
     }
 }

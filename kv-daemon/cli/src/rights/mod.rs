@@ -87,13 +87,21 @@ async fn change(
 
 /// Prints a new token even if some clusters lack the change, because it cannot be shown again.
 fn report(session: &Session, changed: &RightsChanged, note: &str) -> Result<(), CliError> {
-    if session.format == Format::Json {
-        output::print_json(changed)?;
-    } else if let Some(token) = &changed.token {
-        let mut out = output::stdout();
-        writeln!(out, "{token}")?;
-        out.flush()?;
-    }
+    let print = || -> Result<(), CliError> {
+        if session.format == Format::Json {
+            output::print_json(changed)?;
+        } else if let Some(token) = &changed.token {
+            let mut out = output::stdout();
+            writeln!(out, "{token}")?;
+            out.flush()?;
+        }
+        Ok(())
+    };
+    print().map_err(|mut error| {
+        error.message += ". The change is made all the same. If its token was the only one of root, \
+                          start a node with an admin in --auth-file";
+        error
+    })?;
     session.print_note(note);
     if changed.unreached.is_empty() {
         return Ok(());

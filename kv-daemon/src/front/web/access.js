@@ -155,7 +155,7 @@ function addRole() {
 }
 
 /** Where `kv lock` keeps the locks whose names begin with a prefix. `kv token new` has the same rule. */
-const lockPrefixes = prefix => (prefix.startsWith("locks/") ? []
+const lockPrefixes = prefix => (/^(locks\/|\{[^}]*$)/.test(prefix) ? []
   : [...prefix.includes("{") ? [] : [`locks/{${prefix}`], `locks/${prefix}`]
     .filter(locks => !locks.startsWith(prefix)));
 
