@@ -53,19 +53,26 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// The step that takes the place of a read or a proposal.
+    /// The step that takes the place of one that serves or forwards the request.
     pub(super) fn check_rights(&self, call: &mut Call, now: Time, step: Step) -> Step {
-        if !matches!(step, Step::Read | Step::Propose(_)) {
-            return step;
-        }
-        let verdict = self.store.with_store(|store| self.judge(call, store));
+        let is_served_here = match step {
+            Step::Read | Step::Propose(_) => true,
+            Step::Forward { .. } | Step::ForwardToCluster { .. } => false,
+            _ => return step,
+        };
+        let verdict = check_level(&call.request, self.store).and_then(|()| match is_served_here {
+            true => self.store.with_store(|store| self.judge(call, store)),
+            false => Ok(false),
+        });
         match (verdict, step) {
             (Ok(true), Step::Propose(command)) => {
                 Step::Propose(call.user.guard_for(&call.request, &[&command]))
             }
             (Ok(_), step) => step,
             (Err(Refusal::Awaited), _) => call.wait(now, RETRY_PAUSE, Refusal::Awaited.into()),
-            (Err(_), Step::Propose(_)) if !mem::replace(&mut call.has_caught_up, true) => {
+            (Err(_), _)
+                if call.request.is_write() && !mem::replace(&mut call.has_caught_up, true) =>
+            {
                 call.stage = Stage::AtBarrier;
                 Step::ReadBarrier
             }
@@ -75,17 +82,6 @@ impl Admission<'_> {
 
     /// Whether the command needs a guard.
     fn judge(&self, Call { user, request, .. }: &Call, store: &Store) -> Result<bool, Refusal> {
-        if let Request::Transaction { command, only_reads: false, .. } = request
-            && RightsCommand::is_kind_of(command)
-            && !(if request.is_between_nodes() {
-                store.knows_rights()
-            } else {
-                store.carries_users()
-            })
-        {
-            let why = "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
-            return Err(Refusal::NotPossible(why.to_owned()));
-        }
         if request.is_between_nodes() {
             return Ok(false);
         }
@@ -99,4 +95,17 @@ impl Admission<'_> {
         }
         Ok(store.rights().is_enabled || user.is_limited_revoker(request))
     }
+}
+
+/// An older program would stop at a command about rights, and could not tell a client why it refuses one.
+fn check_level(request: &Request, store: &SharedStore) -> Result<(), Refusal> {
+    let Request::Transaction { command, only_reads: false, .. } = request else { return Ok(()) };
+    let is_known =
+        if request.is_between_nodes() { Store::knows_rights } else { Store::carries_users };
+    if !RightsCommand::is_kind_of(command) || store.with_store(is_known) {
+        return Ok(());
+    }
+    let why =
+        "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
+    Err(Refusal::NotPossible(why.to_owned()))
 }

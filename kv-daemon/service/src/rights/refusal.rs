@@ -64,7 +64,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Refusal::NoToken => "Send `Authorization: Bearer TOKEN`; for kv, set KV_TOKEN.",
-            Refusal::UnknownToken => "The token is not known.",
+            Refusal::UnknownToken => "The token is not known. It may have ended, or been revoked.",
             Refusal::Forbidden(why) | Refusal::Invalid(why) | Refusal::NotPossible(why) => why,
             Refusal::Awaited => {
                 "This cluster is new or restored, and waits for the rights of the other clusters. Start \

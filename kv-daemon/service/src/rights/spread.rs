@@ -28,7 +28,7 @@ pub(crate) const RIGHTS_TAG: u8 = 18;
 /// Orders rights: their version, and a hash of their secret, which each restored cluster has renewed.
 type Stamp = (u64, u64);
 
-/// A command about the rights. Its answer is a [`Report`].
+/// A command about the rights. Its answer is a `Report`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RightsCommand {
     /// For the coordinator.

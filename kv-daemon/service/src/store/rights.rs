@@ -11,7 +11,7 @@ use super::files::FileCommand;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
 use super::{LeaseCommand, LogCommand, Store};
-use crate::request::{Request, TransactionResult};
+use crate::request::{LeaseAction, Request, TransactionResult};
 use crate::retention::is_revision_step;
 use crate::rights::spread::{Report, other_coordinator};
 use crate::rights::{
@@ -105,12 +105,18 @@ impl Store {
         self.rights.is_awaited |= is_restored && self.knows_rights() && self.has_other_clusters();
     }
 
-    /// Decides a request, apart from the keys of its leases.
+    /// Decides a request of a user. The leases that a write revokes or attaches keys to are left to `check_entry`.
     pub(crate) fn check_request(&self, who: &Principal, request: &Request) -> Result<(), Refusal> {
-        match self.rights().access_of(who) {
-            Ok(None) => Ok(()),
-            _ if request.is_between_nodes() => Ok(()),
-            access => access?.map_or(Ok(()), |it| it.check_request(request)),
+        if request.is_between_nodes() {
+            return Ok(());
+        }
+        let Some(access) = self.rights().access_of(who)? else { return Ok(()) };
+        match request {
+            // Or a user that has lost its right could keep a lock.
+            Request::Lease { action: LeaseAction::Renew { id }, .. } => {
+                self.check_lease(access, *id)
+            }
+            _ => access.check_request(request),
         }
     }
 

@@ -1,8 +1,12 @@
 use raft_core::state_machine::{RestoreStep, StateMachine};
+use raft_core::types::{Index, NodeId, Time};
 
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
+use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
+use crate::internal::Admission;
 use crate::internal::rights::*;
+use crate::quota::Meter;
 use crate::request::{Answer, Reason};
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::level::encode_raise;
@@ -70,6 +74,35 @@ fn a_write_is_checked_at_its_place_in_the_log() {
     assert_eq!(refusal_of(&mut store, &Principal::Trusted.guard(&[&revoke])), None);
     assert!(matches!(refusal_of(&mut store, &pay().guard(&[&put])), Some(Refusal::Forbidden(_))));
     assert_eq!(store.revision(), 2);
+}
+
+#[test]
+fn a_follower_below_the_level_sends_no_change_to_a_leader_that_may_be_older() {
+    let (store, quota) = (&SharedStore::new(), &Meter::new(u64::MAX));
+    let admission = Admission {
+        store,
+        quota,
+        answer_bytes_max: u64::MAX,
+        is_out_of_memory: false,
+        is_raising_level: false,
+        comes_from_ac9c422: false,
+        has_certificates: true,
+        awaits_map_as: None,
+    };
+    let view = LocalView {
+        me: NodeId(1),
+        leader: Some(NodeId(2)),
+        leader_term: None,
+        last_leader_contact: None,
+        phase: Phase::Serving,
+        ownership: None,
+    };
+    let request = RightsCommand::Change(vec![Change::Disable]).into_request();
+    let mut call = Call::new(request, Time::NEVER, 0, Limits::default());
+    assert_eq!(admission.step(&mut call, Time(0), &view, Input::Begin), Step::ReadBarrier);
+    let step = admission.step(&mut call, Time(0), &view, Input::ReadBarrier(Ok(Index(1))));
+    let Step::Answer(Err(failure)) = step else { panic!("{step:?}") };
+    assert!(Refusal::of(&failure.reason).unwrap().to_string().contains("kv upgrade finish"));
 }
 
 #[test]

@@ -183,7 +183,9 @@ impl Story<'_, '_> {
         let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"their/")))];
         for (who, request, is_allowed) in [
             (&user, attach("team/a"), true),
+            (&user, lease(LeaseAction::Renew { id }), true),
             (&node, attach("their/b"), true),
+            (&user, lease(LeaseAction::Renew { id }), false),
             (&user, attach("team/c"), false),
             (&revoker, lease(LeaseAction::Revoke { id }), false),
             (&user, Command { then: then.clone(), ..Command::default() }.into_request(), false),
