@@ -2,6 +2,7 @@
 //! and has connections of its own, so that neither port can use up those of the other.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::request::HttpApi;
 use super::{dispatch, reply};
+use crate::connection::tls::Caller;
 
 const PATHS: [&str; 6] =
     ["/livez", "/readyz", "/health", "/health/live", "/health/ready", "/metrics"];
@@ -29,7 +31,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
     let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, address)) = listener.accept().await else {
             sleep(Duration::from_millis(50)).await;
             continue;
         };
@@ -41,15 +43,23 @@ pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
             oldest.abort();
             tasks.join_next().await;
         }
-        open.push_back(tasks.spawn(answer(stream, Arc::clone(&api)).boxed()));
+        open.push_back(tasks.spawn(answer(stream, address, Arc::clone(&api)).boxed()));
     }
 }
 
-async fn answer(stream: TcpStream, api: Arc<HttpApi>) {
+async fn answer(stream: TcpStream, address: SocketAddr, api: Arc<HttpApi>) {
     let handlers = TowerToHyperService::new(warp::service(dispatch::client_filter(api)));
-    let service = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |mut request: Request<Incoming>| {
         if PATHS.contains(&request.uri().path()) {
-            // A request without a `Caller` needs no token.
+            // For these paths, everybody is trusted like a node.
+            request.extensions_mut().insert(Caller {
+                address,
+                has_node_certificate: true,
+                may_use_node_routes: false,
+                common_name: None,
+                is_audited: false,
+                offers_http1: false,
+            });
             return handlers.call(request).left_future();
         }
         let text = format!("This is --metrics-port. It serves only {}.\n", PATHS.join(", "));
