@@ -39,14 +39,16 @@ impl Passwords {
         hash.map_err(|_| Reason::Busy)
     }
 
-    /// Takes as long without a hash, so that it does not tell who is a user. After a wrong password, the next
-    /// check gets only the processor time that others leave.
+    /// Takes as long without a hash, so that it does not tell who is a user. While logins queue up behind a
+    /// wrong password, they get only the processor time that others leave. A single one must not, or a typing
+    /// error would make the next login time out on a busy node.
     pub async fn verify(&self, password: String, hash: Option<String>) -> Result<bool, Reason> {
         let verify = move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => bcrypt::hash(password, COST).is_ok_and(|_| false),
         };
-        let yields = || self.has_last_login_failed.load(Ordering::Relaxed);
+        let is_queued = self.logins.available_permits() == 0;
+        let yields = || is_queued && self.has_last_login_failed.load(Ordering::Relaxed);
         let is_right = run(&self.logins, yields, verify).await?;
         self.has_last_login_failed.store(!is_right, Ordering::Relaxed);
         Ok(is_right)

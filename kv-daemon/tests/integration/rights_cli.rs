@@ -127,7 +127,7 @@ fn a_team_gets_its_keys_and_locks_and_loses_them_again() {
         ("role grant pay write a/ --all", 2, "cannot be used with"),
         ("role revoke pay a/ --all", 2, "`read` or `write`"),
         ("role add pay", 1, "exists already"),
-        ("role show ..", 2, "a name has"),
+        ("role show ..", 2, "A name has"),
         ("user show nobody", 1, "There is no user"),
         ("user delete root", 1, "a user must have the role `root`"),
         ("user token root --ttl 0s", 2, "at least 1s"),

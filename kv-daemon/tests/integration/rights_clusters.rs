@@ -89,6 +89,10 @@ fn rights_reach_every_cluster() {
     start(&mut store.clusters[0]);
     pay.at(a).expect(200, &reads[0]);
 
+    // Otherwise d would be a way around the file of c.
+    store.clusters[3].stop(0);
+    store.clusters[3].node_setup_mut(0).flags.push("--allow-no-tokens".to_owned());
+    store.clusters[3].start_all();
     let member = json!({ "id": "d", "urls": [format!("http://127.0.0.1:{d}")] });
     let added = root.at(a).send(&format!("POST /carp/members {member}"), &[]);
     assert!(added.status < 300, "{}", added.text());
