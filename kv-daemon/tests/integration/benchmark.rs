@@ -75,7 +75,9 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         skip("no network namespace can be made, so the leader's machine does not vanish");
     }
     // These are wrong results, which a busy machine does not excuse.
-    assert!(!output.contains("key was lost") && !output.contains("is missing"), "{output}");
+    for wrong in ["key was lost", "is missing", "does not serve"] {
+        assert!(!output.contains(wrong), "{output}");
+    }
     for chart in ["flow", "slots", "timeline", "pauses", "moved"] {
         let svg = fs::read_to_string(sandbox.path(&format!("carp-{chart}.svg"))).unwrap();
         assert!(svg.starts_with("<svg"), "{chart}");

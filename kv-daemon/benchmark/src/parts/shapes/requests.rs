@@ -167,8 +167,9 @@ impl FilledStore {
             }
             Shape::Lock => {
                 let request = LockRequest { name: "job".into(), lease: client.lease };
-                let LockResponse { key, .. } = call(channel, "Lock/Lock", &request).await?;
-                call::<HeaderResponse>(channel, "Lock/Unlock", &UnlockRequest { key })
+                let LockResponse { key, .. } =
+                    call(channel, "v3lockpb.Lock/Lock", &request).await?;
+                call::<HeaderResponse>(channel, "v3lockpb.Lock/Unlock", &UnlockRequest { key })
                     .await
                     .map(drop)
             }
