@@ -168,6 +168,8 @@ pub struct Contender {
     place: Place,
     /// The revision at which this call wrote the key. Another call may have created it.
     written_at: u64,
+    /// Whether it has got as far as waiting for a change.
+    has_queued: bool,
     failed_withdrawals: u32,
     stage: Stage,
 }
@@ -205,7 +207,8 @@ impl Contender {
     /// With a `lease` of 0, the contender gets a new one.
     pub fn new(name: Bytes, lease: u64, value: Bytes) -> Contender {
         let (place, stage) = (Place::default(), Stage::New);
-        Contender { name, lease, value, place, written_at: 0, failed_withdrawals: 0, stage }
+        let (written_at, has_queued, failed_withdrawals) = (0, false, 0);
+        Contender { name, lease, value, place, written_at, has_queued, failed_withdrawals, stage }
     }
 
     /// Whether the current step is part of the wait for the turn. Entering is not: only its answer
@@ -274,6 +277,7 @@ impl Contender {
                 (Stage::Querying, self.query())
             }
         };
+        self.has_queued |= matches!(stage, Stage::Waiting(_));
         self.stage = stage;
         step
     }
@@ -346,10 +350,14 @@ impl Contender {
     }
 
     /// Deletes the key, unless another call with the same lease may rely on it: one that has written it
-    /// later, or an earlier one that may have won.
+    /// later, or an earlier one that may have won. A call whose caller is gone before it has even begun to
+    /// wait may have arrived late, and then the earlier call is its retry.
     fn withdraw(&self) -> (Stage, Step) {
         if self.place.create_revision == self.written_at {
             return self.delete(None);
+        }
+        if !self.has_queued {
+            return (Stage::Ended, Step::End);
         }
         (Stage::QueryingToWithdraw, self.query())
     }

@@ -1,10 +1,12 @@
 //! The services `Lock` and `Election`, on etcd and on raft-kv.
 
 use std::thread;
+use std::time::Duration;
 
 use kv_proto::{LeaderRequest, LeaderResponse, LockRequest, LockResponse};
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, beside_etcd, post_json};
 use crate::support::http::Connection;
 use crate::support::one_node::OneNode;
@@ -112,4 +114,36 @@ fn an_election_is_observed_from_leader_to_leader() {
         assert_eq!(call("proclaim", proclamation)["message"], "election: not leader");
         assert_eq!(call("resign", json!({}))["message"], "\"leader\" field must be provided");
     });
+}
+
+/// Regression: the late call deleted the key, and the retry got "session is expired".
+#[test]
+fn a_call_that_timed_out_at_a_frozen_node_does_not_undo_its_retry() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.wait_leader();
+    let follower = cluster.others(leader)[0];
+    let [port, frozen_port] = [leader, follower].map(|i| cluster.ports()[i]);
+    for id in [10, 11] {
+        post_json(port, "lease/grant", json!({ "ID": id, "TTL": 3600 }));
+    }
+    lock(port, 10);
+    let grpc = GrpcClient::connect(frozen_port);
+    grpc.put("other", b"");
+    cluster.pause(follower);
+    let request = LockRequest { name: "x".into(), lease: 11 };
+    grpc.block_on(async {
+        let call = grpc.channel.call::<LockResponse>("v3lockpb.Lock/Lock", &request);
+        assert!(tokio::time::timeout(Duration::from_millis(200), call).await.is_err());
+        // Lets the client send its reset.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    });
+    let retry = thread::spawn(move || lock(port, 11));
+    wait_for_contenders(port, "2");
+    cluster.resume(follower);
+    // The node may also see the reset in time to drop the call. Otherwise these outlast what the call does.
+    for _ in 0..20 {
+        grpc.put("other", b"");
+    }
+    post_json(port, "lock/unlock", json!({ "key": base64("x/a") }));
+    assert_eq!(retry.join().unwrap()["key"], base64("x/b"));
 }

@@ -24,6 +24,27 @@ fn enter(store: &mut Store) -> (Contender, Step) {
     (contender, query)
 }
 
+/// The same contender, once it waits for the holder.
+fn enter_and_wait(store: &mut Store) -> Contender {
+    let (mut contender, query) = enter(store);
+    contender.step(execute(store, query));
+    contender.step(Input::Done);
+    let holder =
+        Answer::Got { record: store.get(b"x/holder").unwrap(), revision: store.revision() };
+    assert!(matches!(contender.step(Input::Answered(Ok(holder))), Step::WaitForChange(_)));
+    contender
+}
+
+/// A call timed out at a frozen node, and deleted the key of its retry when that node woke up.
+#[test]
+fn a_late_call_leaves_the_key_to_its_retry() {
+    let store = &mut Store::default();
+    store.apply(&encode_as_command(&put("x/holder", "")));
+    enter_and_wait(store);
+    let (mut late, _) = enter(store);
+    assert_eq!(late.step(Input::Aborted), Step::End);
+}
+
 #[test]
 fn a_contender_without_a_lease_gets_one_and_is_named_after_it() {
     let mut contender = Contender::new(bytes("x"), 0, Bytes::new());
@@ -47,7 +68,7 @@ fn a_repeated_call_leaves_the_key_if_its_turn_comes_while_it_withdraws() {
     let store = &mut Store::default();
     store.apply(&encode_as_command(&put("x/holder", "")));
     enter(store);
-    let (mut repeated, _) = enter(store);
+    let mut repeated = enter_and_wait(store);
     let queried = execute(store, repeated.step(Input::Aborted));
     store.apply(&encode_as_command(&delete("x/holder")));
     let deleted = execute(store, repeated.step(queried));
