@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 
-use super::record::StoredRecord;
+use super::ordered_map::Weight;
+use super::record::{Key, StoredRecord};
 use super::{LIST_BYTES_MAX, Store, remaining_range};
 use crate::key_range::KeyRange;
 use crate::reference::Records;
@@ -75,4 +76,20 @@ impl Store {
             continue_after(&mut remaining_query, item);
         }
     }
+}
+
+impl Weight for (Key, StoredRecord) {
+    fn weight(&self) -> u64 {
+        (self.0.as_bytes().len() + self.1.value_length()) as u64
+    }
+}
+
+pub(crate) fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
+    let bytes = if range.single_key().is_some() || store.may_hide_keys_in(range) {
+        store.range(range).map(|(key, it)| (key.as_bytes().len() + it.value_length()) as u64).sum()
+    } else {
+        let end = Some(&range.end[..]).filter(|it| !it.is_empty());
+        store.map.weight_before(end).saturating_sub(store.map.weight_before(Some(&range.start[..])))
+    };
+    (store.range_now(range).count(), bytes)
 }

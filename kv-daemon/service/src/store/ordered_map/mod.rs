@@ -22,22 +22,24 @@
 //!   ascending keys are appended. Most nodes are much fuller: a full node first moves entries to a
 //!   nearby sibling, and is split only if no such sibling has enough free space.
 //!
-//! The map never inspects values. It orders the keys by the `Ord` implementation of `K`.
+//! The map inspects values only to sum their [`Weight`]. It orders the keys by the `Ord` implementation of `K`.
 
 mod build;
 mod iter;
 mod remove;
 #[cfg(test)]
 mod tests;
+mod weight;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fmt, mem};
 
 use arrayvec::ArrayVec;
 
 pub use build::Builder;
+pub use weight::Weight;
 
 /// The map. `WIDTH` is the capacity of a node. Wider nodes need less memory for reference counts
 /// and separators, but each change has to copy more while a view exists; see
@@ -71,6 +73,8 @@ struct Inner<K, V, const WIDTH: usize> {
     children: ArrayVec<Node<K, V, WIDTH>, WIDTH>,
     /// The number of entries in all leaves below.
     len: usize,
+    /// The sum of their [`Weight`], if a read has needed it since the last change.
+    weight: OnceLock<u64>,
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
@@ -128,7 +132,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
                 }
                 Node::Inner(inner) => {
                     let child_index = inner.child_index_for(key);
-                    node = &mut Arc::make_mut(inner).children[child_index];
+                    node = &mut Inner::edit(inner).children[child_index];
                 }
             }
         }
@@ -164,7 +168,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
                 unshare(entries).push((key, value));
             }
             Node::Inner(inner) => {
-                let inner = Arc::make_mut(inner);
+                let inner = Inner::edit(inner);
                 let last = inner.children.last_mut().expect("an inner node has children");
                 last.push_to_last_leaf(key, value)?;
                 inner.len += 1;
@@ -186,7 +190,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
                 None
             }
             Node::Inner(inner) => {
-                let inner = Arc::make_mut(inner);
+                let inner = Inner::edit(inner);
                 let mut child_index = inner.child_index_for(&key);
                 if inner.children[child_index].item_count() == WIDTH {
                     inner.make_space(child_index, &key, is_on_right_edge);
@@ -203,11 +207,18 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
 
 impl<K, V, const WIDTH: usize> Inner<K, V, WIDTH> {
     fn new(separators: ArrayVec<K, WIDTH>, children: ArrayVec<Node<K, V, WIDTH>, WIDTH>) -> Self {
-        Inner { len: total_len(&children), separators, children }
+        Inner { len: total_len(&children), separators, children, weight: OnceLock::new() }
     }
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
+    /// Every change of an inner node, or of anything below it, begins here.
+    fn edit(node: &mut Arc<Self>) -> &mut Self {
+        let node = Arc::make_mut(node);
+        node.weight.take();
+        node
+    }
+
     /// The index of the child that a key belongs to.
     fn child_index_for<Q: Ord + ?Sized>(&self, key: &Q) -> usize
     where
@@ -261,7 +272,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
                 }
             }
             Node::Inner(inner) => {
-                let inner = Arc::make_mut(inner);
+                let inner = Inner::edit(inner);
                 let split_index = if is_on_right_edge { WIDTH - 2 } else { WIDTH / 2 };
                 let children = inner.children.drain(split_index..).collect();
                 let separators = inner.separators.drain(split_index..).collect();
@@ -287,7 +298,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
                 *separator = right[0].0.clone();
             }
             (Node::Inner(left), Node::Inner(right)) => {
-                let (left, right) = (Arc::make_mut(left), Arc::make_mut(right));
+                let (left, right) = (Inner::edit(left), Inner::edit(right));
                 balance_lists(&mut left.children, &mut right.children);
                 (left.len, right.len) = (total_len(&left.children), total_len(&right.children));
                 // Line up the separators of both nodes, with the parent's separator between them.

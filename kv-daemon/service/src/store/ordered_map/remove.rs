@@ -63,7 +63,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
                 unshare(entries).remove(index).1
             }
             Node::Inner(inner) => {
-                let inner = Arc::make_mut(inner);
+                let inner = Inner::edit(inner);
                 let child_index = inner.child_index_for(key);
                 let value = inner.children[child_index].remove(key);
                 inner.len -= 1;
@@ -79,7 +79,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
     fn remove_first(&mut self, count: usize) {
         let inner = match self {
             Node::Leaf(entries) => return drop(unshare(entries).drain(..count)),
-            Node::Inner(inner) => Arc::make_mut(inner),
+            Node::Inner(inner) => Inner::edit(inner),
         };
         inner.len -= count;
         if matches!(&inner.children[0], Node::Leaf(entries) if entries.len() == count) {
@@ -111,7 +111,7 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Inner<K, V, WIDTH> {
                 unshare(left).extend(Arc::unwrap_or_clone(right));
             }
             (Node::Inner(left), Node::Inner(right)) => {
-                let (left, right) = (Arc::make_mut(left), Arc::unwrap_or_clone(right));
+                let (left, right) = (Inner::edit(left), Arc::unwrap_or_clone(right));
                 left.len += right.len;
                 left.separators.push(separator);
                 left.separators.extend(right.separators);

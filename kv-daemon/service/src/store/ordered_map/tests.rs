@@ -8,10 +8,16 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::remove::width_min;
-use super::{Builder, Node, OrderedMap};
+use super::{Builder, Node, OrderedMap, VISITS, Weight};
 
 /// A map with at most 8 entries or children per node, so that even a few keys make a deep tree.
 type NarrowMap = OrderedMap<u16, u32, 8>;
+
+impl Weight for (u16, u32) {
+    fn weight(&self) -> u64 {
+        self.1.into()
+    }
+}
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -83,6 +89,8 @@ proptest! {
             }
             check_invariants(&tree);
             prop_assert_eq!(tree.len(), model.len());
+            let weight: u64 = model.values().map(|it| u64::from(*it)).sum();
+            prop_assert_eq!(tree.weight_before::<u16>(None), weight);
             prop_assert_eq!(tree.first(), model.first_key_value());
         }
         views.push((tree, model));
@@ -91,6 +99,8 @@ proptest! {
             for key in 0..400 {
                 prop_assert_eq!(view.get(&key), model.get(&key));
                 prop_assert_eq!(view.rank(&key), model.range(..key).count());
+                let weight: u64 = model.range(..key).map(|it| u64::from(*it.1)).sum();
+                prop_assert_eq!(view.weight_before(Some(&key)), weight);
             }
         }
     }
@@ -149,6 +159,16 @@ fn keys_in_any_other_order_leave_leaves_about_four_fifths_full() {
         check_invariants(&tree);
         assert!(0.8 < fill_ratio(&tree), "{name}: {}", fill_ratio(&tree));
     }
+}
+
+#[test]
+fn a_sum_after_a_change_visits_only_the_children_along_two_paths() {
+    let mut tree = build_map::<8>(32_768);
+    tree.weight_before::<u16>(None);
+    tree.insert(7, 0);
+    VISITS.set(0);
+    assert_eq!(tree.weight_before(Some(&30_000)), 29_999 * 30_000 / 2 - 7);
+    assert!(VISITS.get() <= 2 * 4 * 8, "{}", VISITS.get());
 }
 
 #[test]
