@@ -10,6 +10,7 @@ use crate::backup::set::MANIFEST_START;
 use crate::backup::{BackupEncoder, MAGIC};
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
 pub use crate::fault::{Fault, ResultOf};
+use crate::key_range::KeyRange;
 pub use crate::sharding::scatter::{
     ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner, page_of,
     page_of_owner, pause_before_restart,
@@ -77,6 +78,18 @@ pub mod rights {
     pub use crate::call::rights::*;
     pub use crate::rights::*;
     pub use crate::store::rights::{awaits_rights, import_rights, renew_rights, with_rights};
+}
+
+/// What recent revisions have changed, and how to take one back.
+pub mod history {
+    pub use crate::store::revisions::{Summary, summarize};
+    pub use crate::store::undo::{Obstacle, Reversal, UndoPlan};
+}
+
+/// The number of keys in a range, and the size of these keys and their values. The first call visits all
+/// keys of the store.
+pub fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
+    crate::store::folders::size_of_range(store, range)
 }
 
 /// The queue of a lock or an election.

@@ -69,8 +69,8 @@ use crate::fault::Fault;
 use crate::quota::Reservation;
 use crate::reference::Records;
 use crate::request::{
-    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, OperationResult, Outcome, ReadLevel, Reason,
-    Request, TransactionResult, VALUE_BYTES_MAX,
+    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListResult, OperationResult, Outcome, ReadLevel,
+    Reason, Request, TransactionResult, VALUE_BYTES_MAX,
 };
 use crate::rights::{Principal, Refusal, RightsCommand};
 use crate::sharding::{ShardAnswer, ShardRequest};
@@ -359,7 +359,10 @@ impl Call {
             Request::Get { key, .. } => {
                 store.get_at(key, revision).map(|record| Answer::Got { record, revision })
             }
-            Request::List { query, .. } => store.list_at(query, revision).map(Answer::Listed),
+            Request::List { query, .. } => store.list_at(query, revision).map(|page| {
+                let slots_digest = store.ownership().map_or(0, |it| it.slots_digest());
+                Answer::Listed(ListResult { slots_digest, ..page })
+            }),
             _ => unreachable!("only a get or a list has a revision"),
         };
         answer

@@ -156,11 +156,16 @@ impl Access {
 
     /// Refuses a client that may not do this to a key.
     pub fn check_key(&self, key: &[u8], modes: Modes) -> Result<(), Refusal> {
-        let allows = |keys: &KeySet, is_needed: bool| !is_needed || keys.range_of(key).is_some();
-        match allows(&self.readable, modes.read) && allows(&self.writable, modes.write) {
+        match self.allows(key, modes) {
             true => Ok(()),
             false => self.check_range(&KeyRange::of_key(key), modes),
         }
+    }
+
+    /// Whether the client may do this to a key.
+    pub fn allows(&self, key: &[u8], modes: Modes) -> bool {
+        let has_key = |keys: &KeySet, is_needed: bool| !is_needed || keys.range_of(key).is_some();
+        has_key(&self.readable, modes.read) && has_key(&self.writable, modes.write)
     }
 
     /// Refuses a client that may not do this to all keys of a range.

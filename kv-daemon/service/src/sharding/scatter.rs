@@ -194,7 +194,11 @@ pub fn judge_page(
     let cluster = cluster.clone();
     let reason = match result {
         ForwardResult::Answered(Err(failure)) => match failure.reason {
-            Reason::TooStale { .. } | Reason::Busy | Reason::Deadline => {
+            Reason::TooStale { .. }
+            | Reason::Busy
+            | Reason::Deadline
+            | Reason::Compacted { .. }
+            | Reason::FutureRevision { .. } => {
                 return ControlFlow::Break(Err(failure));
             }
             // Other reasons describe the state of that cluster, for example that it has no leader.

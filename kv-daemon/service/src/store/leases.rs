@@ -244,6 +244,11 @@ impl Leases {
         (self.last_number, self.last_generated_id) != (0, 0)
     }
 
+    /// Whether a lease or a time to live has ever existed here.
+    pub fn has_had_any(&self) -> bool {
+        self.last_number != 0
+    }
+
     /// The leases that were granted after the lease with this number, oldest first.
     pub fn granted_after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
         self.by_number.range(Bound::Excluded(&number))

@@ -54,12 +54,14 @@ mod records;
 #[doc(hidden)]
 pub mod reservations;
 mod restored;
+pub(crate) mod revisions;
 pub(crate) mod rights;
 pub mod shared;
 pub(crate) mod snapshot;
 mod space;
 pub(crate) mod store_id;
 mod transaction;
+pub(crate) mod undo;
 
 use std::sync::Arc;
 

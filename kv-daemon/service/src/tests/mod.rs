@@ -33,6 +33,7 @@ mod snapshot;
 mod space;
 mod store;
 mod strategies;
+mod undo;
 mod watch;
 
 use bytes::Bytes;

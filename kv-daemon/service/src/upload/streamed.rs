@@ -135,7 +135,7 @@ fn begin_fingerprint(command: &Bytes, length: u64) -> Option<(XxHash64, Bytes)> 
     // A put is encoded as the length of the value, that of the key, the key, and the value. A
     // decoded key is a slice of the command.
     let key = Command::decode(command).ok()?.then.into_iter().find_map(|it| match it {
-        Operation::Put { key, .. } => Some(key),
+        Operation::Put { key, .. } | Operation::PutKeepingExpiry { key, .. } => Some(key),
         _ => None,
     })?;
     let key_start = key.as_ptr().addr() - command.as_ptr().addr();

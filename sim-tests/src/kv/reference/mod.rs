@@ -436,11 +436,9 @@ impl ReferenceStore {
                 let state = self.at(*revision, &KeyRange::of_key(key))?;
                 Answer::Got { record: state.records.get(key).cloned(), revision: state.revision }
             }
-            Request::List { query, revision: revision @ Some(_), .. } => {
-                Answer::Listed(self.at(*revision, &query.range)?.list(query))
-            }
-            Request::List { query, .. } => {
-                Answer::Listed(ListResult { slots_digest: self.slots_digest(), ..self.list(query) })
+            Request::List { query, revision, .. } => {
+                let page = self.at(*revision, &query.range)?.list(query);
+                Answer::Listed(ListResult { slots_digest: self.slots_digest(), ..page })
             }
             Request::Transaction { command, .. } => {
                 let command = Command::decode(command).expect("an answered command is valid");

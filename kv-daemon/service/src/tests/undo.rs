@@ -1,0 +1,105 @@
+//! Summaries of revisions, and their undoing, beside a plain model.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use crate::internal::history::{Obstacle, UndoPlan, summarize};
+use crate::internal::size_of_range;
+use crate::key_range::KeyRange;
+use crate::request::{EventId, ListQuery};
+use crate::store::Store;
+use crate::store::command::{Command, KeyOrRange, Operation};
+
+fn any_operation() -> impl Strategy<Value = Operation> {
+    let key = || "[ab]{1,3}".prop_map(Bytes::from);
+    prop_oneof![
+        4 => (key(), "[01]?").prop_map(|(key, value)| Operation::Put { key, value: value.into() }),
+        1 => key().prop_map(|it| Operation::Delete(KeyOrRange::One(it))),
+        1 => key().prop_map(|it| Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(&it)))),
+    ]
+}
+
+fn any_store() -> impl Strategy<Value = Store> {
+    vec(vec(any_operation(), 1..4), 1..12).prop_map(|transactions| {
+        let mut store = Store::default();
+        for then in transactions {
+            store.apply(&Command { then, ..Command::default() }.encode());
+        }
+        store
+    })
+}
+
+fn values_at(store: &Store, revision: u64) -> BTreeMap<Bytes, Bytes> {
+    let page = store.list_at(&ListQuery { limit: 100, ..ListQuery::default() }, revision).unwrap();
+    page.items.into_iter().map(|(key, record)| (key, record.value)).collect()
+}
+
+fn changes_from(store: &Store, range: &KeyRange, revision: u64) -> Vec<(u64, Bytes)> {
+    let (events, _) = store.changes(range, EventId { revision, number: 0 }, 999, 999).unwrap();
+    events.into_iter().map(|it| (it.id.revision, it.key)).collect()
+}
+
+fn carry_out(store: &mut Store, plan: &UndoPlan) {
+    for reversal in plan.batches.iter().flatten() {
+        let value = reversal.before.as_ref().map(|it| it.value.clone()).unwrap_or_default();
+        store.apply(&reversal.command(value).encode());
+    }
+}
+
+proptest! {
+    #[test]
+    fn an_undo_takes_back_exactly_the_keys_that_have_not_changed_since(
+        mut store in any_store(),
+        revision in 2..12_u64,
+    ) {
+        let revision = revision.min(store.revision());
+        let (before, mut expected) = (values_at(&store, revision - 1), values_at(&store, store.revision()));
+        let changes = changes_from(&store, &KeyRange::default(), revision);
+        let (own, later): (Vec<_>, Vec<_>) = changes.into_iter().partition(|it| it.0 == revision);
+        let (after, mut left) = (values_at(&store, revision), BTreeSet::new());
+        for (_, key) in own.into_iter().filter(|(_, key)| before.contains_key(key) || after.contains_key(key)) {
+            match before.get(&key) {
+                old if old == expected.get(&key) => {}
+                _ if later.iter().any(|it| it.1 == key) => _ = left.insert(key),
+                Some(old) => _ = expected.insert(key, old.clone()),
+                None => _ = expected.remove(&key),
+            }
+        }
+        let plan = UndoPlan::new(&store, revision, |_| true).unwrap();
+        prop_assert_eq!(&plan.left, &Vec::from_iter(left.into_iter().map(|it| (it, Obstacle::Changed))));
+        carry_out(&mut store, &plan);
+        prop_assert_eq!(values_at(&store, store.revision()), expected);
+
+        // Neither a late copy of its transactions nor a second undo changes anything.
+        let done_at = store.revision();
+        carry_out(&mut store, &plan);
+        let again = UndoPlan::new(&store, revision, |_| true).unwrap();
+        prop_assert_eq!((store.revision(), again.batches.len(), again.left), (done_at, 0, plan.left));
+    }
+
+    #[test]
+    fn pages_of_summaries_have_each_change_once(store in any_store(), prefix in "[ab]{0,2}", limit in 1..4_usize) {
+        let range = KeyRange::with_prefix(prefix.as_bytes());
+        let (mut changes, mut before) = (changes_from(&store, &range, 0), None);
+        loop {
+            let page;
+            (page, before) = summarize(&store, |key| range.contains(key), before, limit);
+            for summary in page {
+                let own = changes.split_off(changes.partition_point(|it| it.0 < summary.revision));
+                prop_assert_eq!(own.len() as u64, summary.created + summary.replaced + summary.deleted);
+                prop_assert!(own.iter().all(|it| it.0 == summary.revision && it.1.starts_with(&summary.prefix)));
+            }
+            if before.is_none() {
+                break;
+            }
+        }
+        prop_assert_eq!(changes, []);
+
+        let values = values_at(&store, store.revision());
+        let sizes = Vec::from_iter(values.iter().filter(|it| range.contains(it.0)).map(|(key, it)| key.len() + it.len()));
+        prop_assert_eq!(size_of_range(&store, &range), (sizes.len() as u64, sizes.iter().sum::<usize>() as u64));
+    }
+}
