@@ -14,7 +14,9 @@ use crate::classify::RequestKind;
 use crate::keys::{etag, get_request, parse_record};
 use crate::pool::HttpRequest;
 use crate::retry::{Target, Transfer};
-use crate::{Client, Error, ReadLevel, Record, ServerUrl};
+use crate::revision::{invalid, only_owner, resolve_position};
+use crate::url::push_param;
+use crate::{Client, Error, KeyRange, ReadLevel, Record, Revision, ServerUrl};
 
 static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 
@@ -26,7 +28,7 @@ const RESUMPTIONS_MAX: u32 = 3;
 pub struct ValueStream {
     client: Client,
     key: Bytes,
-    level: ReadLevel,
+    request: HttpRequest,
     /// How many bytes the caller has got.
     position: u64,
     answer: Answer,
@@ -55,14 +57,49 @@ impl Client {
         key: &[u8],
         level: ReadLevel,
     ) -> Result<Option<ValueStream>, Error> {
+        let request = get_request(key, level);
         let answer = match self.uses_grpc() {
             true => self.get(key, level).await?.map(|record| Answer::new(record, 0, None)),
-            false => self.begin_download(key, get_request(key, level)).await?,
+            false => self.begin_download(key, request.clone()).await?,
         };
+        self.stream_of(key, request, answer)
+    }
+
+    /// Like [`Client::get_stream`], for the value that the key had at a revision, or at its cluster's part
+    /// of a position. Always uses HTTP.
+    ///
+    /// # Errors
+    /// The key could not be read. [`Error::InvalidRequest`] of the kind `compacted` says that the history no
+    /// longer reaches back that far.
+    pub async fn get_stream_at(
+        &self,
+        key: &[u8],
+        position: &[Revision],
+        level: ReadLevel,
+    ) -> Result<Option<ValueStream>, Error> {
+        let (map, range) = (self.known_map().await?, KeyRange::of_key(key));
+        let owner = map.as_ref().and_then(|it| only_owner(it, &range));
+        let position = resolve_position(position, map.as_ref(), &range)?;
+        let Some(revision) = position.iter().find(|it| it.cluster.as_ref() == owner) else {
+            let owner = owner.map_or("", |it| it.as_str());
+            return Err(invalid(format!("give a revision of the key's cluster: {owner}=REV")));
+        };
+        let mut request = get_request(key, level);
+        push_param(&mut request.path_and_query, "rev", revision.number.to_string().as_bytes());
+        let answer = self.begin_download(key, request.clone()).await?;
+        self.stream_of(key, request, answer)
+    }
+
+    fn stream_of(
+        &self,
+        key: &[u8],
+        request: HttpRequest,
+        answer: Option<Answer>,
+    ) -> Result<Option<ValueStream>, Error> {
         let (client, key) = (self.clone(), Bytes::copy_from_slice(key));
         match answer {
             Some(Answer { position: 1.., .. }) => Err(wrong_range()),
-            _ => Ok(answer.map(|answer| ValueStream { client, key, level, position: 0, answer })),
+            _ => Ok(answer.map(|answer| ValueStream { client, key, request, position: 0, answer })),
         }
     }
 
@@ -132,7 +169,7 @@ impl ValueStream {
     }
 
     async fn resume(&mut self) -> Result<(), Error> {
-        let mut request = get_request(&self.key, self.level);
+        let mut request = self.request.clone();
         let range = HeaderValue::try_from(format!("bytes={}-", self.position));
         request.headers.insert(RANGE, range.expect("digits are visible ASCII"));
         request.headers.insert(IF_RANGE, etag(self.record().mod_revision));

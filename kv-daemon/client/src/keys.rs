@@ -15,6 +15,7 @@ use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::random_u64;
+use crate::revision::{Revision, parse_position};
 use crate::url::{key_path, push_param};
 use crate::{Client, grpc};
 use kv_service::request::{Expiry, LIST_ITEMS_MAX, ReadLevel, Record, TransactionResult};
@@ -94,8 +95,59 @@ impl Client {
         if self.uses_grpc() && value.len() <= GRPC_VALUE_BYTES_MAX {
             return grpc::keys::put(self, key, value, options).await;
         }
-        let request = HttpRequest { body: value, ..self.put_request(key, options) };
+        self.send_put(key, value, self.put_request(key, options)).await
+    }
+
+    /// Like [`Client::put`], but an existing key keeps its lease or the time that it has left to live. Only
+    /// a new key gets the expiry of `options`. Always uses HTTP.
+    ///
+    /// # Errors
+    /// The same as for [`Client::put`].
+    pub async fn put_keeping_expiry(
+        &self,
+        key: &[u8],
+        value: impl Into<Bytes>,
+        options: impl Into<PutOptions>,
+    ) -> Result<PutResult, Error> {
+        let (value, options): (Bytes, PutOptions) = (value.into(), options.into());
+        self.keep_or_create(key, options, |request| self.send_put(key, value.clone(), request))
+            .await
+    }
+
+    async fn send_put(
+        &self,
+        key: &[u8],
+        body: Bytes,
+        request: HttpRequest,
+    ) -> Result<PutResult, Error> {
+        let request = HttpRequest { body, ..request };
         parse_json(&self.request(Some(key), RequestKind::Write, request).await?)
+    }
+
+    /// A put can keep the expiry only of a key that exists. So this tries that, and then to create the key,
+    /// until one of the two has met the state that it needs.
+    pub(super) async fn keep_or_create<F: Future<Output = Result<PutResult, Error>>>(
+        &self,
+        key: &[u8],
+        PutOptions { precondition: wanted, expiry }: PutOptions,
+        mut send: impl FnMut(HttpRequest) -> F,
+    ) -> Result<PutResult, Error> {
+        self.check_lease(key, expiry)?;
+        let is_free = wanted == Precondition::Always;
+        let mut precondition = if is_free { Precondition::Exists } else { wanted };
+        loop {
+            let is_new = matches!(precondition, Precondition::Absent | Precondition::AtRevision(0));
+            let expiry = if is_new { expiry } else { Expiry::Never };
+            let mut request = self.put_request(key, PutOptions { precondition, expiry });
+            if !is_new {
+                push_param(&mut request.path_and_query, "keep_ttl", b"true");
+            }
+            match send(request).await {
+                Err(Error::ConditionFailed { .. }) if is_free => {}
+                result => return result,
+            }
+            precondition = if is_new { Precondition::Exists } else { Precondition::Absent };
+        }
     }
 
     /// The value of `key` with its revisions; `None` if there is no such key.
@@ -138,15 +190,27 @@ impl Client {
     /// The same as for [`Client::put`]. If the deletion takes several steps, some of the keys may
     /// have been deleted even after an error.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<DeleteResult, Error> {
+        self.delete_in_steps(prefix, &mut Vec::new()).await
+    }
+
+    async fn delete_in_steps(
+        &self,
+        prefix: &[u8],
+        steps: &mut Vec<Revision>,
+    ) -> Result<DeleteResult, Error> {
         if self.uses_grpc() {
             match grpc::keys::delete_prefix(self, prefix).await {
                 Err(error) if grpc::keys::spans_clusters(&error) => {}
-                result => return result,
+                result => {
+                    let done = result.iter().filter(|it| it.deleted != 0);
+                    steps.extend(done.map(|it| Revision::from(it.revision)));
+                    return result;
+                }
             }
         }
         let mut deleted_count = 0;
         loop {
-            match self.delete_prefix_before(prefix, None).await {
+            match self.delete_prefix_before(prefix, None, steps).await {
                 Err(Error::InvalidRequest(problem)) if problem.kind == "too-many-keys" => {}
                 result => {
                     let last_step = result?;
@@ -168,7 +232,8 @@ impl Client {
                 let page = listing.next_page(LIST_ITEMS_MAX).await?;
                 step_end = page.items.last().map(|last| last.key.clone()).or(step_end);
             }
-            deleted_count += self.delete_prefix_before(prefix, step_end.as_deref()).await?.deleted;
+            deleted_count +=
+                self.delete_prefix_before(prefix, step_end.as_deref(), steps).await?.deleted;
         }
     }
 
@@ -178,17 +243,18 @@ impl Client {
         &self,
         prefix: &[u8],
         end: Option<&[u8]>,
+        steps: &mut Vec<Revision>,
     ) -> Result<DeleteResult, Error> {
         let is_sharded = self.spans_clusters().await? || self.inner.routes.knows_map_exists();
         let (first_result, only_cluster_reached) =
-            self.send_range_delete(prefix, end, is_sharded).await?;
+            self.send_range_delete(prefix, end, is_sharded, steps).await?;
         if only_cluster_reached.is_none() {
             return Ok(first_result);
         }
         // The client did not know that the store is sharded. Only the cluster that got the request
         // has deleted its keys, so repeat the delete on all clusters.
         let (all_clusters_result, _) =
-            self.send_range_delete(prefix, end, true).await.map_err(|error| {
+            self.send_range_delete(prefix, end, true, steps).await.map_err(|error| {
                 Error::OutcomeUnknown(format!(
                     "one cluster has deleted its keys, but then: {error}"
                 ))
@@ -206,6 +272,7 @@ impl Client {
         prefix: &[u8],
         end: Option<&[u8]>,
         is_sharded: bool,
+        steps: &mut Vec<Revision>,
     ) -> Result<(DeleteResult, Option<String>), Error> {
         let mut request = HttpRequest::new(Method::DELETE, "/kv");
         push_param(&mut request.path_and_query, "prefix", prefix);
@@ -215,8 +282,13 @@ impl Client {
         if is_sharded {
             push_param(&mut request.path_and_query, "scatter", b"true");
         }
-        let DeletedKeys { deleted, revision, cluster, .. } =
+        let DeletedKeys { deleted, revision, cluster, position, .. } =
             parse_json(&self.request(None, RequestKind::Write, request).await?)?;
+        match position {
+            Some(text) => steps.extend(parse_position(&text).unwrap_or_default()),
+            None if deleted == 0 || is_sharded => {}
+            None => steps.push(Revision { cluster: cluster.clone(), number: revision }),
+        }
         Ok((DeleteResult { deleted, revision }, cluster.map(String::from)))
     }
 
@@ -322,6 +394,16 @@ pub(super) fn push_read_level(path_and_query: &mut String, level: ReadLevel) {
             push_param(path_and_query, "max_stale", format!("{}ms", limit.as_millis()).as_bytes());
         }
     }
+}
+
+/// Like [`Client::delete_prefix`]. Adds the revision of each step that has deleted keys to `steps`, also if a
+/// later one fails.
+pub async fn delete_prefix(
+    client: &Client,
+    prefix: &[u8],
+    steps: &mut Vec<Revision>,
+) -> Result<DeleteResult, Error> {
+    client.delete_in_steps(prefix, steps).await
 }
 
 /// The revision at which the history of a cluster begins; 0 if it lacks nothing. `key` is any key that

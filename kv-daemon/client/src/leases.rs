@@ -162,5 +162,5 @@ fn lease_request(method: Method, path: &str, key: &[u8]) -> HttpRequest {
 }
 
 fn lease_target(key: &[u8], id: u64) -> Target<'_> {
-    Target { key: Some(key).filter(|key| !key.is_empty()), lease: Some(id), skip_count: 0 }
+    Target { key: Some(key).filter(|key| !key.is_empty()), lease: Some(id), ..Target::default() }
 }

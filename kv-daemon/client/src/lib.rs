@@ -77,6 +77,7 @@ pub mod grpc;
 #[doc(hidden)]
 pub mod headers;
 mod health;
+mod history;
 #[doc(hidden)]
 pub mod json;
 mod keys;
@@ -90,6 +91,7 @@ pub mod pool;
 #[doc(hidden)]
 pub mod reloadable;
 mod retry;
+mod revision;
 mod rights;
 mod route_cache;
 mod shard_map;
@@ -124,6 +126,7 @@ pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
 pub use list::{Item, ListOptions, ListPage, Listing};
 pub use members::NewLeader;
 pub use pool::{ExchangeError, HttpRequest, HttpResponse};
+pub use revision::Revision;
 pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
 pub use watch::{WatchOptions, WatchPosition, Watcher};
@@ -338,9 +341,17 @@ pub mod internal {
     pub use crate::backup::backup_from;
     pub use crate::grpc::coalesced::Coalesced;
     pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
-    pub use crate::keys::oldest_revision;
+    pub use crate::keys::{delete_prefix, oldest_revision};
+    pub use crate::list::{next_page_with_sizes, with_sizes};
+    pub use crate::revision::{format_position, parse_position};
     pub use crate::shard_map::{MoveTagRequest, blocking_leases, plan_with_map};
     pub use crate::trust::Trust;
+
+    /// The requests to `/history`, `/undo` and `/usage`, and their JSON bodies.
+    pub mod history {
+        pub use crate::history::*;
+        pub use crate::json::history::*;
+    }
 
     /// The requests to `/auth`, and their JSON bodies.
     pub mod rights {

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_read_level};
 use crate::pool::HttpRequest;
+use crate::revision::{Revision, format_position, resolve_position};
 use crate::url::push_param;
 use crate::{Client, KeyRange, grpc};
 use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
@@ -63,16 +64,54 @@ pub struct Listing {
     cursor: Option<String>,
     /// The revision of the first page.
     first_page_revision: Option<u64>,
+    /// Empty for the present.
+    position: Vec<Revision>,
+    wants_sizes: bool,
 }
 
 impl Client {
     /// Lists keys. Nothing is sent before the first page is asked for.
     pub fn list(&self, options: ListOptions) -> Listing {
-        Listing { client: self.clone(), options, cursor: None, first_page_revision: None }
+        let (cursor, first_page_revision, position, wants_sizes) = Default::default();
+        Listing {
+            client: self.clone(),
+            options,
+            cursor,
+            first_page_revision,
+            position,
+            wants_sizes,
+        }
+    }
+}
+
+/// Lets [`next_page_with_sizes`] report the sizes of the values that [`ListOptions::keys_only`] leaves out.
+pub fn with_sizes(listing: Listing) -> Listing {
+    Listing { wants_sizes: listing.options.keys_only, ..listing }
+}
+
+/// Like [`Listing::next_page`], and the size of each value.
+pub async fn next_page_with_sizes(
+    listing: &mut Listing,
+    limit: u32,
+) -> Result<(ListPage, Vec<u64>), Error> {
+    match listing.next_sized_page(limit).await {
+        // Servers before 0.4.0 tell a size only by sending the value.
+        Err(Error::InvalidRequest(it)) if listing.wants_sizes && it.detail.contains("`sizes`") => {
+            (listing.wants_sizes, listing.options.keys_only) = (false, false);
+            listing.next_sized_page(limit).await
+        }
+        result => result,
     }
 }
 
 impl Listing {
+    /// Lists the keys as they were at a revision, or at a position of several clusters. A cluster that the
+    /// position does not name is read as it is now. Such a list always uses HTTP.
+    #[must_use]
+    pub fn at(self, position: &[Revision]) -> Listing {
+        Listing { position: position.to_vec(), ..self }
+    }
+
     /// The next page, of at most `limit` keys (1 to 10,000). After the last page, the listing
     /// restarts from the first page. Within each cluster a page is a consistent snapshot, but two
     /// pages can have different revisions, unless [`ListOptions::same_revision`] is set.
@@ -80,12 +119,21 @@ impl Listing {
     /// # Errors
     /// The page or the shard map could not be read. Call `next_page` again to retry the same page.
     pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
-        if self.client.uses_grpc() {
+        Ok(self.next_sized_page(limit).await?.0)
+    }
+
+    async fn next_sized_page(&mut self, limit: u32) -> Result<(ListPage, Vec<u64>), Error> {
+        let length_of = |item: &Item| item.record.value.len() as u64;
+        if self.client.uses_grpc() && self.position.is_empty() && !self.wants_sizes {
             match self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await {
                 // A page of many large values ends earlier over HTTP.
                 Err(Error::NotApplied(_) | Error::TooLarge(_)) => {}
                 Err(error) if grpc::keys::spans_clusters(&error) => {}
-                result => return result,
+                result => {
+                    let page = result?;
+                    let sizes = page.items.iter().map(length_of).collect();
+                    return Ok((page, sizes));
+                }
             }
         }
         let mut is_sharded = self.client.spans_clusters().await?;
@@ -111,6 +159,7 @@ impl Listing {
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;
         }
+        let stated_sizes = Vec::from_iter(page.items.iter().map(|it| it.bytes));
         let decode_item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
         let items: Option<Vec<Item>> = page.items.into_iter().map(decode_item).collect();
         let items =
@@ -120,7 +169,9 @@ impl Listing {
             self.first_page_revision = Some(page.revision);
         }
         self.cursor = page.next;
-        Ok(ListPage { items, has_more, revision: Some(page.revision).filter(|_| !is_sharded) })
+        let sizes = items.iter().zip(stated_sizes).map(|(it, size)| size.unwrap_or(length_of(it)));
+        let (sizes, revision) = (sizes.collect(), Some(page.revision).filter(|_| !is_sharded));
+        Ok((ListPage { items, has_more, revision }, sizes))
     }
 
     async fn next_page_over_grpc(&mut self, limit: u32) -> Result<ListPage, Error> {
@@ -140,10 +191,16 @@ impl Listing {
         let limit = limit.clamp(1, LIST_ITEMS_MAX);
         let mut target = format!("/kv?limit={limit}");
         let ListOptions { mut prefix, mut start, mut end, .. } = self.options.clone();
+        let bounds = KeyRange { start: start.clone(), end: end.clone() };
+        let range = bounds.intersection(KeyRange::with_prefix(&prefix));
+        let map = match self.position.is_empty() {
+            true => None,
+            false => self.client.known_map().await?,
+        };
+        let position = resolve_position(&self.position, map.as_ref(), &range)?;
         // Three long keys would not fit into the head of a request.
         if !start.is_empty() && !end.is_empty() {
-            let prefix_range = KeyRange::with_prefix(&std::mem::take(&mut prefix));
-            KeyRange { start, end } = KeyRange { start, end }.intersection(prefix_range);
+            (prefix, KeyRange { start, end }) = (Bytes::new(), range);
         }
         for (name, key) in [("prefix", prefix), ("start", start), ("end", end)] {
             if !key.is_empty() {
@@ -154,7 +211,7 @@ impl Listing {
             push_param(&mut target, "reverse", b"true");
         }
         if self.options.keys_only {
-            push_param(&mut target, "keys", b"true");
+            push_param(&mut target, if self.wants_sizes { "sizes" } else { "keys" }, b"true");
         }
         push_read_level(&mut target, self.options.level);
         if let Some(cursor) = &self.cursor {
@@ -162,7 +219,11 @@ impl Listing {
         }
         if is_sharded {
             push_param(&mut target, "scatter", b"true");
-        } else if let Some(revision) = self.first_page_revision
+        }
+        if !position.is_empty() {
+            let name = if map.is_some() { "position" } else { "rev" };
+            push_param(&mut target, name, format_position(&position).as_bytes());
+        } else if let Some(revision) = self.first_page_revision.filter(|_| !is_sharded)
             && self.cursor.is_some()
             && self.options.same_revision
         {

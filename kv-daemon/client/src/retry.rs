@@ -43,6 +43,8 @@ pub(super) struct Target<'a> {
     pub lease: Option<u64>,
     /// How many servers to pass over, because copies of the request are waiting for them.
     pub skip_count: usize,
+    /// For slow work: how long a server that has taken the request may need, beyond the client's timeout.
+    pub attempt_timeout: Option<Duration>,
 }
 
 /// How the bodies of a request and its response travel.
@@ -84,7 +86,7 @@ impl Client {
         mut request: HttpRequest,
         mut transfer: Transfer<'_>,
     ) -> Result<HttpResponse, Error> {
-        let Target { key, lease, skip_count } = target;
+        let Target { key, lease, skip_count, .. } = target;
         // A known lease depends only on its own cluster.
         let reported_count = self.reported_count();
         let check_cluster = || {
@@ -105,6 +107,8 @@ impl Client {
             (request.headers.contains_key(&IDEMPOTENCY_KEY), false);
         // A server that is down must not hide that the others refuse the handshake.
         let (mut tls_error, mut detour) = (None, Detour::default());
+        // The last attempt may be too short for its server to tell which other cluster is down.
+        let mut unreachable_error = None;
         loop {
             let route = match key {
                 Some(key) => detour.route(routes, key),
@@ -122,6 +126,7 @@ impl Client {
             let time_left = deadline.saturating_duration_since(Instant::now());
             let is_unsafe_to_resend = request_kind == RequestKind::Write && !has_idempotency_key;
             let timeout = attempt_timeout(is_unsafe_to_resend, time_left, servers.len());
+            let timeout = target.attempt_timeout.unwrap_or(timeout);
             let mut attempt_request = with_timeout_and_epoch(&request, timeout, route.epoch);
             self.address_to_cluster(&mut attempt_request.headers, server, cluster);
             let can_fail_over = !is_unsafe_to_resend && 1 < servers.len();
@@ -141,6 +146,9 @@ impl Client {
                 deadline = Instant::now() + self.settings().timeout;
             }
             detour.on_result(&result);
+            let is_unreachable = result.as_ref().is_ok_and(|it| {
+                it.status == 503 && problem_from_response(it).kind == "unreachable"
+            });
             let next_step = classify(request_kind, result);
             let is_outcome_unknown = matches!(next_step, NextStep::Fail(Error::OutcomeUnknown(_)));
             may_be_applied |= is_outcome_unknown;
@@ -198,6 +206,9 @@ impl Client {
             if matches!(&error, Error::Unavailable(why) if why.starts_with(tls_errors::PREFIX)) {
                 tls_error = Some(add_server_url(server, error.clone()));
             }
+            if is_unreachable {
+                unreachable_error.get_or_insert_with(|| add_server_url(server, error.clone()));
+            }
             let (is_round_over, error_of_owner) =
                 (round.is_complete(servers), detour.error_of_owner());
             if is_round_over {
@@ -216,7 +227,8 @@ impl Client {
             if deadline <= Instant::now() + wait {
                 let tls_error =
                     tls_error.filter(|_| !may_be_applied && matches!(error, Error::Unavailable(_)));
-                let error_of_owner = error_of_owner.filter(|_| !may_be_applied);
+                let error_of_owner =
+                    error_of_owner.or(unreachable_error).filter(|_| !may_be_applied);
                 return Err(tls_error.or(error_of_owner).unwrap_or_else(|| to_final_error(error)));
             }
             tokio::time::sleep(wait).await;

@@ -63,18 +63,48 @@ impl Client {
         mut on_progress: impl FnMut(u64) + Send,
     ) -> Result<PutResult, Error> {
         let options: PutOptions = options.into();
-        let metadata = file.metadata().map_err(unreadable)?;
-        if !metadata.is_file() {
-            return Err(unreadable(io::Error::other("it is not a regular file")));
-        }
-        let start = file.stream_position().map_err(unreadable)?;
-        let (file, size) = (Arc::new(file), metadata.len().saturating_sub(start));
+        let (start, size) = rest_of(&mut file).map_err(unreadable)?;
+        let file = Arc::new(file);
         if size <= BUFFERED_BYTES_MAX || (self.uses_grpc() && size <= GRPC_VALUE_BYTES_MAX as u64) {
             let value = read_at(&file, start, size).await.map_err(unreadable)?;
             return self.put(key, value, options).await.inspect(|_| on_progress(size));
         }
         self.check_lease(key, options.expiry)?;
-        let mut request = self.put_request(key, options);
+        self.upload(key, (file, start, size), self.put_request(key, options), on_progress).await
+    }
+
+    /// Like [`Client::put_file`], with the expiry as in [`Client::put_keeping_expiry`]. The value of a new
+    /// key may be sent twice.
+    ///
+    /// # Errors
+    /// The same as for [`Client::put_file`].
+    pub async fn put_file_keeping_expiry(
+        &self,
+        key: &[u8],
+        mut file: File,
+        options: impl Into<PutOptions>,
+        on_progress: impl Fn(u64) + Sync,
+    ) -> Result<PutResult, Error> {
+        let (start, size) = rest_of(&mut file).map_err(unreadable)?;
+        let file = Arc::new(file);
+        if size <= BUFFERED_BYTES_MAX {
+            let value = read_at(&file, start, size).await.map_err(unreadable)?;
+            return self
+                .put_keeping_expiry(key, value, options)
+                .await
+                .inspect(|_| on_progress(size));
+        }
+        let send = |request| self.upload(key, (file.clone(), start, size), request, &on_progress);
+        self.keep_or_create(key, options.into(), send).await
+    }
+
+    async fn upload(
+        &self,
+        key: &[u8],
+        (file, start, size): (Arc<File>, u64, u64),
+        mut request: HttpRequest,
+        mut on_progress: impl FnMut(u64) + Send,
+    ) -> Result<PutResult, Error> {
         request.headers.insert(CONTENT_LENGTH, size.into());
         let upload = Upload {
             file,
@@ -90,6 +120,16 @@ impl Client {
         let transfer = Transfer::Upload(Box::new(upload));
         parse_json(&self.request_with(target, RequestKind::Write, request, transfer).await?)
     }
+}
+
+/// The position of a regular file, and the number of bytes after it.
+fn rest_of(file: &mut File) -> io::Result<(u64, u64)> {
+    let metadata = file.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let start = file.stream_position()?;
+    Ok((start, metadata.len().saturating_sub(start)))
 }
 
 impl Upload<'_> {

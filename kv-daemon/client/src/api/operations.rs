@@ -9,6 +9,7 @@ use super::transaction::{Transaction, TransactionResult};
 use super::{Body, Operation, SchemaFn, body, json, optional};
 use crate::json::ReceivedPage;
 use crate::json::blocking_leases::BlockingLeases;
+use crate::json::history::{HistoryPage, UndoReport, UsagePage};
 use crate::json::keys::{DeletedKeys, WrittenKey};
 use crate::json::lease::*;
 use crate::json::map_changes::*;
@@ -97,6 +98,21 @@ pub const REVOKE_LEASE: Operation =
 pub const WATCH: Operation = Operation::new("GET", "watch", "Stream the changes of keys")
     .with(&[RANGE, CHANGES])
     .returns(&[(200, EVENTS)]);
+
+pub const GET_HISTORY: Operation =
+    Operation::new("GET", "get_history", "List what recent revisions have changed")
+        .with(&[RANGE, HISTORY, OF_CLUSTER])
+        .returns(&[(200, json::<HistoryPage>())]);
+
+pub const UNDO_REVISION: Operation =
+    Operation::new("POST", "undo_revision", "Take a revision back")
+        .with(&[RANGE, UNDO, OF_CLUSTER])
+        .returns(&[(200, json::<UndoReport>())]);
+
+pub const GET_USAGE: Operation =
+    Operation::new("GET", "get_usage", "Show the sizes of a folder and of its subfolders")
+        .with(&[USAGE, OF_CLUSTER])
+        .returns(&[(200, json::<UsagePage>())]);
 
 pub const GET_INDEX: Operation =
     Operation::new("GET", "get_index", "List all paths").returns(&[(200, PLAIN)]);

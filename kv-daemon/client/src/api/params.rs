@@ -87,6 +87,7 @@ pub const IDEMPOTENCY: &[Param] =
 pub const EXPIRY: &[Param] = &[
     query("ttl", DURATION, "delete the key if it is not written again within this time"),
     query("lease", NUMBER, "delete the key when this lease ends"),
+    query("keep_ttl", FLAG, "only if the key exists; it keeps its lease or time to live"),
 ];
 
 pub const RANGE: &[Param] = &[
@@ -102,7 +103,29 @@ pub const LIST: &[Param] = &[
     query("cursor", TEXT, "the field `next` of the previous page"),
     query("keys", FLAG, "return only the keys, without values"),
     query("count", FLAG, "return only the number of keys"),
+    query("sizes", FLAG, "like `keys`, with the size of each value"),
     query("scatter", FLAG, "list the keys of all clusters"),
+    query("position", TEXT, "with `scatter`: read these clusters at a revision, as in `a=12,b=7`"),
+];
+
+pub const HISTORY: &[Param] = &[
+    query("key", KEY, "only this key"),
+    query("before", NUMBER, "only revisions below this one"),
+    query("limit", NUMBER, "the maximum number of revisions, from 1 to 10000"),
+];
+
+pub const UNDO: &[Param] = &[
+    required(query("rev", NUMBER, "the revision to take back")),
+    query("key", KEY, "only this key"),
+    query("dry_run", FLAG, "change nothing, and list what would be done"),
+];
+
+pub const USAGE: &[Param] = &[
+    query("prefix", TEXT, "the folder"),
+    query("separator", TEXT, "the character at which subfolders end; `/` by default"),
+    query("limit", NUMBER, "the maximum number of items per page, from 1 to 10000"),
+    query("cursor", TEXT, "the field `next` of the previous page"),
+    query("stale", FLAG, "use this node's own data, even without a leader"),
 ];
 
 pub const RANGE_DELETE: &[Param] =

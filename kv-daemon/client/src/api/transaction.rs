@@ -71,6 +71,8 @@ struct PutOperation {
     key: KeyJson,
     value: Option<String>,
     value_b64: Option<String>,
+    /// The key must exist, and keeps its lease or the time that it has left to live.
+    keep_ttl: Option<bool>,
 }
 
 /// Deletes a key or a range.

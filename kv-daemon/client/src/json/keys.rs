@@ -50,6 +50,9 @@ pub struct DeletedKeys {
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
     pub previous: Option<Value>,
     pub revision: u64,
+    /// With `scatter`: the revision of each cluster that has deleted keys, such as `a=12,b=7`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<String>,
 }
 
 /// Like [`PageJson`](super::PageJson), but an item may be a folder, which has only a key.
@@ -71,7 +74,7 @@ impl KeyJson {
         }
     }
 
-    pub(super) fn decode(&self) -> Option<Bytes> {
+    pub fn decode(&self) -> Option<Bytes> {
         decode_bytes(self.key.as_deref(), self.key_b64.as_deref())
     }
 }

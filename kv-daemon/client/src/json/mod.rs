@@ -5,6 +5,7 @@
 //! Alternatively, all values can be base64: see [`ValueEncoding`].
 
 pub(crate) mod blocking_leases;
+pub(crate) mod history;
 #[doc(hidden)]
 pub mod keys;
 pub mod lease;
@@ -216,6 +217,8 @@ pub(crate) struct ReceivedItem {
     version: u64,
     #[serde(default)]
     lease: u64,
+    /// With `sizes`: the size of the value.
+    pub bytes: Option<u64>,
 }
 
 /// Reads the key and the value of an [`ItemJson`]; other fields are ignored. The error says what is

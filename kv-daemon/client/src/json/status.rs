@@ -206,6 +206,9 @@ pub struct Version {
     pub etcdcluster: String,
     pub etcdserver: String,
     pub name: String,
+    /// As in etcd from 3.6 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
     pub version: String,
 }
 

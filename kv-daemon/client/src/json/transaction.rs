@@ -152,6 +152,7 @@ struct Fields<'a> {
     #[serde(borrow)]
     ttl: Option<Text<'a>>,
     lease: Option<u64>,
+    keep_ttl: Option<bool>,
 }
 
 /// A string, borrowed from the document if it has no escapes.
@@ -203,8 +204,12 @@ impl<'a> Fields<'a> {
         let value = decode_value(value, self.value_b64.take(), is_base64)?
             .ok_or("a put needs a `value`")?;
         let key = self.take_key()?.ok_or("a put needs a `key`")?;
+        let keeps_expiry = self.keep_ttl.take() == Some(true);
         self.reject_unused_fields("put")?;
-        Ok(Operation::Put { key, value })
+        Ok(match keeps_expiry {
+            true => Operation::PutKeepingExpiry { key, value: Some(value) },
+            false => Operation::Put { key, value },
+        })
     }
 
     fn into_delete(mut self: Box<Self>) -> Result<Operation, String> {
@@ -358,6 +363,7 @@ impl<'a> Fields<'a> {
             ("cursor", self.cursor.is_some()),
             ("ttl", self.ttl.is_some()),
             ("lease", self.lease.is_some()),
+            ("keep_ttl", self.keep_ttl.is_some()),
         ];
         match unused_fields.iter().find(|(_, is_set)| *is_set) {
             Some((field, _)) => Err(format!("`{field}` is not a field of a {item_kind}")),
@@ -437,7 +443,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 ///
 /// Returns `None` if the transaction uses something that the JSON format cannot express:
 /// `Predicate::RevisionAmong`, `Predicate::RevisionNotAmong`, `Operation::Query` or
-/// `Operation::PutKeepingExpiry`.
+/// `Operation::PutKeepingExpiry` without a value.
 pub fn to_json(command: &Command) -> Option<Value> {
     let compares: Vec<Value> = command.compares.iter().map(compare_json).collect::<Option<_>>()?;
     let operations_json =
@@ -481,9 +487,12 @@ fn compare_json(compare: &Compare) -> Option<Value> {
 
 fn operation_json(operation: &Operation) -> Option<Value> {
     Some(match operation {
-        Operation::Put { key, value } => {
+        Operation::Put { key, value } | Operation::PutKeepingExpiry { key, value: Some(value) } => {
             let mut fields = key_selector_fields(&KeyOrRange::One(key.clone()));
             insert_bytes(&mut fields, "value", value);
+            if matches!(operation, Operation::PutKeepingExpiry { .. }) {
+                fields.insert("keep_ttl".to_owned(), true.into());
+            }
             json!({ "put": fields })
         }
         Operation::Delete(keys) => json!({ "delete": key_selector_fields(keys) }),

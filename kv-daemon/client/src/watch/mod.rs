@@ -11,7 +11,7 @@
 //!   each cluster that is added.
 
 mod messages;
-mod position;
+pub(crate) mod position;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -59,7 +59,7 @@ impl WatchedClusters {
 }
 
 /// Parses the id of a message.
-pub(super) fn parse_id(text: &str) -> Option<EventId> {
+pub(crate) fn parse_id(text: &str) -> Option<EventId> {
     text.parse()
         .map(|revision| EventId { revision, number: u32::MAX })
         .or_else(|_| text.parse())

@@ -1,0 +1,95 @@
+//! The requests to `/history`, `/undo` and `/usage`. Each is about one cluster, which the server that is
+//! asked finds by its name.
+
+use std::time::Duration;
+
+use carp::ClusterName;
+use hyper::Method;
+
+use crate::classify::RequestKind;
+use crate::json::history::{HistoryPage, UndoReport, UsagePage};
+use crate::keys::parse_json;
+use crate::pool::HttpRequest;
+use crate::retry::Target;
+use crate::revision::{only_owner, resolve_position};
+use crate::url::push_param;
+use crate::{Client, Error, KeyRange, Revision};
+
+/// The longest that a server allows.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The clusters that may have keys of a range. A store without a shard map is one cluster without a name.
+pub async fn clusters_of(
+    client: &Client,
+    range: &KeyRange,
+) -> Result<Vec<Option<ClusterName>>, Error> {
+    let Some(map) = client.known_map().await? else { return Ok(vec![None]) };
+    Ok(match only_owner(&map, range) {
+        Some(owner) => vec![Some(owner.clone())],
+        None => map.members().iter().map(|it| Some(it.id.clone())).collect(),
+    })
+}
+
+/// The position, with a cluster in each revision if there is a shard map.
+pub async fn resolve(
+    client: &Client,
+    position: &[Revision],
+    range: &KeyRange,
+) -> Result<Vec<Revision>, Error> {
+    resolve_position(position, client.known_map().await?.as_ref(), range)
+}
+
+/// Up to `limit` revisions below `before` that have changed the range.
+pub async fn page(
+    client: &Client,
+    cluster: Option<&ClusterName>,
+    range: &KeyRange,
+    (before, limit): (Option<u64>, u64),
+) -> Result<HistoryPage, Error> {
+    let mut target = target_of(format!("/history?limit={limit}"), cluster, range);
+    if let Some(before) = before {
+        push_param(&mut target, "before", before.to_string().as_bytes());
+    }
+    parse_json(&client.request(None, RequestKind::Read, HttpRequest::get(target)).await?)
+}
+
+/// Takes back what a revision has done to the range. `revision` must be [resolved](resolve).
+pub async fn undo(
+    client: &Client,
+    revision: &Revision,
+    range: &KeyRange,
+    is_dry_run: bool,
+) -> Result<UndoReport, Error> {
+    // An undo may take minutes, but a cluster that is down must not.
+    let cluster = revision.cluster.as_ref();
+    page(client, cluster, range, (Some(0), 1)).await?;
+    let target = format!("/undo?rev={}&dry_run={is_dry_run}", revision.number);
+    let request = HttpRequest::new(Method::POST, target_of(target, cluster, range));
+    let kind = if is_dry_run { RequestKind::Read } else { RequestKind::Write };
+    let target = Target { attempt_timeout: Some(UNDO_TIMEOUT), ..Target::default() };
+    parse_json(&client.request_for(target, kind, request).await?)
+}
+
+/// A page of the keys and subfolders of a prefix, with their sizes.
+pub async fn usage(
+    client: &Client,
+    cluster: Option<&ClusterName>,
+    (prefix, separator): (&[u8], u8),
+    cursor: Option<&str>,
+) -> Result<UsagePage, Error> {
+    let mut target = target_of("/usage?limit=10000".to_owned(), cluster, &KeyRange::default());
+    push_param(&mut target, "prefix", prefix);
+    push_param(&mut target, "separator", &[separator]);
+    cursor.inspect(|it| push_param(&mut target, "cursor", it.as_bytes()));
+    parse_json(&client.request(None, RequestKind::Read, HttpRequest::get(target)).await?)
+}
+
+fn target_of(mut target: String, cluster: Option<&ClusterName>, range: &KeyRange) -> String {
+    let cluster = cluster.map_or("", ClusterName::as_str).as_bytes();
+    for (name, value) in [("cluster", cluster), ("start", &range.start), ("end", &range.end)] {
+        if !value.is_empty() {
+            push_param(&mut target, name, value);
+        }
+    }
+    target
+}

@@ -1,0 +1,115 @@
+//! The bodies of `/history`, `/undo` and `/usage`.
+
+use carp::ClusterName;
+use serde::{Deserialize, Serialize};
+
+use super::keys::KeyJson;
+
+/// The recent revisions of one cluster, the newest first.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct HistoryPage {
+    /// Set if there is a shard map.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterName>,
+    pub items: Vec<RevisionSummary>,
+    /// The `before` of the following page, if there is one. A page may be empty and still have it.
+    pub next: Option<u64>,
+    /// Where the history begins; 0 if it lacks nothing.
+    pub oldest_revision: u64,
+    /// Whether the changes of some keys are left out, because the caller may not read them.
+    pub is_limited: bool,
+}
+
+/// What one revision has changed. Its `key` is the longest prefix of all changed keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RevisionSummary {
+    pub revision: u64,
+    pub created: u64,
+    pub replaced: u64,
+    pub deleted: u64,
+    #[serde(flatten)]
+    pub key: KeyJson,
+    /// The size of the value, if the only change is a put.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// That value, if it is a short text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+}
+
+/// What an undo has done, or would do.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UndoReport {
+    /// The number of keys that got their earlier value back.
+    pub restored: u64,
+    /// The number of keys that the revision had created, and that are now deleted.
+    pub removed: u64,
+    /// The number of keys that already were as before.
+    pub unchanged: u64,
+    /// The number of keys that are left alone, and not named, because the caller may not read them.
+    pub hidden: u64,
+    /// Whether a restored key may have had a time to live. The history does not record those.
+    pub may_lack_ttl: bool,
+    /// The keys that are left alone. In a dry run, also those to restore and remove.
+    pub items: Vec<UndoItem>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UndoItem {
+    #[serde(flatten)]
+    pub key: KeyJson,
+    pub action: UndoAction,
+}
+
+/// The last three say why a key is left alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum UndoAction {
+    Restore,
+    Remove,
+    ChangedSince,
+    LeaseEnded,
+    Denied,
+}
+
+/// What a folder takes in one cluster. Sizes are those of keys and values, in bytes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UsagePage {
+    /// Set if there is a shard map.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterName>,
+    pub keys: u64,
+    pub bytes: u64,
+    /// Its keys and subfolders, in the order of their names.
+    pub items: Vec<UsageItem>,
+    /// The `cursor` of the following page, if there is one.
+    pub next: Option<String>,
+    pub quotas: Vec<QuotaUsage>,
+    /// The size of the cluster's history, which counts towards no quota.
+    pub history_bytes: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct UsageItem {
+    #[serde(flatten)]
+    pub key: KeyJson,
+    pub keys: u64,
+    pub bytes: u64,
+}
+
+/// A quota of the whole cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct QuotaUsage {
+    /// The server's flag that sets it.
+    pub flag: String,
+    pub used: u64,
+    pub limit: u64,
+}
