@@ -105,6 +105,22 @@ fn unread_answers_of_writes_stay_within_the_memory_limit() {
     let refusal: Value = serde_json::from_slice(&refused.read_body(&headers).unwrap()).unwrap();
     assert_eq!((&*status, &refusal["outcome"]), ("503", &json!("unknown")));
     assert!((4..40).contains(&unread.len()), "{} answers of 11 MiB", unread.len());
+    // Clients of gRPC repeat a call after the code `Unavailable`.
+    let keep_value =
+        json!({ "key": base64("a"), "prev_kv": true, "ignore_value": true }).to_string();
+    let mut answers = (0..60)
+        .map(|_| begin(cluster.ports()[0], Request::post("/v3/kv/put", keep_value.as_bytes())));
+    let (_, headers, mut refused) = loop {
+        match answers.next().expect("an answer is refused") {
+            answer if answer.0 == "200" => unread.push(answer),
+            refusal => break refusal,
+        }
+    };
+    let refusal: Value = serde_json::from_slice(&refused.read_body(&headers).unwrap()).unwrap();
+    assert!(
+        refusal["code"] == 2 && refusal["message"].as_str().unwrap().contains("was executed"),
+        "{refusal}"
+    );
     drop(unread);
     wait_until("the memory is free again", || used_bytes(cluster, 0, "responses") == 0);
 }

@@ -9,14 +9,13 @@ use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 
 use super::context::Context;
-use super::errors::status_from_failure;
+use super::errors::{executed, status_of_loading};
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use kv_proto::encoding::{Encoding, Message};
 use kv_proto::internal::frame_with_lengths;
 use kv_proto::status::{Code, Status};
-use kv_service::internal::Fault;
 
 /// A message above this size is encoded or decoded on a background thread. This applies to
 /// responses in JSON, and to the request of a unary call (a call with one request and one response).
@@ -149,18 +148,13 @@ impl<'a> Call<'a> {
         mut pieces: Pieces,
         memory: &Arc<Reservation>,
     ) -> Result<(), Status> {
-        while let Some(piece) = pieces.next().await.map_err(|it| self.status_of_loading(it))? {
+        let may_write = self.context.method.may_write();
+        while let Some(piece) =
+            pieces.next().await.map_err(|it| status_of_loading(it, may_write))?
+        {
             self.transport.send(with_reservation(piece, Arc::clone(memory))).await?;
         }
         Ok(())
-    }
-
-    fn status_of_loading(&self, fault: Fault) -> Status {
-        status_from_failure(if self.context.method.may_write() {
-            fault.after_write()
-        } else {
-            fault
-        })
     }
 
     /// Called if a response fails after a part of it was sent. Only a read may be tried again.
@@ -221,7 +215,7 @@ pub async fn encode_only_response(
         let memory = context.allowance.reserve(bytes);
         memory
             .or_else(|| may_exceed().then(|| context.allowance.empty_reservation()))
-            .ok_or_else(no_memory_for_response)
+            .ok_or_else(|| no_memory_for_response(context.method.may_write()))
     };
     if large_values.is_empty() {
         let memory = (UNRESERVED_RESPONSE_BYTES_MAX < bytes).then(|| reserve(bytes)).transpose()?;
@@ -266,10 +260,11 @@ async fn encode(
     with_reservation(bytes.into(), reservation)
 }
 
-/// The error for a response that does not fit in memory. The code is `Unavailable`, after which
-/// etcd clients retry a read but not a write, so no write is applied twice.
-pub fn no_memory_for_response() -> Status {
-    let why = "the request was executed, but too many large responses are still unread; request \
-        less data at a time";
-    Status::new(Code::Unavailable, why)
+/// The error for a response that does not fit in memory. Clients repeat a read after it, but no write.
+pub fn no_memory_for_response(may_write: bool) -> Status {
+    let why = "too many large responses are still unread; request less data at a time";
+    match may_write {
+        true => executed(why),
+        false => Status::new(Code::Unavailable, format!("the request was executed, but {why}")),
+    }
 }

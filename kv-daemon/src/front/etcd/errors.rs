@@ -20,6 +20,7 @@ pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
     };
     let Failure { reason, outcome } = fault.into();
     match (outcome, reason) {
+        (Some(Outcome::Unknown), _) if damaged_key.is_some() => executed("a value is damaged"),
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
         (_, Reason::Invalid { why }) if damaged_key.is_some() => {
@@ -28,6 +29,21 @@ pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
         }
         (_, reason) => status_from_reason(reason),
     }
+}
+
+/// The error for an answer whose values cannot be read.
+pub fn status_of_loading(fault: Fault, is_write: bool) -> Status {
+    if is_write {
+        executed("its previous values cannot be read now")
+    } else {
+        status_from_failure(fault)
+    }
+}
+
+/// The error for a write that was applied, but whose answer cannot be sent. No retry policy of gRPC or of a
+/// proxy repeats a call after the code `Unknown`, while many do after `Unavailable`.
+pub fn executed(why: &str) -> Status {
+    Status::new(Code::Unknown, format!("the request was executed, but {why}"))
 }
 
 /// The error of a request that has changed nothing.

@@ -179,7 +179,7 @@ impl Parts {
         // One part is sent while the next is encoded. JSON is longer, and has a queue in between.
         let copies = if context.encoding == Encoding::Grpc { 2 } else { 4 };
         let memory = context.allowance.reserve(list_bytes + copies * part_bytes);
-        let memory = memory.ok_or_else(no_memory_for_response)?;
+        let memory = memory.ok_or_else(|| no_memory_for_response(false))?;
         let items = context.require_serving()?.store.pins().view(store, |_| items.into_iter());
         Ok(Parts { encoder, start, items, memory })
     }

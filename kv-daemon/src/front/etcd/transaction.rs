@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::call::SHORT_MESSAGE_BYTES_MAX;
 use super::context::Context;
 use super::convert;
-use super::errors::{status_from_failure, unexpected_answer};
+use super::errors::{status_of_loading, unexpected_answer};
 use crate::front::large_values::LargeValues;
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::request_op::Request as Op;
@@ -74,7 +74,7 @@ pub async fn txn(
         };
         let (ResultOf(_, result), large_values) =
             (task_context.load(ResultOf(request, result)).await)
-                .map_err(|it| status_from_failure(if is_write { it.after_write() } else { it }))?;
+                .map_err(|it| status_of_loading(it, is_write))?;
         let has_changes = result.operations.iter().any(changes_store);
         let mut builder = ResponseBuilder {
             remaining_results: result.operations.into_iter(),
