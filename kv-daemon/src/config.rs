@@ -7,6 +7,7 @@ mod addresses;
 pub(crate) mod data_dir_opener;
 pub(crate) mod etcd;
 pub(crate) mod file;
+mod help;
 pub(crate) mod memory;
 #[doc(hidden)]
 pub mod preflight;
@@ -49,7 +50,7 @@ Write and read a key, on any node:
 pub struct Flags {
     /// The name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ - starting with a letter or
     /// digit. Default: the name stored in --data-dir, or node-PORT for a new data directory
-    #[arg(long, visible_alias = "node-id", env = "KV_ID", value_name = "NAME")]
+    #[arg(long, alias = "node-id", env = "KV_ID", value_name = "NAME")]
     pub id: Option<String>,
 
     /// The address to listen on. 0.0.0.0 means all interfaces and requires --advertise
@@ -81,7 +82,7 @@ pub struct Flags {
 
     /// Read settings from this JSON file, with the names of flags. Flags and environment variables
     /// take precedence
-    #[arg(long, visible_alias = "config", value_name = "FILE")]
+    #[arg(long, alias = "config", value_name = "FILE")]
     pub config_path: Option<PathBuf>,
 
     /// Read environment variables from this file

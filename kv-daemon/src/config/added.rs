@@ -71,6 +71,10 @@ pub(crate) struct AddedFlags {
     /// Put every write that this node's clients send into the audit log, not only deletes of ranges
     #[arg(long, env = "KV_AUDIT_WRITES")]
     pub audit_writes: bool,
+    /// The version of etcd that the node reports. Some clients refuse 3.5
+    #[arg(long, env = "KV_ETCD_VERSION", default_value = "3.5", value_parser = ["3.5", "3.6"])]
+    #[arg(value_name = "VERSION")]
+    pub etcd_version: String,
 }
 
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
@@ -114,6 +118,7 @@ impl AddedFlags {
         settings["restore_alone"] = json!(self.restore_alone);
         settings["allow_no_tokens"] = json!(self.allow_no_tokens);
         settings["audit_writes"] = json!(self.audit_writes);
+        settings["etcd_version"] = json!(self.etcd_version);
         settings["restore_partial"] = json!(self.restore_partial);
         settings["restore_revision_bump"] = json!(self.restore_revision_bump);
         let quota_bytes = settings["quota"].as_u64();
@@ -148,7 +153,7 @@ impl AddedFlags {
 
 /// The command line with all flags.
 pub(crate) fn command() -> clap::Command {
-    AddedFlags::augment_args(Flags::command())
+    super::help::group_flags(AddedFlags::augment_args(Flags::command()))
 }
 
 pub(crate) fn parse(

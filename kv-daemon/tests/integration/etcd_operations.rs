@@ -186,3 +186,16 @@ fn an_idempotency_key_and_a_negative_revision_are_refused() {
     watch.send(&message_from_json::<WatchRequest>(request));
     assert_eq!(grpc.next_response(&mut watch).cancel_reason, Status::COMPACTED.message);
 }
+
+/// etcd's client 3.7 with `RejectOldCluster` refuses a version below 3.6.
+#[test]
+fn a_node_can_report_version_3_6_with_the_fields_that_it_has_added() {
+    let cluster = Cluster::start(1, &["--etcd-version=3.6", "--quota=64MiB"]);
+    let status = post_json(cluster.ports()[0], "maintenance/status", json!({}));
+    let fields =
+        ["version", "storageVersion", "dbSizeQuota", "downgradeInfo"].map(|it| &status[it]);
+    assert_eq!(json!(fields), json!(["3.6.5", "3.6.0", "67108864", {}]));
+    let version = cluster.call(0, &Request::get("/version")).json();
+    let fields = ["etcdserver", "etcdcluster", "storage"].map(|it| &version[it]);
+    assert_eq!(fields, ["3.6.5", "3.6.0", "3.6.0"]);
+}

@@ -15,13 +15,14 @@ use super::errors::{status_from_admin, status_from_failure};
 use super::relay::ask_leader;
 use crate::admin::backup::take_snapshot;
 use crate::front::access::Role;
+use crate::front::etcd_version::EtcdVersion;
 use crate::node::value_reader::ValueReader;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    ETCD_VERSION, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
-    StatusRequest, StatusResponse,
+    DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
+    StatusRequest, StorageStatusResponse,
 };
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
 use kv_service::store::Store;
@@ -35,16 +36,21 @@ const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 /// Without an answer of the leader in this time, a follower lists its own alarm.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusResponse, Status> {
+pub async fn status(
+    context: Arc<Context>,
+    _: StatusRequest,
+) -> Result<StorageStatusResponse, Status> {
     let (raft, me) = (context.require_serving()?, context.shared.node.me.node_id);
     let (status, store) = (raft.handle.status(), context.local_view()?);
     let (_, history_bytes) = store.history_size();
     let no_leader_error = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
     let no_space_error =
         context.shared.node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
-    Ok(StatusResponse {
+    let (node, version) = (&context.shared.node, EtcdVersion::of(&context.shared.node));
+    let quota_bytes: u64 = node.quota.meters().map(|(_, meter)| meter.limit()).sum();
+    Ok(StorageStatusResponse {
         header: context.response_header(),
-        version: ETCD_VERSION.to_owned(),
+        version: version.server.to_owned(),
         // At least 1, because etcdctl divides by this value.
         db_size: (store.used_bytes() + history_bytes).max(1) as i64,
         db_size_in_use: store.used_bytes() as i64,
@@ -54,6 +60,9 @@ pub async fn status(context: Arc<Context>, _: StatusRequest) -> Result<StatusRes
         raft_applied_index: status.core.applied.0,
         errors: no_leader_error.into_iter().chain(no_space_error).collect(),
         is_learner: !status.core.membership.is_voter(me),
+        storage_version: version.storage.unwrap_or_default().to_owned(),
+        db_size_quota: version.storage.map_or(0, |_| quota_bytes as i64),
+        downgrade_info: version.storage.map(|_| DowngradeInfo::default()),
     })
 }
 

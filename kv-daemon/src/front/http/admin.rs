@@ -5,6 +5,7 @@ use tokio::time::timeout_at;
 use warp::http::StatusCode;
 
 use crate::admin::backup::take_snapshot;
+use crate::front::etcd_version::EtcdVersion;
 use crate::front::http::reply::{self, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::observe::problems::Code;
@@ -140,12 +141,14 @@ pub async fn config(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 
 pub async fn version(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
+    let etcd = EtcdVersion::of(context.node);
     let version = Version {
         name: env!("CARGO_PKG_NAME").to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         build: crate::version::build().to_owned(),
-        etcdserver: kv_proto::ETCD_VERSION.to_owned(),
-        etcdcluster: kv_proto::ETCD_CLUSTER_VERSION.to_owned(),
+        etcdserver: etcd.server.to_owned(),
+        etcdcluster: etcd.cluster.to_owned(),
+        storage: etcd.storage.map(str::to_owned),
     };
     Ok(reply::json(StatusCode::OK, &version, context.pretty))
 }
