@@ -15,6 +15,7 @@ mod standing;
 pub mod surroundings;
 pub mod ticks;
 pub mod token_gate;
+pub mod undo;
 pub mod uploads;
 pub mod value_reader;
 pub mod watches;

@@ -243,14 +243,8 @@ impl LargeValue {
     /// A copy of the first unsent bytes. A slice would keep its whole chunk in memory.
     async fn read(&self, bytes_max: usize) -> Result<Vec<u8>, Fault> {
         tokio::task::yield_now().await;
-        let reference = self.reference()?;
-        let mut range = self.unsent.start..self.unsent.end.min(self.unsent.start + bytes_max);
-        let mut bytes = Vec::with_capacity(range.len());
-        while let Some((id, part)) = first_chunk_in(&reference, &range) {
-            range.start += part.len();
-            bytes.extend_from_slice(&self.reader.chunk(id).await?[part]);
-        }
-        Ok(bytes)
+        let range = self.unsent.start..self.unsent.end.min(self.unsent.start + bytes_max);
+        self.reader.part(&self.reference()?, range).await
     }
 }
 

@@ -38,7 +38,8 @@ impl Quota {
         })
     }
 
-    fn meters(&self) -> impl Iterator<Item = (&'static str, &Meter)> {
+    /// Each with the flag that sets it.
+    pub fn meters(&self) -> impl Iterator<Item = (&'static str, &Meter)> {
         [("--quota", &self.meter)]
             .into_iter()
             .chain(self.meter.disk().map(|it| ("--disk-quota", it)))

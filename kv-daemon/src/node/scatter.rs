@@ -5,8 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use carp::Member;
+use carp::{ClusterName, Member};
 use futures_util::future::try_join_all;
+use kv_client::Revision;
+use kv_service::call::ForwardResult;
 use kv_service::internal::{
     Fault, ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner,
     page_of, page_of_owner, pause_before_restart,
@@ -30,6 +32,8 @@ pub struct Scatter<'a> {
     origin: RequestOrigin,
     /// The highest epoch (version number) of the shard maps of the clusters that have answered.
     newest_epoch: AtomicU64,
+    /// The clusters that a list reads at an earlier revision.
+    position: Vec<Revision>,
 }
 
 impl<'a> Scatter<'a> {
@@ -40,13 +44,28 @@ impl<'a> Scatter<'a> {
     ) -> Result<Self, Failure> {
         let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
         node.require_original().map_err(Failure::from_reason)?;
-        Ok(Scatter { node, raft, deadline, origin, newest_epoch: AtomicU64::new(0) })
+        let (newest_epoch, position) = Default::default();
+        Ok(Scatter { node, raft, deadline, origin, newest_epoch, position })
+    }
+
+    /// Makes lists read these clusters at a revision.
+    pub fn at(self, position: Vec<Revision>) -> Result<Self, Failure> {
+        let ownership = self.raft.store.ownership();
+        let members = || ownership.iter().flat_map(|it| it.shard_map().members());
+        match position.iter().find(|it| members().all(|to| it.cluster.as_ref() != Some(&to.id))) {
+            None => Ok(Scatter { position, ..self }),
+            Some(it) => {
+                let why = format!("`{it}` names no cluster of the shard map");
+                Err(Failure::from_reason(Reason::invalid(why)))
+            }
+        }
     }
 
     /// One page of the keys of all clusters, in order.
     pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
         let has_others = self.raft.store.ownership().is_some_and(|it| it.has_other_clusters());
-        if let Some(request) = list_at_owner(&query).filter(|_| has_others)
+        if let Some(request) =
+            list_at_owner(&query).filter(|_| has_others && self.position.is_empty())
             && let Some(page) = page_of_owner(self.serve_at_owner(request).await, level)
         {
             return page;
@@ -57,10 +76,16 @@ impl<'a> Scatter<'a> {
     }
 
     /// Deletes the keys of a range. Returns their number, and the revision of this cluster, or of the only
-    /// owner. `request` is a transaction with that delete alone.
-    pub async fn delete(&self, range: &KeyRange, request: Request) -> Result<(u64, u64), Fault> {
+    /// owner. `request` is a transaction with that delete alone. `position` gets the revisions at which keys
+    /// were deleted.
+    pub async fn delete(
+        &self,
+        range: &KeyRange,
+        request: Request,
+        position: &mut Vec<Revision>,
+    ) -> Result<(u64, u64), Fault> {
         let audit = self.origin.client.audit(&request, false);
-        let result = self.delete_everywhere(range, request).await;
+        let result = self.delete_everywhere(range, request, position).await;
         if let Some(line) = audit {
             let answer =
                 result.clone().map(|(deleted, revision)| Answer::Deleted { deleted, revision });
@@ -73,9 +98,17 @@ impl<'a> Scatter<'a> {
         &self,
         range: &KeyRange,
         request: Request,
+        position: &mut Vec<Revision>,
     ) -> Result<(u64, u64), Fault> {
-        if routing_key(range).is_some() {
+        let mut note = |cluster: Option<ClusterName>, answer: &Answer| {
+            if let Some((1.., number)) = deleted_count_and_revision(answer) {
+                position.push(Revision { cluster, number });
+            }
+        };
+        if let Some(key) = routing_key(range) {
             let answer = self.serve_at_owner(request).await?;
+            let ownership = self.raft.store.ownership();
+            note(ownership.map(|it| it.owner(it.shard_map().slot(key)).0.id.clone()), &answer);
             let unexpected = Failure {
                 reason: Reason::invalid("the answer has no number of keys"),
                 outcome: Some(Outcome::Unknown),
@@ -93,17 +126,22 @@ impl<'a> Scatter<'a> {
                 ControlFlow::Continue(request) => request,
                 ControlFlow::Break(result) => return Ok(result),
             };
-            delete.on_own_answer(
-                self.node.serve_request(request.clone(), self.deadline, self.inner_origin()).await,
-            )?;
+            let result =
+                self.node.serve_request(request.clone(), self.deadline, self.inner_origin()).await;
+            delete.on_own_answer(result.inspect(|answer| note(self.own_name(), answer)))?;
             let ownership = self.raft.store.ownership();
             for member in Vec::from_iter(ownership.iter().flat_map(|it| it.other_clusters())) {
-                delete.on_answer(
-                    &member.id,
-                    self.forward(member, &request, &self.origin).await.result,
-                )?;
+                let result = self.forward(member, &request, &self.origin).await.result;
+                if let ForwardResult::Answered(Ok(answer)) = &result {
+                    note(Some(member.id.clone()), answer);
+                }
+                delete.on_answer(&member.id, result)?;
             }
         }
+    }
+
+    fn own_name(&self) -> Option<ClusterName> {
+        self.raft.store.ownership().map(|it| it.cluster().clone())
     }
 
     fn inner_origin(&self) -> RequestOrigin {
@@ -150,7 +188,9 @@ impl<'a> Scatter<'a> {
         level: ReadLevel,
         origin: &RequestOrigin,
     ) -> Result<ListResult, Fault> {
-        let (request, began_at) = (Request::List { query, revision: None, level }, Instant::now());
+        let cluster = remote.as_ref().map(|it| it.id.clone()).or_else(|| self.own_name());
+        let revision = self.position.iter().find(|it| it.cluster == cluster).map(|it| it.number);
+        let (request, began_at) = (Request::List { query, revision, level }, Instant::now());
         let Some(member) = remote else {
             return Ok(page_of(
                 self.node.serve_request(request, self.deadline, origin.clone()).await?,

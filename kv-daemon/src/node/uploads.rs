@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use kv_service::internal::{Fault, Turns, Upload, UploadStep, pause_before_resending};
 use kv_service::request::{Failure, Request};
 use kv_service::store::command::Reply;
-use kv_service::upload::Proposal;
+use kv_service::store::files::Layout;
+use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, Proposal};
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
 use tokio::sync::Notify;
@@ -18,6 +19,9 @@ use tokio::time::{sleep, timeout_at};
 
 use super::{KvNode, RECHECK_INTERVAL, RequestOrigin, RunningRaft};
 use crate::spawn;
+
+/// The size of a part of a streamed put.
+pub const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
 
 /// After this long, the chunks of a failed upload are left to the leader's upkeep.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,11 +1,12 @@
 //! Reads values from their files, on threads that serve no connections and within a limit of memory.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_service::internal::Fault;
-use kv_service::reference::{Records, read_chunk};
+use kv_service::reference::{Records, first_chunk_in, read_chunk};
 use kv_service::request::Reason;
 use raft_core::values::{ValueId, ValueStore};
 use tokio::sync::Semaphore;
@@ -78,6 +79,16 @@ impl ValueReader {
             });
         }
         Ok(result)
+    }
+
+    /// A copy of some bytes of a value.
+    pub async fn part(&self, reference: &[u8], mut range: Range<usize>) -> Result<Vec<u8>, Fault> {
+        let mut bytes = Vec::with_capacity(range.len());
+        while let Some((id, part)) = first_chunk_in(reference, &range) {
+            range.start += part.len();
+            bytes.extend_from_slice(&self.chunk(id).await?[part]);
+        }
+        Ok(bytes)
     }
 
     pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Fault> {

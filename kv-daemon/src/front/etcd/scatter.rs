@@ -74,7 +74,8 @@ pub async fn delete(
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let scatter = Scatter::new(&context.shared.node, deadline, context.origin());
     let scatter = scatter.await.map_err(status_from_failure)?;
-    let (deleted, revision) = scatter.delete(&range, request).await.map_err(status_from_failure)?;
+    let (deleted, revision) =
+        scatter.delete(&range, request, &mut Vec::new()).await.map_err(status_from_failure)?;
     let header = context.response_header_at(revision);
     Ok(DeleteRangeResponse { header, deleted: deleted as i64, prev_kvs: Vec::new() })
 }

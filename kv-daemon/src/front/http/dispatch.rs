@@ -273,10 +273,11 @@ async fn admit(
     })
 }
 
-/// Whether a request is written to the audit log: it needs the admin role, or deletes a key range.
+/// Whether a request is written to the audit log: it needs the admin role, deletes a key range, or is an undo.
 fn is_audited(route: &Route, method: &Method) -> bool {
     route.required_permission(method.as_str()) == Permission::Role(Role::Admin)
         || (*method == Method::DELETE && route.path == "/kv")
+        || (*method == Method::POST && route.path == "/undo")
 }
 
 /// Counts a large JSON response against the memory budget, because the client may take long to read

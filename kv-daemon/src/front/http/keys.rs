@@ -32,8 +32,8 @@ use kv_service::internal::{Fault, parse_lease_id};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
 use kv_service::request::{
-    Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, TTL_MS_RANGE,
-    TransactionResult,
+    Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, RevisionMatch,
+    TTL_MS_RANGE, TransactionResult,
 };
 use kv_service::store::command::{Command, Operation};
 use kv_service::units::parse_duration;
@@ -162,10 +162,13 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         context.require_range(KeyRange::of_key(&key), Modes::WRITE).await?;
     }
     let (with_previous, expiry) = match context.params.is_empty() {
-        true => (false, Expiry::Never),
+        true => (false, Some(Expiry::Never)),
         false => (context.params.take_flag("prev")?, take_expiry(&mut context)?),
     };
-    let condition = take_write_condition(&mut context)?;
+    let mut condition = take_write_condition(&mut context)?;
+    if expiry.is_none() {
+        condition.if_match.get_or_insert(RevisionMatch::Any);
+    }
     if upload::is_streamed(&context, &key) {
         return Box::pin(put_streamed(context, key, condition, with_previous, expiry)).await;
     }
@@ -180,7 +183,7 @@ pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let body = body_future.await?;
 
     let request = Request::Put { key: key.clone(), value: body.bytes.clone(), condition };
-    if with_previous || expiry != Expiry::Never {
+    if with_previous || expiry != Some(Expiry::Never) {
         return Box::pin(write_by_transaction(context, request, with_previous, expiry)).await;
     }
     let answer = if body.bytes.len() <= SMALL_VALUE_BYTES_MAX {
@@ -196,10 +199,10 @@ async fn put_streamed(
     key: Bytes,
     condition: Condition,
     with_previous: bool,
-    expiry: Expiry,
+    expiry: Option<Expiry>,
 ) -> Result<Response, HttpError> {
     let put = |value| Request::Put { key: key.clone(), value, condition: condition.clone() };
-    if !with_previous && expiry == Expiry::Never {
+    if !with_previous && expiry == Some(Expiry::Never) {
         let answer = upload::write(&mut context, put).await?;
         return put_response(&context, &key, answer);
     }
@@ -240,7 +243,7 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let condition = take_write_condition(&mut context)?;
     let request = Request::Delete { key: context.key()?, condition };
     if with_previous {
-        return Box::pin(write_by_transaction(context, request, true, Expiry::Never)).await;
+        return Box::pin(write_by_transaction(context, request, true, Some(Expiry::Never))).await;
     }
     match context.node.serve_request(request, context.deadline, context.origin()?).await? {
         Answer::Deleted { deleted, revision } => {
@@ -260,16 +263,17 @@ pub async fn delete(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     }
 }
 
-/// Parses `?ttl=` or `?lease=`, which say how long a written key lives.
-fn take_expiry(context: &mut RequestContext<'_>) -> Result<Expiry, HttpError> {
+/// Parses `?ttl=` or `?lease=`, which say how long a written key lives. `None` for `?keep_ttl`.
+fn take_expiry(context: &mut RequestContext<'_>) -> Result<Option<Expiry>, HttpError> {
     let ttl = context.params.take_text("ttl")?;
     let lease = context.params.take_text("lease")?;
     let lease = lease.map(|it| parse_lease_id(&it)).transpose().map_err(BadParam)?;
-    match (ttl, lease) {
-        (None, None) => Ok(Expiry::Never),
-        (Some(ttl), None) => Ok(Expiry::After { ttl_ms: parse_ttl(&ttl)? }),
-        (None, Some(id)) => Ok(Expiry::WithLease { id }),
-        (Some(_), Some(_)) => Err(bad_param("give `ttl` or `lease`, not both".to_owned())),
+    match (ttl, lease, context.params.take_flag("keep_ttl")?) {
+        (None, None, keeps) => Ok((!keeps).then_some(Expiry::Never)),
+        (Some(ttl), None, false) => Ok(Some(Expiry::After { ttl_ms: parse_ttl(&ttl)? })),
+        (None, Some(id), false) => Ok(Some(Expiry::WithLease { id })),
+        (.., false) => Err(bad_param("give `ttl` or `lease`, not both".to_owned())),
+        (.., true) => Err(bad_param("`keep_ttl` cannot be used with `ttl` or `lease`".to_owned())),
     }
 }
 
@@ -286,7 +290,7 @@ async fn write_by_transaction(
     context: RequestContext<'_>,
     request: Request,
     with_previous: bool,
-    expiry: Expiry,
+    expiry: Option<Expiry>,
 ) -> Result<Response, HttpError> {
     let key = context.key()?;
     let origin = RequestOrigin { takes_references: true, ..context.origin()? };
@@ -300,13 +304,23 @@ async fn write_by_transaction(
     transaction_response(context, &key, answer, with_previous).await
 }
 
-fn transaction_of(request: &Request, key: &Bytes, with_previous: bool, expiry: Expiry) -> Request {
+fn transaction_of(
+    request: &Request,
+    key: &Bytes,
+    with_previous: bool,
+    expiry: Option<Expiry>,
+) -> Request {
     let mut command = Command::from_request(request).expect("the request is a put or a delete");
+    match (expiry, request) {
+        (None, Request::Put { value, .. }) => {
+            let (key, value) = (key.clone(), Some(value.clone()));
+            command.then = vec![Operation::PutKeepingExpiry { key, value }];
+        }
+        (None | Some(Expiry::Never), _) => {}
+        (Some(expiry), _) => command.then.push(Operation::Expire { key: key.clone(), expiry }),
+    }
     if with_previous {
         command.then.insert(0, Operation::Get(key.clone()));
-    }
-    if expiry != Expiry::Never {
-        command.then.push(Operation::Expire { key: key.clone(), expiry });
     }
     command.into_request().with_idempotency_key(request.idempotency_key().cloned())
 }
@@ -353,7 +367,7 @@ async fn transaction_response(
             json.respond(status, &body, large_values, context.pretty)?
         }
         (_, Some(OperationResult::Deleted { deleted })) => {
-            let body = DeletedKeys { cluster: None, deleted, previous, revision };
+            let body = DeletedKeys { deleted, previous, revision, ..DeletedKeys::default() };
             json.respond(StatusCode::OK, &body, large_values, context.pretty)?
         }
         _ => return Err(internal_error()),

@@ -5,8 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use carp::Ownership;
+use carp::{ClusterName, Ownership};
 use futures_util::stream;
+use serde_json::{Value, json};
 use warp::Reply;
 use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
@@ -23,7 +24,9 @@ use crate::front::shared::{Shared, cancelled, unreadable};
 use crate::node::scatter::Scatter;
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use crate::node::{KvNode, RequestOrigin};
+use kv_client::Revision;
 use kv_client::headers::{CLUSTER, REVISION};
+use kv_client::internal::{format_position, parse_position};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
@@ -31,8 +34,8 @@ use kv_client::json::{ItemJson, PageJson, decode_cursor};
 use kv_service::internal::deleted_count_and_revision;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
-    Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape, ReadLevel, Reason,
-    Request,
+    Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
+    Reason, Request,
 };
 use kv_service::store::Store;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
@@ -52,7 +55,9 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let level = take_read_level(&mut context)?;
     let revision = context.params.take_number("rev")?;
     let wants_all_clusters = context.params.take_flag("scatter")?;
-    let separator = context.params.take("separator");
+    let position = take_position(&mut context, wants_all_clusters)?;
+    let separator = take_separator(&mut context)?;
+    let wants_sizes = context.params.take_flag("sizes")?;
     let limit = context.params.take_number("limit")?;
     let wants_ndjson = accepts(context.headers, "application/x-ndjson", "application/json");
     let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
@@ -61,7 +66,12 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let origin = context.origin()?;
     if wants_all_clusters && revision.is_some() {
         return Err(bad_param(
-            "each cluster has its own revisions; give `rev` or `scatter`".to_owned(),
+            "each cluster has its own revisions; with `scatter`, give a `position`".to_owned(),
+        ));
+    }
+    if wants_sizes && (query.shape != ListShape::Items || wants_ndjson || separator.is_some()) {
+        return Err(bad_param(
+            "`sizes` cannot be used with `keys`, `count`, `separator` or NDJSON".to_owned(),
         ));
     }
     if wants_ndjson || separator.is_some() {
@@ -70,19 +80,18 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
                 "`scatter`, `rev` and `count` cannot be used with `separator` or NDJSON".to_owned(),
             ));
         }
-        return match (separator.as_deref(), wants_ndjson) {
+        return match (separator, wants_ndjson) {
             (None, _) => Box::pin(stream_ndjson(context, query, limit, level)).await,
-            (Some([separator]), false) if separator.is_ascii() => {
-                Box::pin(list_folder(context, query, *separator, level)).await
-            }
-            (Some(_), false) => {
-                Err(bad_param("`separator` must be one ASCII character".to_owned()))
+            (Some(separator), false) => {
+                Box::pin(list_folder(context, query, separator, level)).await
             }
             (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
     let listed = if wants_all_clusters {
-        Scatter::new(context.node, context.deadline, origin).await?.list(query, level).await?
+        let origin = RequestOrigin { takes_references: wants_sizes, ..origin };
+        let scatter = Scatter::new(context.node, context.deadline, origin).await?;
+        scatter.at(position)?.list(query, level).await?
     } else {
         let request = Request::List { query, revision, level };
         let origin = RequestOrigin { takes_references: true, ..origin };
@@ -93,13 +102,29 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         let Answer::Listed(listed) = answer else { return Err(internal_error()) };
         listed
     };
-    let (listed, large_values) = context.load(listed).await?;
     let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
-    let cluster = ownership.as_deref().map(Ownership::cluster);
-    let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
-    let mut response = context.json_with_values(&page, large_values)?;
-    add_freshness_headers(context.node, response.headers_mut(), level, listed.revision);
+    let (cluster, revision) = (ownership.as_deref().map(Ownership::cluster), listed.revision);
+    let mut response = if wants_sizes {
+        context.json_with_values(&page_with_sizes(listed, cluster), LargeValues::default())?
+    } else {
+        let (listed, large_values) = context.load(listed).await?;
+        let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
+        context.json_with_values(&page, large_values)?
+    };
+    add_freshness_headers(context.node, response.headers_mut(), level, revision);
     Ok(response)
+}
+
+/// The page without its values, none of which has to be read from a file.
+fn page_with_sizes(mut listed: ListResult, cluster: Option<&ClusterName>) -> Value {
+    let sizes = Vec::from_iter(listed.items.iter().map(|(_, record)| record.value_length()));
+    listed.items.iter_mut().for_each(|(_, record)| drop(record.take_reference()));
+    let list_result = &ListResult { shape: ListShape::Keys, ..listed };
+    let mut page = json!(PageJson { list_result, cluster, encoding: ValueEncoding::Text });
+    for (index, bytes) in sizes.into_iter().enumerate() {
+        page["items"][index]["bytes"] = bytes.into();
+    }
+    page
 }
 
 /// `?separator=/`: a page of keys and folders. For example, the keys `a/1` and `a/2` are listed as
@@ -243,13 +268,15 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     let request = request.with_idempotency_key(context.idempotency_key()?);
     context.require_range(range.clone(), Modes::WRITE).await?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
+    let mut position = Vec::new();
     let (deleted, revision) = if wants_all_clusters {
-        Scatter::new(node, deadline, origin).await?.delete(&range, request).await?
+        Scatter::new(node, deadline, origin).await?.delete(&range, request, &mut position).await?
     } else {
         let answer = node.serve_request(request, deadline, origin).await?;
         deleted_count_and_revision(&answer).ok_or_else(internal_error)?
     };
-    let mut body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
+    let position = (!position.is_empty()).then(|| format_position(&position));
+    let mut body = DeletedKeys { deleted, revision, position, ..DeletedKeys::default() };
     if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
         body.cluster = Some(ownership.cluster().clone());
     }
@@ -277,6 +304,18 @@ pub fn take_key_range(context: &mut RequestContext<'_>) -> Result<KeyRange, Http
     Ok(KeyRange { start, end }.intersection(KeyRange::with_prefix(&prefix)))
 }
 
+/// Like [`take_key_range`], or the parameter `key`.
+pub fn take_key_or_range(context: &mut RequestContext<'_>) -> Result<KeyRange, HttpError> {
+    let key = context.params.take("key").map(|key| KeyRange::of_key(&key));
+    let range = take_key_range(context)?;
+    match key {
+        Some(key) if key.start.is_empty() => Err(bad_param("`key` is empty".to_owned())),
+        Some(key) if range == KeyRange::default() => Ok(key),
+        Some(_) => Err(bad_param("give `key` or a range, not both".to_owned())),
+        None => Ok(range),
+    }
+}
+
 /// Builds the query from the parameters. `limit` is the value of `?limit=`. For NDJSON, the caller
 /// passes `None` and applies the limit itself, because a stream may exceed `LIST_ITEMS_MAX`.
 fn take_list_query(
@@ -293,18 +332,40 @@ fn take_list_query(
         (false, true) => ListShape::Count,
         (false, false) => ListShape::Items,
     };
-    let limit = limit.unwrap_or(LIST_ITEMS_DEFAULT.into());
-    let limit = u32::try_from(limit).ok().filter(|limit| (1..=LIST_ITEMS_MAX).contains(limit));
-    let limit = limit
-        .ok_or_else(|| bad_param(format!("`limit` must be between 1 and {LIST_ITEMS_MAX}")))?;
+    let limit = checked_limit(limit.unwrap_or(LIST_ITEMS_DEFAULT.into()))?;
     let reverse = params.take_flag("reverse")?;
-    let after = match params.take("cursor") {
-        None => None,
-        Some(cursor) => {
-            let invalid_cursor =
-                || bad_param("`cursor` must be the `next` field of an earlier page".to_owned());
-            Some(decode_cursor(&cursor).ok_or_else(invalid_cursor)?)
-        }
-    };
-    Ok(ListQuery { range, reverse, after, limit, shape })
+    Ok(ListQuery { range, reverse, after: take_cursor(context)?, limit, shape })
+}
+
+pub fn take_limit(context: &mut RequestContext<'_>, default: u32) -> Result<u32, HttpError> {
+    checked_limit(context.params.take_number("limit")?.unwrap_or(default.into()))
+}
+
+fn checked_limit(limit: u64) -> Result<u32, HttpError> {
+    let limit = u32::try_from(limit).ok().filter(|limit| (1..=LIST_ITEMS_MAX).contains(limit));
+    limit.ok_or_else(|| bad_param(format!("`limit` must be between 1 and {LIST_ITEMS_MAX}")))
+}
+
+pub fn take_cursor(context: &mut RequestContext<'_>) -> Result<Option<Bytes>, HttpError> {
+    let invalid = || bad_param("`cursor` must be the `next` field of an earlier page".to_owned());
+    context.params.take("cursor").map(|it| decode_cursor(&it).ok_or_else(invalid)).transpose()
+}
+
+pub fn take_separator(context: &mut RequestContext<'_>) -> Result<Option<u8>, HttpError> {
+    match context.params.take("separator").as_deref() {
+        None => Ok(None),
+        Some(&[separator]) if separator.is_ascii() => Ok(Some(separator)),
+        Some(_) => Err(bad_param("`separator` must be one ASCII character".to_owned())),
+    }
+}
+
+fn take_position(
+    context: &mut RequestContext<'_>,
+    wants_all_clusters: bool,
+) -> Result<Vec<Revision>, HttpError> {
+    match context.params.take_text("position")? {
+        None => Ok(Vec::new()),
+        Some(_) if !wants_all_clusters => Err(bad_param("`position` needs `scatter`".to_owned())),
+        Some(text) => parse_position(&text).map_err(|why| bad_param(format!("`position`: {why}"))),
+    }
 }

@@ -15,8 +15,8 @@ use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext};
 use super::sharding::{change, inter_cluster, moves, show};
 use super::{
-    admin, backup, digest, events, keys, leases, lists, members, openapi, rights, transaction, ui,
-    upgrade, watch,
+    admin, backup, digest, events, history, keys, leases, lists, members, openapi, rights,
+    transaction, ui, upgrade, usage, watch,
 };
 use crate::front::access::Role;
 use crate::observe::status;
@@ -125,6 +125,25 @@ pub static ROUTES: &[Route] = &[
         "/watch",
         "changes as they happen: ?key= ?prefix= ?from=",
         &[(api::WATCH, |it| Box::pin(watch::watch(it)))],
+    )
+    .accesses_keys(),
+    Route::new(
+        "/history",
+        "what recent revisions have changed: ?key= ?prefix= ?before=",
+        &[(api::GET_HISTORY, |it| Box::pin(history::list(it)))],
+    )
+    .accesses_keys(),
+    Route::new(
+        "/undo",
+        "takes a revision back: ?rev= ?dry_run",
+        &[(api::UNDO_REVISION, |it| Box::pin(history::undo(it)))],
+    )
+    .accesses_keys()
+    .default_timeout(TIMEOUT_MAX),
+    Route::new(
+        "/usage",
+        "keys and bytes of each folder, and the quotas: ?prefix=",
+        &[(api::GET_USAGE, |it| Box::pin(usage::show(it)))],
     )
     .accesses_keys(),
     Route::new("/", "this page", &[(api::GET_INDEX, |it| Box::pin(index_page(it)))]),

@@ -9,7 +9,7 @@ use kv_client::json::ValueEncoding;
 use kv_service::internal::can_stream;
 use kv_service::request::{Answer, Reason, Request};
 use kv_service::store::files::Layout;
-use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, StreamedPut};
+use kv_service::upload::StreamedPut;
 use raft_core::node::random_bits;
 use warp::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 
@@ -19,10 +19,8 @@ use crate::connection::body::{Body, BodyError, declared_length, read_part};
 use crate::front::access::Modes;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
+use crate::node::uploads::PART_BYTES;
 use kv_service::key_range::KeyRange;
-
-/// One part is staged while the next one arrives.
-const PART_BYTES: usize = CHUNKS_PER_ENTRY_MAX * Layout::STANDARD.chunk_bytes;
 
 /// Whether to stream the body.
 pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {

@@ -17,7 +17,7 @@ use warp::http::{HeaderName, HeaderValue};
 use warp::sse;
 
 use super::json_body::json_length;
-use super::lists::take_key_range;
+use super::lists::take_key_or_range;
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
@@ -51,17 +51,10 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
-    let key = context.params.take("key").map(|key| KeyRange::of_key(&key));
-    let range = take_key_range(&mut context)?;
+    let range = take_key_or_range(&mut context)?;
     let from_revision = context.params.take_number("from")?;
     let with_previous = context.params.take_flag("prev")?;
     context.refuse_unknown_params_and_conditions()?;
-    let range = match key {
-        Some(key) if key.start.is_empty() => return Err(bad_param("`key` is empty".to_owned())),
-        Some(key) if range == KeyRange::default() => key,
-        Some(_) => return Err(bad_param("give `key` or a range, not both".to_owned())),
-        None => range,
-    };
     context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
     if raft.handle.status().is_restoring {

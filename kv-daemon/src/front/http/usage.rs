@@ -1,0 +1,58 @@
+//! `GET /usage`: what a folder and each of its subfolders take in this cluster, beside the quotas.
+
+use kv_client::internal::history::{QuotaUsage, UsageItem, UsagePage};
+use kv_client::json::encode_cursor;
+use kv_client::json::keys::KeyJson;
+use kv_client::json::transaction::LIST_ITEMS_DEFAULT;
+use kv_service::internal::size_of_range;
+use kv_service::key_range::KeyRange;
+use kv_service::request::{ListQuery, ListShape};
+
+use super::keys::take_read_level;
+use super::lists::{take_cursor, take_key_range, take_limit, take_separator};
+use super::reply::Response;
+use super::request::{HttpError, RequestContext};
+use crate::front::access::Modes;
+use crate::front::large_values::LargeValues;
+
+pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    let query = ListQuery {
+        range: take_key_range(&mut context)?,
+        after: take_cursor(&mut context)?,
+        limit: take_limit(&mut context, LIST_ITEMS_DEFAULT)?,
+        shape: ListShape::Keys,
+        reverse: false,
+    };
+    let separator = take_separator(&mut context)?.unwrap_or(b'/');
+    let level = take_read_level(&mut context)?;
+    context.refuse_unknown_params_and_conditions()?;
+    let store = context.api.shared.view(context.deadline, level).await?;
+    context.require_range(query.range.clone(), Modes::READ).await?;
+    let raft = context.require_serving()?;
+    let quotas = Vec::from_iter(context.node.quota.meters().map(|(flag, meter)| QuotaUsage {
+        flag: flag.to_owned(),
+        used: meter.measure(&raft.store),
+        limit: meter.limit(),
+    }));
+    let page = context.api.shared.run_in_background(async move {
+        let folder = store.list_folder(&query, separator);
+        let items = folder.items.iter().map(|(key, record)| {
+            let range =
+                if record.is_some() { KeyRange::of_key(key) } else { KeyRange::with_prefix(key) };
+            let (keys, bytes) = size_of_range(&store, &range);
+            UsageItem { key: KeyJson::new(key), keys, bytes }
+        });
+        let (keys, bytes) = size_of_range(&store, &query.range);
+        UsagePage {
+            cluster: store.ownership().map(|it| it.cluster().clone()),
+            keys,
+            bytes,
+            items: items.collect(),
+            next: folder.next.as_deref().map(encode_cursor),
+            quotas,
+            history_bytes: store.history_size().1,
+        }
+    });
+    let page = page.await;
+    context.json_with_values(&page, LargeValues::default())
+}

@@ -1,0 +1,168 @@
+//! Carries out the plan that takes a revision back. `kv_service::internal::history` has the rules.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
+use kv_client::json::keys::KeyJson;
+use kv_service::internal::history::{Obstacle, Reversal, UndoPlan};
+use kv_service::internal::rights::{Access, Modes};
+use kv_service::internal::{Fault, can_stream};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
+use kv_service::store::Store;
+use kv_service::store::command::{Command, Operation};
+use kv_service::store::files::Layout;
+use kv_service::upload::StreamedPut;
+use raft_core::node::random_bits;
+
+use super::uploads::PART_BYTES;
+use super::{KvNode, RequestOrigin};
+
+/// For each transaction, or part of a large value.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// One client's request for an undo.
+pub struct Undo {
+    pub node: Arc<KvNode>,
+    pub origin: RequestOrigin,
+    pub deadline: Instant,
+    /// What the client may do; `None` if that is everything.
+    pub access: Option<Arc<Access>>,
+    pub is_dry_run: bool,
+}
+
+impl Undo {
+    /// Takes back what `revision` has done to `range`. A failure after the first write has an unknown outcome.
+    pub async fn run(
+        self,
+        view: Store,
+        revision: u64,
+        range: KeyRange,
+    ) -> Result<UndoReport, Fault> {
+        let mut report = UndoReport::default();
+        let allows =
+            |key: &[u8], modes| self.access.as_ref().is_none_or(|it| it.allows(key, modes));
+        let plan = UndoPlan::new(&view, revision, |key| {
+            match (range.contains(key), allows(key, Modes::READ), allows(key, Modes::WRITE)) {
+                (false, ..) => {}
+                (_, false, _) => report.hidden += 1,
+                (_, _, false) => self.note(&mut report, key, UndoAction::Denied),
+                _ => return true,
+            }
+            false
+        })?;
+        (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
+        for (key, obstacle) in plan.left {
+            let action = match obstacle {
+                Obstacle::Changed => UndoAction::ChangedSince,
+                Obstacle::LeaseEnded => UndoAction::LeaseEnded,
+            };
+            self.note(&mut report, &key, action);
+        }
+        let pins = self.node.require_serving()?.store.pins();
+        let batches = pins.view(view, |_| plan.batches.into_iter());
+        let failure = loop {
+            let batch = match batches.with(Iterator::next) {
+                Some(Some(batch)) => batch,
+                Some(None) => return Ok(report),
+                None => break Reason::Busy.into(),
+            };
+            let actions = match self.is_dry_run {
+                true => Ok(batch.iter().map(action_of).collect()),
+                false => self.write(&batch).await,
+            };
+            match actions {
+                Ok(actions) => {
+                    batch.iter().zip(actions).for_each(|(it, action)| {
+                        self.note(&mut report, &it.key, action);
+                    });
+                }
+                Err(fault) => break fault,
+            }
+        };
+        let has_written = !self.is_dry_run && report.restored + report.removed != 0;
+        Err(if has_written { failure.with_outcome(Some(Outcome::Unknown)) } else { failure })
+    }
+
+    fn note(&self, report: &mut UndoReport, key: &[u8], action: UndoAction) {
+        report.restored += u64::from(action == UndoAction::Restore);
+        report.removed += u64::from(action == UndoAction::Remove);
+        if self.is_dry_run || !matches!(action, UndoAction::Restore | UndoAction::Remove) {
+            report.items.push(UndoItem { key: KeyJson::new(key), action });
+        }
+    }
+
+    /// Returns what has become of each key.
+    async fn write(&self, batch: &[Reversal]) -> Result<Vec<UndoAction>, Fault> {
+        let raft = self.node.require_serving()?;
+        let answer = match batch {
+            [only @ Reversal { key, before: Some(record), .. }]
+                if record.is_reference()
+                    && PART_BYTES < record.value_length()
+                    && can_stream(
+                        key,
+                        record.value_length() as u64,
+                        &raft.store,
+                        &self.node.quota.meter,
+                    ) =>
+            {
+                Box::pin(self.stream(transaction([only.command(Bytes::new())]), record)).await
+            }
+            _ => {
+                let records = Vec::from_iter(batch.iter().filter_map(|it| it.before.clone()));
+                let mut values = raft.reader.load(records).await?.into_iter().map(|it| it.value);
+                let request = transaction(batch.iter().map(|it| {
+                    it.command(it.before.as_ref().and_then(|_| values.next()).unwrap_or_default())
+                }));
+                self.node.serve_request(request, self.step_deadline(), self.origin.clone()).await
+            }
+        };
+        let operations = match answer {
+            Ok(Answer::Transaction(result)) => result.operations,
+            Ok(_) => return Err(Reason::invalid("the answer is not that of a transaction").into()),
+            Err(Fault::Failure(Failure { reason: Reason::NoLease { .. }, .. })) => {
+                return Ok(vec![UndoAction::LeaseEnded; batch.len()]);
+            }
+            Err(fault) => return Err(fault),
+        };
+        let successes = operations.iter().filter_map(|result| match result {
+            OperationResult::Transaction { succeeded, .. } => Some(*succeeded),
+            _ => None,
+        });
+        let action =
+            |(it, succeeded)| if succeeded { action_of(it) } else { UndoAction::ChangedSince };
+        Ok(batch.iter().zip(successes).map(action).collect())
+    }
+
+    /// Serves `request`, whose value is empty, with the value of `record`, a part at a time.
+    async fn stream(&self, request: Request, record: &Record) -> Result<Answer, Fault> {
+        let (node, length) = (&self.node, record.value_length());
+        let put = StreamedPut::begin(request, Some(length as u64), Layout::STANDARD, random_bits());
+        let mut put = put.ok_or(Reason::invalid("the value cannot be written in parts"))?;
+        let cleanup = node.begin_streamed_put(put.abandon());
+        for start in (0..length).step_by(PART_BYTES) {
+            let range = start..length.min(start + PART_BYTES);
+            let part = node.require_serving()?.reader.part(&record.value, range).await?;
+            node.stage_part(put.stage(&part.into()), self.step_deadline()).await?;
+        }
+        let origin = self.origin.clone();
+        let answer = node.serve_request(put.finish(), self.step_deadline(), origin).await?;
+        cleanup.dismiss();
+        Ok(put.answer(answer)?)
+    }
+
+    fn step_deadline(&self) -> Instant {
+        self.deadline.min(Instant::now() + STEP_TIMEOUT)
+    }
+}
+
+fn action_of(reversal: &Reversal) -> UndoAction {
+    if reversal.before.is_some() { UndoAction::Restore } else { UndoAction::Remove }
+}
+
+fn transaction(commands: impl IntoIterator<Item = Command>) -> Request {
+    let then = commands.into_iter().map(|it| Operation::Transaction(Box::new(it))).collect();
+    Command { then, ..Command::default() }.into_request()
+}
