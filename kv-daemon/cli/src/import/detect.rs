@@ -56,6 +56,11 @@ fn foreign_format(first: &str, extension: &str) -> Option<&'static str> {
     })
 }
 
+pub fn is_named_env(path: &str) -> bool {
+    path.to_ascii_lowercase().ends_with(".env")
+        || path.rsplit('/').next().is_some_and(|it| it.starts_with(".env."))
+}
+
 pub fn format(
     name: &str,
     head: &[u8],
@@ -70,6 +75,9 @@ pub fn format(
     let before_tab = first.split_once('\t').map(|it| it.0);
     let is_assignment = env::split_assignment(first).is_some();
 
+    if extension == "properties" && !first.starts_with(['<', '{']) {
+        return Ok(ImportFormat::Properties);
+    }
     if json::is_item(first) {
         if rows.next().is_none() {
             json::check_single_item(first, remarks);
@@ -88,9 +96,7 @@ pub fn format(
     {
         return Ok(ImportFormat::Json);
     }
-    let is_named_env =
-        extension == "env" || name.rsplit('/').next().is_some_and(|it| it.starts_with(".env."));
-    if is_named_env && (is_assignment || before_tab.is_none() || first.starts_with('#')) {
+    if is_named_env(name) && (is_assignment || before_tab.is_none() || first.starts_with('#')) {
         return Ok(ImportFormat::Env);
     }
     if table::declared_separator(&head).is_some()

@@ -11,7 +11,7 @@ use kv_service::text::{self, at_line, env, is_blank};
 
 use super::lines::LINE_BYTES_MAX;
 use super::remarks::Remarks;
-use super::{detect, json, lines, table, tree};
+use super::{detect, json, lines, properties, table, tree};
 use crate::args::{ImportArgs, ImportFormat};
 
 /// The format is recognized from the lines that begin in this many bytes.
@@ -153,15 +153,33 @@ fn read_file<'a>(
         ImportFormat::Json | ImportFormat::Object => {
             json::entries(&text::json::read(input)?, format == ImportFormat::Object, remarks)?
         }
+        ImportFormat::Properties => properties::entries(&text::read(input)?)?,
         ImportFormat::Env => {
+            let text = text::read(input)?;
+            let (is_named, lines) =
+                (detect::is_named_env(&args.file), Vec::from_iter(text.lines()));
             let to_entry = |it: env::Variable<'_>| {
+                if !is_named && lines.get(it.line - 1).is_some_and(|it| reads_otherwise(it)) {
+                    let why = "this is read as an env file (--from env), where ` #` begins a comment \
+                        and a backslash stays; for Java's rules, use --from properties";
+                    remarks.guess(it.line, why);
+                }
                 if let Some(why) = it.doubt {
                     remarks.guess(it.line, why);
                 }
                 Entry::new(it.line, it.name, it.value)
             };
-            env::parse(&text::read(input)?, true)?.into_iter().map(to_entry).collect()
+            env::parse(&text, true)?.into_iter().map(to_entry).collect()
         }
     };
     Ok(Box::new(entries.into_iter().map(Ok)))
+}
+
+/// Whether a line without quotes has another value in a properties file than in an env file.
+fn reads_otherwise(line: &str) -> bool {
+    let Some((name, value)) = env::split_assignment(line) else { return false };
+    let has_escape = ["\\:", "\\=", "\\u"].iter().any(|it| value.contains(it));
+    // In an env file, a comment is common, and a dot in a name is not.
+    !value.trim_start().starts_with(['"', '\''])
+        && (has_escape || name.contains('.') && value.contains(" #"))
 }

@@ -6,6 +6,7 @@ mod input;
 mod json;
 mod lines;
 mod preview;
+mod properties;
 mod remarks;
 mod table;
 #[cfg(test)]
@@ -17,12 +18,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use carp::ShardMap;
-use kv_client::{Client, Error, Item, Settings};
+use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
+use kv_client::{Client, Error, Expiry, Item, Settings};
 
 use self::preview::Preview;
 use self::remarks::Remarks;
-use crate::args::{ImportArgs, ImportFormat, LIST_LIMIT};
-use crate::batch::{self, Batch, write_if};
+use crate::args::{ExpiryArgs, ImportArgs, ImportFormat, LIST_LIMIT};
+use crate::batch::{self, Batch, compare, put_operations, write_if};
 use crate::exit::CliError;
 use crate::output::count_with_noun;
 use crate::session::Session;
@@ -63,8 +65,9 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         Client::new(Settings { idempotent_writes: false, ..session.client.settings().clone() });
     let map = client.shard_map().await?;
     let preview = args.dry_run.then(Preview::default);
+    let (expiry, batch) = (&args.expiry, Batch::default());
     let mut writer =
-        Writer { session, client, map, preview, batch: Batch::default(), written: 0, deleted: 0 };
+        Writer { session, client, map, preview, expiry, batch, written: 0, deleted: 0 };
     let mut to_delete = match &replaced_prefix {
         Some(prefix) => list_user_keys(&session.client, prefix).await?,
         None => BTreeSet::new(),
@@ -93,7 +96,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     let reported = report(session, &args, &remarks, "deleted");
     if !args.dry_run {
         let keys = count_with_noun(writer.written, "key");
-        session.print_note(format!("wrote {keys}{}", counts.remarks()));
+        counts.report(session, format!("wrote {keys}"));
     }
     reported?;
     if replaced_prefix.is_some() && !has_key_with_prefix {
@@ -109,6 +112,9 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         session.print_note(preview.summary() + &counts.remarks());
     } else if replaced_prefix.is_some() {
         session.print_note(format!("deleted {}", count_with_noun(writer.deleted, "key")));
+        if writer.deleted != 0 {
+            session.print_note("to take it back, see kv history and kv undo");
+        }
     }
     Ok(())
 }
@@ -141,6 +147,7 @@ struct Writer<'a> {
     map: Option<ShardMap>,
     /// In a dry run, this gets the batches.
     preview: Option<Preview>,
+    expiry: &'a ExpiryArgs,
     batch: Batch<Option<Bytes>>,
     written: u64,
     deleted: u64,
@@ -157,21 +164,45 @@ impl Writer<'_> {
         if let Some(preview) = &mut self.preview {
             return preview.show(self.session, unwritten).await;
         }
-        for attempt in 1.. {
-            let writes = unwritten.clone().into_iter();
-            let writes = writes.map(|(key, value)| (key.clone(), write_if(Vec::new(), key, value)));
-            let count = |key: Bytes, _| match unwritten.remove(&key).flatten() {
-                Some(_) => self.written += 1,
-                None => self.deleted += 1,
+        let (mut new_keys, mut attempt) = (BTreeSet::new(), 1);
+        while !unwritten.is_empty() {
+            let writes = Vec::from_iter(unwritten.clone().into_iter().map(|(key, value)| {
+                (key.clone(), self.operation(&key, value, new_keys.contains(&key)))
+            }));
+            let count = |key: Bytes, result| match result {
+                OperationResult::Transaction { succeeded: false, .. } => {
+                    if !new_keys.remove(&key) {
+                        new_keys.insert(key);
+                    }
+                }
+                _ if unwritten.remove(&key).flatten().is_some() => self.written += 1,
+                _ => self.deleted += 1,
             };
-            match batch::execute(&self.client, &mut self.map, writes.collect(), count).await {
-                Ok(()) => break,
-                Err(Error::OutcomeUnknown(_)) if attempt < ATTEMPTS_MAX => {}
+            match batch::execute(&self.client, &mut self.map, writes, count).await {
+                Ok(()) => {}
+                Err(Error::OutcomeUnknown(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
                 Err(error) => return Err(self.with_count(error.into())),
             }
         }
         self.session.show_progress(&format!("{} keys", self.written + self.deleted));
         Ok(())
+    }
+
+    /// With `--keep-ttl`, a new key needs another write than an existing one. This guesses which it is, and
+    /// fails if the guess is wrong.
+    fn operation(&self, key: &Bytes, value: Option<Bytes>, is_new: bool) -> Operation {
+        let (expiry, keeps) = (self.expiry.expiry(), self.expiry.keep_ttl);
+        match value {
+            Some(value) if keeps || expiry != Expiry::Never => {
+                let relation = if is_new { Relation::Equal } else { Relation::Greater };
+                let compares = keeps.then(|| compare(key, RecordField::Version, relation, 0));
+                let then = put_operations(key, value, (is_new || !keeps).then_some(expiry));
+                let command =
+                    Command { compares: Vec::from_iter(compares), then, otherwise: Vec::new() };
+                Operation::Transaction(Box::new(command))
+            }
+            value => write_if(Vec::new(), key.clone(), value),
+        }
     }
 
     fn with_count(&self, CliError { code, message }: CliError) -> CliError {
