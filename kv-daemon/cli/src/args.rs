@@ -3,7 +3,9 @@
 
 mod admin;
 mod dev;
-pub mod examples;
+mod examples;
+mod help;
+mod history;
 mod keys;
 mod measure;
 mod rights;
@@ -18,6 +20,8 @@ use kv_service::units::parse_duration;
 
 pub use admin::*;
 pub use dev::*;
+pub use help::command_with_help;
+pub use history::*;
 pub use keys::*;
 pub use measure::{BenchArgs, Chart, DistributionArgs, KeyFamilyArg};
 pub use rights::*;
@@ -30,14 +34,13 @@ Write and read keys, through any node (choose another with -p, -s or KV_SERVER):
     kv get color
     kv list app/ --keys
 
+Take a mistake back:
+    kv history app/ --prefix
+    kv undo 7
+
 Start three clusters of three nodes on this machine, and look at them:
     kv dev up --clusters 3
-    kv cluster-status
-    kv carp show
-
-Write only if nobody has changed the key since revision 7:
-    kv put color red --if-rev 7
-";
+    kv cluster-status";
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -55,17 +58,15 @@ pub struct Args {
 /// Which of the servers' two APIs to use.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Protocol {
-    /// The API of raft-kv
     Http,
-    /// The API of etcd
     Grpc,
 }
 
 /// The options that every command takes, before or after its name.
 #[derive(Debug, Parser)]
+#[command(next_help_heading = "Options of every command", next_display_order = 100)]
 pub struct GlobalArgs {
-    /// Servers to ask, in this order; they may belong to different clusters that share a shard map
-    /// [default: the nodes of kv dev up in this directory, otherwise http://127.0.0.1:8001]
+    /// Servers to ask, in this order [default: those of kv dev up, or http://127.0.0.1:8001]
     #[arg(
         short = 's',
         long = "server",
@@ -98,7 +99,7 @@ pub struct GlobalArgs {
     #[arg(long, env = "KV_CERT_KEY", value_name = "FILE", requires = "cert", global = true)]
     pub cert_key: Option<PathBuf>,
 
-    /// The API used to put, read, delete and list keys. All other requests use HTTP
+    /// The API to put, read, delete and list keys with
     #[arg(long, value_enum, default_value_t = Protocol::Http, global = true)]
     pub protocol: Protocol,
 
@@ -113,7 +114,7 @@ pub struct GlobalArgs {
     #[arg(skip)]
     pub has_default_timeout: bool,
 
-    /// Whether reads may return outdated data
+    /// A stale read needs no leader, and may return outdated data
     #[arg(long, value_enum, default_value_t = Consistency::Linearizable, global = true)]
     pub consistency: Consistency,
 
@@ -121,7 +122,7 @@ pub struct GlobalArgs {
     #[arg(long, global = true)]
     pub escaped: bool,
 
-    /// Print only data and errors
+    /// Print only data, errors, and warnings that a result is not whole
     #[arg(short, long, conflicts_with = "verbose", global = true)]
     pub quiet: bool,
 
@@ -133,15 +134,12 @@ pub struct GlobalArgs {
 /// The values of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum FormatArg {
-    /// One line for each item, with fields separated by tabs
     Plain,
-    /// One JSON document with stable field names
     Json,
-    /// Aligned columns with headings
     Table,
-    /// For `kv list`: one JSON object per line. For other commands: the same as json
+    // For `kv list`: one JSON object per line. For other commands: the same as JSON.
     Ndjson,
-    /// For `kv export`: a table for spreadsheets
+    // Only for `kv export` and `kv import`.
     Csv,
 }
 
@@ -156,9 +154,7 @@ pub enum Format {
 /// Whether reads may return outdated data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Consistency {
-    /// Includes every write that was acknowledged before the read began
     Linearizable,
-    /// Returns the node's own data, which may be outdated
     Stale,
 }
 
@@ -175,6 +171,12 @@ pub enum Command {
     List(ListArgs),
     /// Print changes as they happen
     Watch(WatchArgs),
+    /// Show what recent revisions have changed
+    History(HistoryArgs),
+    /// Take a revision back, except for the keys that have changed since
+    Undo(UndoArgs),
+    /// Show the keys and bytes of each folder, beside the quotas
+    Du(DuArgs),
     /// Read and write several keys in one step
     Txn(TxnArgs),
     /// Replace a value if the key still has the expected one
@@ -190,7 +192,7 @@ pub enum Command {
     Backup(BackupArgs),
     /// Print keys and values as lines of JSON, or as CSV
     Export(ExportArgs),
-    /// Write keys and values from JSON, CSV, TSV, an env file or a directory
+    /// Write keys and values from JSON, CSV, TSV, an env or properties file, or a directory
     Import(ImportArgs),
     /// Copy all keys and every later change to another cluster
     Mirror(MirrorArgs),
@@ -219,7 +221,7 @@ pub enum Command {
         /// The directory
         dir: PathBuf,
     },
-    /// Print the settings of a member of etcd as ours, for --env-file, and what has no counterpart
+    /// Translate the settings of a member of etcd to ours, for --env-file
     FromEtcd {
         /// Its YAML file, env file, unit of systemd, pod or command line; - for standard input. They
         /// override ETCD_ variables, and a later file overrides an earlier one
@@ -230,7 +232,7 @@ pub enum Command {
     },
     /// Check the health of each node
     Health,
-    /// Check that the node on this machine has started, without certificates, tokens or other nodes
+    /// Check that the node on this machine has started; needs no certificates or tokens
     Probe {
         /// The node's --metrics-port
         #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
@@ -268,7 +270,7 @@ pub enum Command {
     /// Show or finish an upgrade to a newer version
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
-    /// Make a new cluster from the remaining data when a majority of the nodes is lost for good
+    /// Make a new cluster from the remaining data when a majority is lost for good
     Recover(RecoverArgs),
     /// Run clusters on this machine, for testing
     #[command(subcommand)]

@@ -8,7 +8,7 @@ use carp::ShardMap;
 use kv_client::transaction::{
     Command, Compare, KeyOrRange, Operation, OperationResult, Predicate, RecordField, Relation,
 };
-use kv_client::{Client, Error};
+use kv_client::{Client, Error, Expiry};
 
 pub const BATCH_KEYS_MAX: usize = 1000;
 /// Half of what a transaction may have besides its largest value. So a batch that is not full has
@@ -32,7 +32,7 @@ impl<T> Default for Batch<T> {
 impl<T> Batch<T> {
     pub fn add(&mut self, key: Bytes, value_bytes: usize, change: T) {
         self.added_count += 1;
-        // The key can also occur in two conditions.
+        // The key can also occur in two conditions, or in a condition and an expiry.
         self.added_bytes += 3 * key.len() + value_bytes;
         self.changes.insert(key, change);
     }
@@ -56,6 +56,18 @@ pub fn write_if(compares: Vec<Compare>, key: Bytes, value: Option<Bytes>) -> Ope
         return write;
     }
     Operation::Transaction(Box::new(Command { compares, then: vec![write], otherwise: Vec::new() }))
+}
+
+/// Writes a value with an expiry. Without one, the key must exist, and keeps the one that it has.
+pub fn put_operations(key: &Bytes, value: Bytes, expiry: Option<Expiry>) -> Vec<Operation> {
+    let key = || key.clone();
+    match expiry {
+        None => vec![Operation::PutKeepingExpiry { key: key(), value: Some(value) }],
+        Some(Expiry::Never) => vec![Operation::Put { key: key(), value }],
+        Some(expiry) => {
+            vec![Operation::Put { key: key(), value }, Operation::Expire { key: key(), expiry }]
+        }
+    }
 }
 
 pub fn compare(key: &Bytes, field: RecordField, relation: Relation, number: u64) -> Compare {

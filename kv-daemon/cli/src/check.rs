@@ -138,7 +138,7 @@ async fn check_performance(session: &Session) -> Result<(), CliError> {
     let measurement = bench::measure_writes(session, &args).await;
     let cleanup_result = session.client.delete_prefix(args.prefix.as_bytes()).await;
     if cleanup_result.is_err() {
-        session.print_note(format!("test keys may be left: kv delete {} --prefix", args.prefix));
+        session.print_warning(format!("test keys may be left: kv delete {} --prefix", args.prefix));
     }
     let (writes_per_second, p99) = measurement?;
     cleanup_result?;

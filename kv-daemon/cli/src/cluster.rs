@@ -177,7 +177,7 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
                 }
                 session.print_note(format!("{name}: {}{}", summary(status), priorities(status)));
             }
-            Err(why) => session.print_note(format!("{name}: {why}")),
+            Err(why) => session.print_warning(format!("{name}: {why}")),
         }
         let (status, error) = (answer.as_ref().ok(), answer.as_ref().err());
         clusters_json.push(json!({ "name": cluster.name, "status": status, "error": error }));

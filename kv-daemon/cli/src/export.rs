@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use kv_client::internal::format_position;
 use kv_client::{Error, Item, ListOptions};
 use kv_service::text::BOM;
 use serde_json::Value;
@@ -10,17 +11,16 @@ use crate::args::ExportArgs;
 use crate::batch::BATCH_KEYS_MAX;
 use crate::data::record_fields;
 use crate::exit::CliError;
+use crate::list::warn_of_present_clusters;
 use crate::output::{self, count_with_noun};
 use crate::session::Session;
 use crate::spreadsheet;
 use crate::user_keys::KeyCounts;
 
 pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError> {
-    let mut listing = session.client.list(ListOptions {
-        prefix: session.bytes(&args.prefix)?,
-        same_revision: true,
-        ..ListOptions::default()
-    });
+    let (prefix, position) = (session.bytes(&args.prefix)?, &args.at.position);
+    let options = ListOptions { prefix: prefix.clone(), same_revision: true, ..Default::default() };
+    let mut listing = session.client.list(options).at(position);
     let (mut out, mut counts) = (output::stdout(), KeyCounts::default());
     if args.is_csv {
         // Without the mark, Excel does not read UTF-8.
@@ -28,7 +28,8 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         write_csv(&mut out, [spreadsheet::HEADER.map(str::to_owned)])?;
     }
     let revision = loop {
-        let page = listing.next_page(BATCH_KEYS_MAX as u32).await.map_err(incomplete)?;
+        let page = listing.next_page(BATCH_KEYS_MAX as u32).await;
+        let page = page.map_err(|error| incomplete(error, position.is_empty()))?;
         let items = page.items.into_iter().filter(|it| counts.admit(&it.key, &it.record));
         if args.is_csv {
             write_csv(
@@ -54,12 +55,13 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
     if !out.get_ref().is_closed {
         let moment = match revision {
             Some(revision) => format!("as of revision {revision}"),
+            None if !position.is_empty() => format!("as of {}", format_position(position)),
             None => "of several clusters, each as it was when it was read".to_owned(),
         };
-        let (keys, remarks) = (count_with_noun(counts.user_keys, "key"), counts.remarks());
-        session.print_note(format!("exported {keys} {moment}, without times to live{remarks}"));
+        let keys = count_with_noun(counts.user_keys, "key");
+        counts.report(session, format!("exported {keys} {moment}, without times to live"));
     }
-    Ok(())
+    warn_of_present_clusters(session, &prefix, position).await
 }
 
 /// Quotes every cell, so that a spreadsheet that expects another separator splits none.
@@ -71,11 +73,13 @@ fn write_csv(out: &mut impl Write, rows: impl IntoIterator<Item = [String; 3]>) 
     out.write_all(writer.get_ref())
 }
 
-fn incomplete(error: Error) -> CliError {
+fn incomplete(error: Error, is_of_present: bool) -> CliError {
     let error = match error {
-        Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::other(
-            "the history no longer reaches back to its start; try again, or use kv backup",
-        ),
+        Error::InvalidRequest(problem) if problem.kind == "compacted" && is_of_present => {
+            CliError::other(
+                "the history no longer reaches back to its start; try again, or use kv backup",
+            )
+        }
         error => error.into(),
     };
     CliError::new(error.code, format!("the export is incomplete: {}", error.message))

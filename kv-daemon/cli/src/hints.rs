@@ -3,7 +3,7 @@
 
 use std::io::{self, Write as _};
 
-use clap::error::{ContextKind, Error};
+use clap::error::{ContextKind, Error, ErrorKind};
 use kv_service::text::without_secrets;
 
 use crate::exit::USAGE;
@@ -17,8 +17,33 @@ pub(crate) const RESTORE_STEPS: &str = "\
   3. Start each other node with its usual flags, but --join FIRST_HOST:PORT in place of --peers.
 Later starts can use the usual commands again. See docs/backups.md.";
 
+/// For a prefix that has matched nothing.
+pub(crate) const NO_WILDCARD: &str =
+    "`*` is no wildcard; give only the beginning of the keys, such as app/";
+
+/// Flags that one command lacks, each with the command and what does the job.
+const FLAGS_OF_COMMANDS: [(&str, &[&str], &str); 6] = [
+    (
+        "get",
+        &["--prefix", "-r", "--recurse", "--recursive", "--keys", "--keys-only"],
+        "kv list PREFIX",
+    ),
+    ("list", &["--prefix", "-r", "--recurse", "--recursive"], "kv list PREFIX, without this flag"),
+    ("list", &["--keys-only"], "--keys"),
+    ("delete", &["-r", "-R", "--recurse", "--recursive"], "kv delete PREFIX --prefix"),
+    ("watch", &["--rev", "--at"], "--from REV"),
+    ("export", &["--prefix"], "kv export PREFIX, without this flag"),
+];
+
 /// Commands and flags of other tools, each with its `kv` equivalent.
-const EQUIVALENTS: [(&[&str], &str); 11] = [
+const EQUIVALENTS: [(&[&str], &str); 18] = [
+    (&["--json", "-w", "--write-out", "-o", "--output"], "--format json"),
+    (&["--rev", "--revision"], "--at REV with kv get, list or export"),
+    (&["--keepttl", "--ignore-lease"], "--keep-ttl"),
+    (&["log"], "kv history"),
+    (&["rollback", "revert"], "kv undo REV"),
+    (&["ttl"], "kv get KEY --meta"),
+    (&["expire"], "kv put KEY VALUE --ttl 30s"),
     (&["save"], "kv backup FILE"),
     (&["restore"], RESTORE_STEPS),
     (&["set"], "kv put KEY VALUE"),
@@ -53,11 +78,44 @@ pub fn report_and_exit(error: &Error) -> ! {
         terminal::print_message(redacted.trim_end());
         std::process::exit(i32::from(USAGE))
     }
-    let command = error.get(ContextKind::InvalidSubcommand);
-    let flag = error.get(ContextKind::InvalidArg).filter(|it| it.to_string().starts_with('-'));
-    let unknown_word = command.or(flag).map(ToString::to_string).unwrap_or_default();
-    let row = EQUIVALENTS.iter().find(|(words, _)| words.contains(&unknown_word.as_str()));
-    let Some((_, equivalent)) = row else { error.exit() };
-    let _ = writeln!(io::stderr(), "error: {unknown_word}: use {equivalent}");
+    let Some(advice) = advice_for(error) else { error.exit() };
+    let _ = writeln!(io::stderr(), "error: {advice}");
     std::process::exit(i32::from(USAGE))
+}
+
+/// What to use in place of an unknown command or flag.
+pub(crate) fn advice_for(error: &Error) -> Option<String> {
+    let command = error.get(ContextKind::InvalidSubcommand);
+    let word = command.or(error.get(ContextKind::InvalidArg))?.to_string();
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    // As in `Usage: kv get [OPTIONS] <KEY>`.
+    let in_command = usage.split(' ').nth(2);
+    if command.is_none() && !word.starts_with('-') {
+        let is_revision = in_command == Some("get") && word.parse::<u64>().is_ok();
+        return is_revision
+            .then(|| format!("{word}: to read an earlier revision, use --at {word}"));
+    }
+    let has_word = |words: &[&str]| words.contains(&word.as_str());
+    let own = FLAGS_OF_COMMANDS.iter().find(|it| Some(it.0) == in_command && has_word(it.1));
+    let general = || EQUIVALENTS.iter().find(|it| has_word(it.0)).map(|it| it.1);
+    let equivalent = match error.kind() {
+        ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
+            own.map(|it| it.2).or_else(general)
+        }
+        // `kv get --rev` takes no value.
+        ErrorKind::TooManyValues => general(),
+        _ => None,
+    };
+    Some(format!("{word}: use {}", equivalent?))
+}
+
+/// The end of the message about a missing key, if its name looks like a pattern or a folder.
+pub(crate) fn for_missing_key(key: &[u8], command_for_prefix: &str) -> String {
+    match key {
+        _ if key.contains(&b'*') => {
+            format!("; `*` is no wildcard, so for all keys with a prefix, use {command_for_prefix}")
+        }
+        [.., b'/'] => format!("; for the keys in this folder, use {command_for_prefix}"),
+        _ => String::new(),
+    }
 }

@@ -36,6 +36,12 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
         LeaseCommand::Show { id, key } => {
             let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } =
                 client.lease(key.as_bytes(), id).await?;
+            if (keys.len() as u64) < key_count {
+                session.print_warning(format!(
+                    "only {} of its {key_count} keys are listed",
+                    keys.len()
+                ));
+            }
             let keys: Vec<String> = keys.iter().map(|key| escaped(key)).collect();
             output::print_json(&json!({
                 "id": id, "ttl_ms": ttl_ms, "left_ms": left_ms, "key_count": key_count, "keys": keys,
@@ -53,7 +59,7 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                 output::print_json(&id)?;
             }
             if key.is_empty() && matches!(client.shard_map().await, Ok(Some(_))) {
-                session.print_note("these are the leases of one cluster; --key selects another");
+                session.print_warning("these are the leases of one cluster; --key selects another");
             }
         }
     }

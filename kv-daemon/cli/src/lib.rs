@@ -3,8 +3,8 @@
 //!
 //! `args` parses the command line. Then the command's own module runs the command:
 //!
-//! - keys: `data` with `transfer`, `transaction`, `watch`, `lease`, `lock`; many keys at once:
-//!   `export`, `import/`, `mirror/`, `backup`;
+//! - keys: `data` with `transfer`, `delete`, `list`, `transaction`, `watch`, `lease`, `lock`; many keys at
+//!   once: `history`, `undo`, `du`, `export`, `import/`, `mirror/`, `backup`;
 //! - clusters: `cluster`, `member`, `upgrade`, `token`, `shard_map/`, `check`, `doctor`, `recover`, `serve`, `dev/`,
 //!   `from_etcd/`, `rights/`;
 //! - measurements: `bench/`, `distribution/`;
@@ -25,19 +25,23 @@ mod check;
 mod cluster;
 mod compat;
 mod data;
+mod delete;
 mod dev;
 mod distribution;
 mod doctor;
+mod du;
 mod exit;
 mod export;
 #[doc(hidden)]
 pub mod from_etcd;
 #[doc(hidden)]
 pub mod hints;
+mod history;
 mod import;
 mod interrupt;
 mod join;
 mod lease;
+mod list;
 mod lock;
 mod lock_key;
 mod manual;
@@ -59,6 +63,7 @@ mod terminal;
 mod token;
 mod transaction;
 mod transfer;
+mod undo;
 mod unescape;
 mod upgrade;
 mod user_keys;
@@ -73,9 +78,9 @@ use std::process::ExitCode;
 
 use clap::builder::Resettable;
 use clap::parser::ValueSource;
-use clap::{Arg, CommandFactory, FromArgMatches};
+use clap::{Arg, FromArgMatches};
 
-use args::{Args, Command, DebugCommand, FormatArg, ImportFormat, examples};
+use args::{Args, Command, DebugCommand, FormatArg, ImportFormat, command_with_help};
 use exit::CliError;
 use recover::ReadStoppedCluster;
 use serve::ParentExitFuture;
@@ -146,7 +151,7 @@ pub fn main(server_hooks: ServerHooks) -> ExitCode {
 
 /// Parses the command line. An environment variable with an empty value counts as unset.
 fn parse_args(arguments: &[OsString]) -> Result<Args, clap::Error> {
-    let mut command = ignore_empty_variables(examples::add_to_help(Args::command()));
+    let mut command = ignore_empty_variables(command_with_help());
     let matches = command.try_get_matches_from_mut(arguments)?;
     let mut args = Args::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     args.global.has_default_timeout =
@@ -191,7 +196,10 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
                     Ok(Args { command: Command::Shell, .. }) => Ok(()),
                     Ok(args) => run(&words, args, server_hooks),
                     // clap also returns the text of `--help` as an error.
-                    Err(error) => Ok(error.print()?),
+                    Err(error) => match hints::advice_for(&error) {
+                        Some(advice) => Err(CliError::usage(advice)),
+                        None => Ok(error.print()?),
+                    },
                 }
             })
         }
@@ -248,8 +256,11 @@ fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliErro
         match args.command {
             Command::Put(put) => data::put(&session, put).await,
             Command::Get(get) => data::get(&session, get).await,
-            Command::Delete(delete) => data::delete(&session, delete).await,
-            Command::List(list) => data::list(&session, list).await,
+            Command::Delete(delete) => delete::delete(&session, delete).await,
+            Command::List(list) => list::list(&session, list).await,
+            Command::History(args) => history::history(&session, args).await,
+            Command::Undo(args) => undo::undo(&session, args).await,
+            Command::Du(args) => du::du(&session, args).await,
             Command::Watch(watch) => watch::watch(&session, watch).await,
             Command::Txn(txn) => transaction::txn(&session, txn).await,
             Command::Cas(cas) => transaction::cas(&session, cas).await,

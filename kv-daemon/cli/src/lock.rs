@@ -76,7 +76,7 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
     let result = result.await;
     // After the TTL there is nothing left to release.
     if let Ok(Err(error)) = timeout(args.ttl, lease.release()).await {
-        session.print_note(format!(
+        session.print_warning(format!(
             "cannot release the lock; it expires within {:?}: {error}",
             args.ttl
         ));

@@ -151,6 +151,14 @@ pub fn count_with_noun<N: Display + PartialEq + From<u8>>(number: N, noun: &str)
     format!("{number} {noun}{plural_suffix}")
 }
 
+pub fn format_bytes(bytes: f64) -> String {
+    match bytes / 1024.0 {
+        kib @ ..1024.0 => format!("{kib:.1} KiB"),
+        kib @ ..1_048_576.0 => format!("{:.1} MiB", kib / 1024.0),
+        kib => format!("{:.1} GiB", kib / 1_048_576.0),
+    }
+}
+
 /// Bytes as text on one line. Characters that cannot be printed are escaped.
 pub fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());

@@ -127,6 +127,11 @@ impl Session {
             terminal::print_message(text.as_ref());
         }
     }
+
+    /// Says that the result is only a part, or that something is left undone. `--quiet` must not hide that.
+    pub fn print_warning(&self, text: impl AsRef<str>) {
+        terminal::print_message(text.as_ref());
+    }
 }
 
 /// Prints the client's warning that another cluster answers at an address. No request fails as long

@@ -7,16 +7,18 @@ use std::path::Path;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
 use kv_client::json::transaction_result::TransactionResultJson;
-use kv_client::{Error, Precondition};
+use kv_client::{Error, Precondition, PutOptions};
 use kv_service::request::{OperationResult, TransactionResult};
 use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
 use kv_service::text;
 use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};
+use crate::batch::put_operations;
 use crate::exit::{CONDITION_FAILED, CliError};
 use crate::output::{self, escaped};
 use crate::session::Session;
+use crate::transfer::Source;
 
 /// `kv txn`: executes a transaction and prints its result as JSON.
 pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
@@ -42,9 +44,10 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
 pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     let key = session.bytes(&args.key)?;
     let predicate = Predicate::Value(Relation::Equal, session.bytes(&args.old)?);
+    let expiry = (!args.expiry.keep_ttl).then(|| args.expiry.expiry());
     let command = Command {
         compares: vec![Compare { keys: KeyOrRange::One(key.clone()), predicate }],
-        then: vec![Operation::Put { key: key.clone(), value: session.bytes(&args.new)? }],
+        then: put_operations(&key, session.bytes(&args.new)?, expiry),
         otherwise: vec![Operation::Get(key.clone())],
     };
     let TransactionResult { succeeded, revision, operations } =
@@ -82,7 +85,9 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
         let sum = old_number.checked_add(args.by).ok_or_else(|| {
             CliError::other(format!("{old_number} + {} overflows a 64-bit integer", args.by))
         })?;
-        match session.client.put(key, sum.to_string(), precondition).await {
+        let options = PutOptions { precondition, expiry: args.expiry.expiry() };
+        let value = Source::Memory(sum.to_string().into());
+        match value.put(session, key, options, args.expiry.keep_ttl).await {
             Ok(put_result) => {
                 let json = json!({ "value": sum, "revision": put_result.revision });
                 match session.format {

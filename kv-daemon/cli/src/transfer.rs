@@ -53,12 +53,21 @@ impl Source {
         session: &Session,
         key: &[u8],
         options: PutOptions,
+        keeps_expiry: bool,
     ) -> Result<PutResult, Error> {
+        let client = &session.client;
         match self {
-            Source::Memory(value) => session.client.put(key, value, options).await,
+            Source::Memory(value) if keeps_expiry => {
+                client.put_keeping_expiry(key, value, options).await
+            }
+            Source::Memory(value) => client.put(key, value, options).await,
             Source::File { file, size } => {
                 let bar = progress_bar(session, size);
-                session.client.put_file(key, file, options, |sent| bar.set_position(sent)).await
+                let on_progress = |sent| bar.set_position(sent);
+                match keeps_expiry {
+                    true => client.put_file_keeping_expiry(key, file, options, on_progress).await,
+                    false => client.put_file(key, file, options, on_progress).await,
+                }
             }
         }
     }

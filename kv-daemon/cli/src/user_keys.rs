@@ -10,6 +10,7 @@ use crate::batch::BATCH_KEYS_MAX;
 use crate::lock_key::is_lock;
 use crate::mirror::{has_mark_name, is_mark};
 use crate::output::count_with_noun;
+use crate::session::Session;
 
 pub fn is_user_key(key: &[u8], record: &Record) -> bool {
     !is_lock(key, record) && !is_mark(key, &record.value)
@@ -57,6 +58,14 @@ impl KeyCounts {
             self.marks += 1;
         }
         is_admitted
+    }
+
+    /// Prints a message such as "wrote 7 keys" with the remarks; those even with `--quiet`.
+    pub fn report(&self, session: &Session, message: String) {
+        match self.remarks().as_str() {
+            "" => session.print_note(message),
+            remarks => session.print_warning(message + remarks),
+        }
     }
 
     /// The end of a message such as "wrote 7 keys"; empty if the copy lacks nothing.

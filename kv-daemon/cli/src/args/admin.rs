@@ -54,6 +54,8 @@ pub struct ExportArgs {
     /// Only keys that start with this prefix
     #[arg(default_value = "")]
     pub prefix: OsString,
+    #[command(flatten)]
+    pub at: super::At,
     #[arg(skip)]
     pub is_csv: bool,
 }
@@ -83,6 +85,8 @@ pub struct ImportArgs {
     /// After the import, delete all keys that start with PREFIX and are not in the file
     #[arg(long, value_name = "PREFIX")]
     pub replace: Option<OsString>,
+    #[command(flatten)]
+    pub expiry: super::ExpiryArgs,
 }
 
 /// The values of `kv import --from`.
@@ -105,6 +109,8 @@ pub enum ImportFormat {
     /// Lines of NAME=VALUE
     #[value(alias = "dotenv")]
     Env,
+    /// A properties file of Java
+    Properties,
 }
 
 fn parse_encoding(name: &str) -> Result<&'static Encoding, &'static str> {

@@ -5,11 +5,14 @@ use clap::Command;
 /// Pairs of a subcommand path, such as `lease grant`, and the examples for that subcommand.
 const EXAMPLES: &[(&str, &str)] = &[
     ("put", "kv put color blue\n    kv put color red --if-rev 7\n    kv put session 1 --ttl 30s"),
-    ("get", "kv get color"),
-    ("delete", "kv delete color\n    kv delete old/ --prefix"),
+    ("get", "kv get color\n    kv get color --at 7"),
+    ("delete", "kv delete color\n    kv delete old/ --prefix --dry-run"),
+    ("history", "kv history color\n    kv history app/ --prefix"),
+    ("undo", "kv undo 7 --dry-run\n    kv undo a=12,b=7 --prefix app/flags/"),
+    ("du", "kv du\n    kv du app/"),
     ("list", "kv list app/ --keys"),
     ("cas", "kv cas color blue red"),
-    ("incr", "kv incr visits 10"),
+    ("incr", "kv incr visits 10\n    kv incr requests/ada --ttl 1m --keep-ttl"),
     ("carp", "kv carp show\n    kv carp add c --url http://c1.example:8001"),
     ("bench", "kv bench --clients 64 --read-ratio 0.9"),
     ("check", "kv check consistency"),

@@ -5,8 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use kv_client::Expiry;
 use kv_service::internal::parse_lease_id;
 use kv_service::units::parse_duration;
+
+use super::At;
 
 /// How many keys `kv list` prints by default.
 pub const LIST_LIMIT: u64 = 1000;
@@ -36,12 +39,35 @@ pub struct PutArgs {
     /// Write only if the key does not exist
     #[arg(long)]
     pub create: bool,
-    /// Delete the key if it is not written again in this time
+    #[command(flatten)]
+    pub expiry: ExpiryArgs,
+}
+
+/// The options of the commands that write values. Without any, a written key is permanent.
+#[derive(Debug, Default, Parser)]
+pub struct ExpiryArgs {
+    /// Delete the key after this time
     #[arg(long, value_parser = parse_seconds, conflicts_with = "lease")]
     pub ttl: Option<Duration>,
     /// Delete the key when this lease ends (see: kv lease)
     #[arg(long, value_name = "ID", value_parser = parse_lease_id)]
     pub lease: Option<u64>,
+    /// An existing key keeps its lease, or the time that it has left. --ttl and --lease then apply only to
+    /// a new key
+    #[arg(long)]
+    pub keep_ttl: bool,
+}
+
+impl ExpiryArgs {
+    pub fn expiry(&self) -> Expiry {
+        match (self.ttl, self.lease) {
+            (Some(ttl), _) => {
+                Expiry::After { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) }
+            }
+            (None, Some(id)) => Expiry::WithLease { id },
+            (None, None) => Expiry::Never,
+        }
+    }
 }
 
 /// `kv get`.
@@ -58,6 +84,8 @@ pub struct GetArgs {
     /// Print revisions, size, lease and time to live of the key instead of its value
     #[arg(long, conflicts_with_all = ["raw", "rev"])]
     pub meta: bool,
+    #[command(flatten)]
+    pub at: At,
 }
 
 /// `kv delete`.
@@ -71,6 +99,9 @@ pub struct DeleteArgs {
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with = "if_rev")]
     pub prefix: bool,
+    /// Print the keys that would be deleted, and delete nothing
+    #[arg(long, conflicts_with = "if_rev")]
+    pub dry_run: bool,
 }
 
 /// `kv watch`.
@@ -202,6 +233,8 @@ pub struct CasArgs {
     pub old: OsString,
     /// The new value
     pub new: OsString,
+    #[command(flatten)]
+    pub expiry: ExpiryArgs,
 }
 
 /// `kv incr`.
@@ -212,6 +245,8 @@ pub struct IncrArgs {
     /// How much to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
+    #[command(flatten)]
+    pub expiry: ExpiryArgs,
 }
 
 /// `kv list`.
@@ -232,10 +267,12 @@ pub struct ListArgs {
     /// List the keys without their values
     #[arg(long)]
     pub keys: bool,
-    /// List at most this many keys
-    #[arg(long, default_value_t = LIST_LIMIT, conflicts_with = "all")]
-    pub limit: u64,
+    /// List at most this many keys [default: 1000]
+    #[arg(long, conflicts_with = "all")]
+    pub limit: Option<u64>,
     /// List all keys
     #[arg(long)]
     pub all: bool,
+    #[command(flatten)]
+    pub at: At,
 }

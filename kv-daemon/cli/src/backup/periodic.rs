@@ -130,7 +130,7 @@ async fn save_partial(session: &Session, dir: &Path, source: &Source) -> Result<
     let path = dir.join(dir_name(&source.cluster)).join("partial.backup");
     files::create_dir(files::dir_of(&path))?;
     files::store(downloads, &path, |_| String::new())?;
-    session.print_note(format!("{}: saved without the other clusters", path.display()));
+    session.print_warning(format!("{}: saved without the other clusters", path.display()));
     Ok(())
 }
 

@@ -327,7 +327,7 @@ fn print_table(
     table.write_as(format, &mut out)?;
     out.flush()?;
     for (kind, count) in &finished_run.results.errors {
-        session.print_note(format!("failed: {count} {kind}"));
+        session.print_warning(format!("failed: {count} {kind}"));
     }
     if 0 < finished_run.results.read_misses {
         session.print_note(format!("{} reads found no value", finished_run.results.read_misses));

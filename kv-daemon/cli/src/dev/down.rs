@@ -33,7 +33,7 @@ pub async fn down(session: &Session, dir: &Path) -> Result<(), CliError> {
     }
     let still_running = state.running_processes();
     for (name, process) in &still_running {
-        session.print_note(format!("{name} did not stop in time and was killed"));
+        session.print_warning(format!("{name} did not stop in time and was killed"));
         process.kill();
     }
     // Forget the processes, but keep the layout of the clusters.

@@ -1,9 +1,11 @@
 //! The pages of `kv list`. A client that asks for all keys, but may read only some, gets those.
 
 use kv_client::internal::rights::{AuthStatus, read};
-use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing};
+use kv_client::internal::{next_page_with_sizes, with_sizes};
+use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Revision};
 
 use super::{describe, range_of};
+use crate::args::Format;
 use crate::session::Session;
 
 /// So many ranges are named in the note.
@@ -12,6 +14,7 @@ const NAMED_RANGES_MAX: usize = 5;
 pub struct ReadableListing<'a> {
     session: &'a Session,
     options: ListOptions,
+    position: &'a [Revision],
     current: Listing,
     /// The ranges after the current one, with the next one last.
     remaining: Vec<KeyRange>,
@@ -20,20 +23,21 @@ pub struct ReadableListing<'a> {
 }
 
 impl<'a> ReadableListing<'a> {
-    pub fn new(session: &'a Session, options: ListOptions) -> ReadableListing<'a> {
+    pub fn new(session: &'a Session, options: ListOptions, position: &'a [Revision]) -> Self {
         let may_narrow =
             [&options.prefix, &options.start, &options.end].iter().all(|it| it.is_empty());
-        let current = session.client.list(options.clone());
-        ReadableListing { session, options, current, remaining: Vec::new(), may_narrow }
+        let current = begin(session, options.clone(), position);
+        ReadableListing { session, options, position, current, remaining: Vec::new(), may_narrow }
     }
 
-    pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
+    /// Also returns the size of each value, if the format shows it.
+    pub async fn next_page(&mut self, limit: u32) -> Result<(ListPage, Vec<u64>), Error> {
         let may_narrow = std::mem::take(&mut self.may_narrow);
-        let mut page = match self.current.next_page(limit).await {
+        let (mut page, sizes) = match next_page_with_sizes(&mut self.current, limit).await {
             // A refusal over gRPC has no status.
             Err(Error::Denied(problem)) if may_narrow && problem.status != 401 => {
                 self.narrow().await.ok_or(Error::Denied(problem))?;
-                ListPage { items: Vec::new(), has_more: false, revision: None }
+                (ListPage { items: Vec::new(), has_more: false, revision: None }, Vec::new())
             }
             result => result?,
         };
@@ -42,12 +46,12 @@ impl<'a> ReadableListing<'a> {
             && let Some(KeyRange { start, end }) = self.remaining.pop()
         {
             let options = ListOptions { start, end, ..self.options.clone() };
-            let mut probe =
-                self.session.client.list(ListOptions { keys_only: true, ..options.clone() });
+            let probe = ListOptions { keys_only: true, ..options.clone() };
+            let mut probe = self.session.client.list(probe).at(self.position);
             page.has_more = !probe.next_page(1).await?.items.is_empty();
-            self.current = self.session.client.list(options);
+            self.current = begin(self.session, options, self.position);
         }
-        Ok(page)
+        Ok((page, sizes))
     }
 
     /// `None` if the client may read nothing, or the server is too old to say what it may.
@@ -59,10 +63,15 @@ impl<'a> ReadableListing<'a> {
         let rest =
             if named.len() < self.remaining.len() { ", ...; see kv auth whoami" } else { "" };
         let named = named.join(", ");
-        self.session.print_note(format!("only what you may read is listed: {named}{rest}"));
+        self.session.print_warning(format!("only what you may read is listed: {named}{rest}"));
         if !self.options.reverse {
             self.remaining.reverse();
         }
         Some(())
     }
+}
+
+fn begin(session: &Session, options: ListOptions, position: &[Revision]) -> Listing {
+    let listing = session.client.list(options).at(position);
+    if session.format == Format::Json { with_sizes(listing) } else { listing }
 }

@@ -131,7 +131,7 @@ fn explain(error: Error) -> CliError {
     }
 }
 
-fn range_of(keys: &Keys) -> Result<KeyRange, Error> {
+pub fn range_of(keys: &Keys) -> Result<KeyRange, Error> {
     keys.range().map_err(Error::InvalidAnswer)
 }
 

@@ -7,10 +7,9 @@ use carp::ShardMap;
 use kv_client::internal::{BlockingLease, MovingKeys, blocking_leases};
 use kv_client::json::shard_map::{PlannedChange, PlannedMove};
 
-use super::progress::format_bytes;
 use crate::args::Format;
 use crate::exit::CliError;
-use crate::output::{self, Table, count_with_noun};
+use crate::output::{self, Table, count_with_noun, format_bytes};
 use crate::session::Session;
 
 const SEVERAL_CLUSTERS_WARNING: &str = "warning: with several clusters, the keys of a transaction or \

@@ -7,6 +7,8 @@ use std::time::Duration;
 use carp::ClusterName;
 use kv_client::json::shard_map::MovesProgress;
 
+use crate::output::format_bytes;
+
 /// The transfer rate is averaged over roughly this period.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 
@@ -119,14 +121,6 @@ impl ProgressMeter {
             ),
             _ => String::new(),
         }
-    }
-}
-
-pub fn format_bytes(bytes: f64) -> String {
-    match bytes / 1024.0 {
-        kib @ ..1024.0 => format!("{kib:.1} KiB"),
-        kib @ ..1_048_576.0 => format!("{:.1} MiB", kib / 1024.0),
-        kib => format!("{:.1} GiB", kib / 1_048_576.0),
     }
 }
 

@@ -59,7 +59,7 @@ pub async fn stats(session: &Session, args: &StatsArgs) -> Result<(), CliError> 
             largest_slots.add_row([member.id.to_string()].into_iter().chain(numbers));
         }
         if let Err(why) = answer {
-            session.print_note(format!("{}: {why}", member.id));
+            session.print_warning(format!("{}: {why}", member.id));
         }
         reports.push(json!({ "name": member.id, "stats": stats, "error": answer.as_ref().err() }));
     }

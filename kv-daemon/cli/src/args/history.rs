@@ -1,0 +1,66 @@
+//! The arguments of `kv history`, `undo` and `du`, and the option `--at`.
+
+use std::ffi::OsString;
+
+use clap::Parser;
+use kv_client::Revision;
+
+/// The option of the commands that read keys.
+#[derive(Debug, Default, Parser)]
+pub struct At {
+    /// Read the store as it was at this revision; with several clusters, as in a=12,b=7
+    #[arg(long = "at", value_name = "REV", value_delimiter = ',')]
+    pub position: Vec<Revision>,
+}
+
+/// `kv history`.
+#[derive(Debug, Parser)]
+pub struct HistoryArgs {
+    /// The key [default: all keys]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub key: OsString,
+    /// All keys that start with KEY
+    #[arg(long)]
+    pub prefix: bool,
+    /// Show at most this many revisions of each cluster [default: 20]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
+    /// Show only revisions below this one; with several clusters, as in a=12,b=7
+    #[arg(long, value_name = "REV", value_delimiter = ',')]
+    pub before: Vec<Revision>,
+}
+
+/// `kv undo`.
+#[derive(Debug, Parser)]
+pub struct UndoArgs {
+    /// The revision, as `kv history` or `kv delete` prints it. Separate several by commas
+    #[arg(value_name = "REV", value_delimiter = ',', required = true)]
+    pub revisions: Vec<Revision>,
+    /// Only the keys that start with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: OsString,
+    /// Print what would become of each key, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// `kv du`.
+#[derive(Debug, Parser)]
+pub struct DuArgs {
+    /// The folder, such as app/ [default: all keys]
+    #[arg(default_value = "", hide_default_value = true)]
+    pub prefix: OsString,
+    /// The character at which a folder's name ends
+    #[arg(long, default_value = "/", value_name = "CHAR", value_parser = parse_separator)]
+    pub separator: u8,
+    /// Show only this many of the largest folders and keys [default: 50]
+    #[arg(long, value_name = "N")]
+    pub limit: Option<usize>,
+}
+
+fn parse_separator(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        [separator] => Ok(*separator),
+        _ => Err("expected one ASCII character, such as / or :"),
+    }
+}

@@ -1,0 +1,106 @@
+//! `kv delete`.
+
+use bytes::Bytes;
+use kv_client::internal::rights::{AuthStatus, read};
+use kv_client::internal::{delete_prefix, format_position};
+use kv_client::{KeyRange, ListOptions};
+use serde_json::json;
+
+use crate::args::{DeleteArgs, Format};
+use crate::data::precondition_of;
+use crate::exit::{CliError, DENIED};
+use crate::hints::{NO_WILDCARD, for_missing_key};
+use crate::list::print_keys;
+use crate::output::{self, count_with_noun, escaped};
+use crate::rights::range_of;
+use crate::session::Session;
+
+pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
+    let key = session.bytes(&args.key)?;
+    if args.prefix && key.is_empty() {
+        return Err(CliError::usage("--prefix needs a prefix"));
+    }
+    let separator = if key.contains(&b':') && !key.contains(&b'/') { b':' } else { b'/' };
+    if args.prefix
+        && let Some(other) = key_with_longer_name(session, &key, separator).await
+    {
+        let (prefix, other, separator) = (escaped(&key), escaped(&other), char::from(separator));
+        session.print_note(format!(
+            "the prefix `{prefix}` ends in the middle of a name, so it also takes `{other}`; the \
+             folder alone is `{prefix}{separator}`"
+        ));
+    }
+    let hint = |count| match count {
+        0 if args.prefix && key.contains(&b'*') => format!("; {NO_WILDCARD}"),
+        0 if !args.prefix => for_missing_key(&key, "kv delete PREFIX --prefix"),
+        _ => String::new(),
+    };
+    if args.dry_run {
+        let range = if args.prefix { KeyRange::with_prefix(&key) } else { KeyRange::of_key(&key) };
+        require_right_to_write(session, &range).await?;
+        let KeyRange { start, end } = range;
+        let options = ListOptions { start, end, keys_only: true, ..ListOptions::default() };
+        let (count, _) = print_keys(session, options, &[], u64::MAX).await?;
+        session.print_note(format!(
+            "would delete {}{}",
+            count_with_noun(count, "key"),
+            hint(count)
+        ));
+        return Ok(());
+    }
+    let mut steps = Vec::new();
+    let result = match args.prefix {
+        true => delete_prefix(&session.client, &key, &mut steps).await,
+        false => session.client.delete(&key, precondition_of(args.if_rev)).await,
+    };
+    let undo = (!steps.is_empty()).then(|| format_position(&steps));
+    let response = result.inspect_err(|_| {
+        undo.iter()
+            .for_each(|it| session.print_warning(format!("some keys are deleted: kv undo {it}")));
+    })?;
+    if session.format == Format::Json {
+        let mut json = json!({ "deleted": response.deleted, "revision": response.revision });
+        undo.into_iter().for_each(|undo| json["undo"] = undo.into());
+        return Ok(output::print_json(&json)?);
+    }
+    let outcome = match response.deleted {
+        count if args.prefix => format!("deleted {}", count_with_noun(count, "key")),
+        0 => "the key did not exist".to_owned(),
+        _ => "deleted".to_owned(),
+    };
+    let revision = undo.clone().unwrap_or(response.revision.to_string());
+    session.print_note(format!("{outcome}, revision {revision}{}", hint(response.deleted)));
+    if let Some(undo) = undo {
+        session.print_note(format!("while the history has it, this takes it back: kv undo {undo}"));
+    }
+    Ok(())
+}
+
+/// Servers before 0.4.0 do not say what a client may do.
+async fn require_right_to_write(session: &Session, range: &KeyRange) -> Result<(), CliError> {
+    let Ok(status) = read::<AuthStatus>(&session.client, "/auth").await else { return Ok(()) };
+    let mut writable = status.write.iter().filter_map(|it| range_of(it).ok());
+    match writable.any(|it| it.intersection(range.clone()) == *range) {
+        true => Ok(()),
+        false => Err(CliError::new(DENIED, "you may not delete these keys; see kv auth whoami")),
+    }
+}
+
+/// A key such as `app2/x` for the prefix `app`. This is only advice, so a failure means none.
+async fn key_with_longer_name(session: &Session, prefix: &Bytes, separator: u8) -> Option<Bytes> {
+    prefix.last().filter(|it| it.is_ascii_alphanumeric() || !it.is_ascii())?;
+    let with = |next: u8| Bytes::from([prefix, &[next][..]].concat());
+    for (start, end) in [(with(separator + 1), Bytes::new()), (with(0), with(separator))] {
+        let options = ListOptions {
+            prefix: prefix.clone(),
+            start,
+            end,
+            keys_only: true,
+            ..Default::default()
+        };
+        if let Some(item) = session.client.list(options).next_page(1).await.ok()?.items.pop() {
+            return Some(item.key);
+        }
+    }
+    None
+}

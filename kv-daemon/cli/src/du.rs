@@ -1,0 +1,91 @@
+//! `kv du`: the keys and bytes of each folder in all clusters, the largest first.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_client::KeyRange;
+use kv_client::internal::history::{UsagePage, clusters_of, usage};
+use kv_client::json::insert_bytes;
+use serde_json::{Map, json};
+
+use crate::args::{DuArgs, Format};
+use crate::exit::CliError;
+use crate::hints::NO_WILDCARD;
+use crate::output::{self, Table, count_with_noun, escaped};
+use crate::session::Session;
+
+const LIMIT_DEFAULT: usize = 50;
+
+pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
+    let prefix = session.bytes(&args.prefix)?;
+    let (mut sizes, mut clusters) = (BTreeMap::<Bytes, (u64, u64)>::new(), Vec::new());
+    for cluster in clusters_of(&session.client, &KeyRange::with_prefix(&prefix)).await? {
+        let (folder, mut cursor) = ((&prefix[..], args.separator), None);
+        clusters.push(loop {
+            let mut page =
+                usage(&session.client, cluster.as_ref(), folder, cursor.as_deref()).await?;
+            for item in std::mem::take(&mut page.items) {
+                let (bytes, keys) = sizes.entry(item.key.decode().unwrap_or_default()).or_default();
+                (*bytes, *keys) = (*bytes + item.bytes, *keys + item.keys);
+            }
+            cursor = page.next.take();
+            if cursor.is_none() {
+                break page;
+            }
+        });
+    }
+    let mut sizes = Vec::from_iter(sizes);
+    sizes.sort_by_key(|(_, size)| Reverse(*size));
+    let others = sizes.split_off(args.limit.unwrap_or(LIMIT_DEFAULT).min(sizes.len()));
+
+    let (mut table, mut items) = (Table::new(&[">size", ">keys", "name"]), Vec::new());
+    for (name, (bytes, keys)) in sizes {
+        let size =
+            if session.format == Format::Table { format_size(bytes) } else { bytes.to_string() };
+        table.add_row([size, keys.to_string(), escaped(&name)]);
+        let mut item =
+            Map::from_iter([("bytes".into(), bytes.into()), ("keys".into(), keys.into())]);
+        insert_bytes(&mut item, "key", &name);
+        items.push(item);
+    }
+    let (keys, bytes) = clusters.iter().fold((0, 0), |sum, it| (sum.0 + it.keys, sum.1 + it.bytes));
+    let limits = Vec::from_iter(clusters.iter().map(|it| {
+        json!({ "cluster": it.cluster, "quotas": it.quotas, "history_bytes": it.history_bytes })
+    }));
+    let more = !others.is_empty();
+    let document =
+        json!({ "items": items, "more": more, "keys": keys, "bytes": bytes, "clusters": limits });
+    output::print_data(session.format, &table, &document)?;
+    if more {
+        let size = format_size(others.iter().map(|(_, (bytes, _))| bytes).sum());
+        let text = format!("{} more, with {size}, are not shown; use --limit", others.len());
+        if args.limit.is_none() { session.print_warning(text) } else { session.print_note(text) }
+    }
+    if keys == 0 && prefix.contains(&b'*') {
+        session.print_note(NO_WILDCARD);
+    }
+    if session.format != Format::Json {
+        session.print_note(format!(
+            "{}, with {}",
+            count_with_noun(keys, "key"),
+            format_size(bytes)
+        ));
+        clusters.iter().for_each(|it| session.print_note(describe_limits(it)));
+    }
+    Ok(())
+}
+
+fn describe_limits(page: &UsagePage) -> String {
+    let quotas = page.quotas.iter().map(|it| {
+        let percent = it.used.saturating_mul(100) / it.limit.max(1);
+        format!("{} of {} {} ({percent} %)", format_size(it.used), it.flag, format_size(it.limit))
+    });
+    let name = page.cluster.as_ref().map_or("the store", |it| it.as_str());
+    let (quotas, history) = (Vec::from_iter(quotas).join(" and "), format_size(page.history_bytes));
+    format!("{name} uses {quotas}; its history takes another {history}")
+}
+
+fn format_size(bytes: u64) -> String {
+    if bytes < 1024 { format!("{bytes} B") } else { output::format_bytes(bytes as f64) }
+}
