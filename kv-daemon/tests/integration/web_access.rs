@@ -166,7 +166,7 @@ fn the_tree_begins_at_what_the_client_may_read() {
     tab.click(".row[aria-level='2']", "a/");
     tab.wait_text(".folder", "You may not read all of this folder");
     tab.click(".row", "pay/");
-    tab.wait_text(".folder", "This folder has 1 key.");
+    tab.wait_text(".folder", "This folder has 1 key,");
     for key in ["a/0", "a/3", "new", "pay/us"] {
         as_root("PUT", &format!("/kv/{key}"), json!(1));
     }
@@ -186,7 +186,7 @@ fn the_tree_begins_at_what_the_client_may_read() {
     tab.wait_text("p", "You may read no keys here.");
     grant(json!({"prefix": "shared/"}));
     tab.click(".row", "shared/");
-    tab.wait_text(".folder", "This folder has 0 keys.");
+    tab.wait_text(".folder", "This folder has 0 keys,");
     wait_rows(&tab, &["shared/"]);
     as_root("PUT", "/kv/shared/first", json!(1));
     wait_rows(&tab, &["shared/", "first"]);

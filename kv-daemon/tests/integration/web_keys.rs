@@ -9,7 +9,7 @@ use crate::support::browser::{Browser, Tab};
 use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
 use crate::support::http::Request;
-use crate::support::kv::kv_with_stdin;
+use crate::support::kv::{kv_ok, kv_with_stdin};
 use crate::support::wait_until;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -75,7 +75,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     tab.click("button", "Save");
     // Saving must keep the key's time to live.
     tab.wait_text(".editor", "version 4");
-    tab.wait_text(".editor", "expires 1 h after each write");
+    tab.wait_text(".editor", "has a time to live of 1 h");
     assert_eq!(cluster.get(2, "/kv/app/config"), br#"{"retries":2}"#);
 
     // The editor shows changes from the store, as long as the user has not edited the value.
@@ -223,5 +223,65 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
     tab.wait_text(".folder", "Deleted 3,000 keys");
     assert_eq!(run("list user --keys", ""), "user0");
     tab.wait_for("!document.querySelector('.tree').innerText.includes('user/')");
+    tab.click("button", "Undo the delete");
+    tab.wait_text("dialog", "It restores 3,000 keys.");
+    tab.click("dialog .primary", "Undo");
+    tab.wait_text("dialog", "Restored 3,000 keys.");
+    assert_eq!(run("get user/2999", ""), "2999");
     browser.assert_clean_console(&[]);
+}
+
+#[test]
+fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_come_first() {
+    let Some(browser) = Browser::start() else { return };
+    let cluster = Cluster::start(1, &[]);
+    let run = |line: &str| kv_ok(cluster.ports()[0], line, "").text().to_owned();
+    cluster.put(0, "/kv/photos/2026/harbour", &[7; 300_000]);
+    let lines = format!("app/color\tblue\napp/flags/beta\ton\napp/{MARKUP}\t{MARKUP}\n");
+    kv_ok(cluster.ports()[0], "import -", &lines);
+    run("delete app/ --prefix");
+    cluster.put(0, "/kv/app/%3Cimg%20src=x%20onerror=alert(1)%3E", MARKUP.as_bytes());
+
+    let tab = browser.open_panel(cluster.ports()[0], "keys?key=app/color");
+    tab.wait_text(".editor", "does not exist");
+    tab.click("button", "History");
+    tab.wait_text(".editor td", "blue");
+    tab.click("summary", "Space");
+    tab.wait_text(".space", "2 keys, with 293 KiB");
+    assert!(tab.text(".space td").contains("photos/") && tab.text(".space").contains("of --quota"));
+    tab.click("summary", "Recent changes");
+    tab.wait_text(".changes td", "deleted app/color");
+    tab.click("button", "All keys");
+    tab.wait_text(".changes td", "deleted 3 keys in app/");
+    for (name, width) in [("changes", 1280), ("changes-phone", 375)] {
+        tab.resize(width, 800);
+        tab.check_width_and_screenshot(name);
+    }
+    run("put app/flags/beta off");
+    tab.wait_text(".changes td", "created app/flags/beta");
+    tab.click(".changes tr:nth-child(4) button", "Undo");
+    tab.wait_text("dialog", "app/flags/beta: changed since");
+    tab.click("dialog .primary", "Undo");
+    tab.wait_text("dialog", "Restored 1 key.");
+    wait_for_editor_value(&tab, "blue");
+    assert_eq!(
+        (run("get app/flags/beta"), tab.evaluate("document.images.length")),
+        ("off".into(), json!(0))
+    );
+    browser.assert_clean_console(&["404"]);
+}
+
+/// Regression: "Overwrite it" made the key permanent.
+#[test]
+fn overwriting_somebody_else_s_change_keeps_the_expiry() {
+    let Some(browser) = Browser::start() else { return };
+    let cluster = Cluster::start(1, &[]);
+    cluster.put(0, "/kv/session?ttl=1h", b"first");
+    let tab = browser.open_panel(cluster.ports()[0], "keys?key=session");
+    wait_for_editor_value(&tab, "first");
+    tab.fill("textarea", "mine");
+    cluster.put(0, "/kv/session?ttl=2h", b"theirs");
+    tab.click("button", "Overwrite it");
+    tab.wait_text(".editor", "Saved");
+    assert_eq!(cluster.call(0, &Request::get("/kv/session")).header("kv-ttl-ms"), "7200000");
 }

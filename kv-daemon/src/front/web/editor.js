@@ -2,6 +2,7 @@
 // overwrites somebody else's change unnoticed.
 
 import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
+import { getFromAll } from "./clusters.js";
 import { button, confirm, duration, el, show, size, table } from "./dom.js";
 import { isSharded, live, storeVersion } from "./live.js";
 
@@ -106,8 +107,9 @@ async function act(action) {
 }
 
 const write = (method, body, { key, revision, lease, ttl } = current) => act(async () => {
-  // Send the lease or time to live again. Otherwise the new value would never expire.
-  const expiry = method !== "PUT" ? "" : lease ? `&lease=${lease}` : ttl ? `&ttl=${ttl}ms` : "";
+  // A key that has expired meanwhile gets the expiry that it had.
+  const expiry = method !== "PUT" ? "" : revision ? "&keep_ttl"
+    : lease ? `&lease=${lease}` : ttl ? `&ttl=${ttl}ms` : "";
   await request(method, `${pathOf(key)}?cas=${revision}${expiry}`, { body });
   if (wantedKey === key) await load(key, ["good", method === "PUT" ? "Saved." : "Deleted."]);
 });
@@ -136,6 +138,12 @@ async function download({ key }) {
 
 /** Reads a page of older versions, back to the key's creation or the start of the history. */
 async function readHistory(record) {
+  if (!oldest(record).version) {
+    const pages = await getFromAll(() => `history?limit=1&key=${encodeKey(record.key)}`);
+    const deletedAt = Math.max(...pages.flatMap(page => page.items.map(it => it.revision)));
+    if (deletedAt < 0) throw new Error("The history has no earlier value of this key.");
+    record.history.push(await read(record.key, deletedAt - 1));
+  }
   for (let left = HISTORY_PAGE; left && 1 < oldest(record).version; left--) {
     record.history.push(await read(record.key, oldest(record).revision - 1));
   }
@@ -181,12 +189,12 @@ function draw() {
     el("span.dim", revision ? `revision ${revision}, version ${version}, ${size(length)}`
       : revision === 0 && "does not exist"),
     0 < current.ttl && el("span.warn", current.lease ? `ends with lease ${current.lease}`
-      : `expires ${duration(current.ttl)} after each write`)));
+      : `has a time to live of ${duration(current.ttl)}`)));
   show(foot,
     el("div.bar", action("Save", isEdited() || revision === 0, () => write("PUT", text.value)),
       action("Upload", 0 <= revision, () => { uploadFor = current; upload.click(); }),
       action("Download", revision, () => act(download)),
-      action("History", 1 < oldest(current).version, () => act(readHistory)),
+      action("History", 1 < oldest(current).version || oldest(current).revision === 0, () => act(readHistory)),
       action("Delete", revision,
         () => confirmWrite("Delete the key", "will be deleted", "DELETE"))),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1]),
@@ -194,7 +202,7 @@ function draw() {
         `Somebody else has ${newer ? `written revision ${newer}` : "deleted the key"} meanwhile.`,
         button("Load theirs", () => load(key)),
         isEdited() && button("Overwrite it",
-          () => write("PUT", text.value, { key, revision: newer })))),
+          () => write("PUT", text.value, { ...current, revision: newer })))),
     0 < history.length && table(["revision", "version", "value", ""], history.map(old => [
       old.revision, old.version, el("code", old.text?.slice(0, 60) ?? size(old.length)),
       action("Edit", old.text != null && current.text != null, () => restore(old))])));

@@ -1,7 +1,9 @@
 // Lists, counts and deletes the keys of a folder, in all clusters, and shows the folder that is open.
 
 import { encodeKey, get, keyOfItem, keyText, request } from "./api.js";
-import { button, confirm, count, el, show } from "./dom.js";
+import { confirmUndo } from "./changes.js";
+import { getFromAll } from "./clusters.js";
+import { button, confirm, count, el, show, size, sum } from "./dom.js";
 import { isSharded, live } from "./live.js";
 import { endsAfter, followCaller, isKey, isPrefix, mayReadAll, readableParts } from "./rights.js";
 
@@ -9,7 +11,7 @@ const [SCATTER_KEYS, SCATTER_ROUNDS_MAX, COUNT_MS, PAGE_PARTS] = [500, 20, 5000,
 
 export const element = el("section.card.folder", { hidden: true });
 
-/** The open folder: its `prefix`, its `keyCount`, when that was read, and a `message`. */
+/** The open folder: its `prefix`, its `keyCount` and `bytes`, when those were read, and a `message`. */
 let current = null;
 
 const rangeOf = prefix => `prefix=${encodeKey(prefix)}${isSharded() ? "&scatter" : ""}`;
@@ -91,8 +93,10 @@ export async function update() {
 
 async function recount(folder) {
   folder.countedAt = Infinity;
-  const page = get(`kv?count&${live.status.leader ? "" : "stale&"}${rangeOf(folder.prefix)}`);
-  folder.keyCount = (await page.finally(() => { folder.countedAt = Date.now(); })).count;
+  const stale = live.status.leader ? "" : "&stale";
+  const pages = await getFromAll(() => `usage?limit=1&prefix=${encodeKey(folder.prefix)}${stale}`)
+    .finally(() => { folder.countedAt = Date.now(); });
+  [folder.keyCount, folder.bytes] = ["keys", "bytes"].map(field => sum(pages.map(it => it[field])));
   if (folder.message?.[0] === "bad") folder.message = null;
 }
 
@@ -101,10 +105,13 @@ async function confirmDelete(folder) {
   draw();
   if (folder.message?.[0] === "bad") return;
   const text = `All keys that begin with ${keyText(folder.prefix)} will be deleted, also those in `
-    + `its subfolders. That is ${count(folder.keyCount, "key")} now, and cannot be undone.`;
+    + `its subfolders. That is ${count(folder.keyCount, "key")} now. It can be undone while the history has them.`;
   confirm("Delete the folder", text, async () => {
-    const { deleted } = await (await request("DELETE", `kv?${rangeOf(folder.prefix)}`)).json();
-    Object.assign(folder, { countedAt: 0, message: ["good", `Deleted ${count(deleted, "key")}.`] });
+    const response = await request("DELETE", `kv?${rangeOf(folder.prefix)}`);
+    const { deleted, revision, position = `${revision}` } = await response.json();
+    const steps = position.split(",").map(it => (it.includes("=") ? it.split("=") : [null, it]));
+    const message = ["good", `Deleted ${count(deleted, "key")}.`];
+    Object.assign(folder, { countedAt: 0, message, steps: deleted && steps });
     update();
   });
 }
@@ -112,13 +119,14 @@ async function confirmDelete(folder) {
 function draw() {
   const folder = current;
   if (!folder) return;
-  const { prefix, keyCount, message } = folder;
+  const { prefix, keyCount, bytes, message, steps } = folder;
   if (!mayReadAll(prefix)) {
     return show(element, el("h2", keyText(prefix)),
       el("p", "You may not read all of this folder, so it cannot be counted or deleted here."));
   }
   show(element, el("h2", keyText(prefix)),
-    el("p", keyCount == null ? "Counting\u2026" : `This folder has ${count(keyCount, "key")}.`),
-    el("div.bar", button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount })),
+    el("p", keyCount == null ? "Counting\u2026" : `This folder has ${count(keyCount, "key")}, with ${size(bytes)}.`),
+    el("div.bar", button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount }),
+      !!steps && button("Undo the delete", () => confirmUndo(steps))),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1])));
 }

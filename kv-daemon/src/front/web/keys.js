@@ -2,12 +2,14 @@
 // changes. So the cost does not grow with the number of keys or writes.
 
 import { keyOfText, keyText, parseUrl, urlOf } from "./api.js";
+import * as changes from "./changes.js";
 import { button, confirm, el, field, show } from "./dom.js";
 import * as editor from "./editor.js";
 import * as folders from "./folders.js";
 import * as leases from "./leases.js";
 import { isSharded, live, storeVersion } from "./live.js";
 import { caller, endsAfter, followCaller, mayReadAll, rangeText } from "./rights.js";
+import * as space from "./space.js";
 
 const [ROW_HEIGHT, PAGE_ITEMS, REFRESH_MS, HIGHLIGHT_MS] = [28, 2000, 900, 3000];
 
@@ -22,7 +24,7 @@ export const element = el("div.columns",
   el("section.card",
     el("div.bar", prefix, el("label.dim", "split at ", separator), button("New key", create)),
     note, tree),
-  el("div.detail", folders.element, editor.element, leases.element));
+  el("div.detail", folders.element, editor.element, changes.element, space.element, leases.element));
 
 /**
  * A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. A `range` that
@@ -54,7 +56,7 @@ export async function update() {
     [readRevision, readAt] = [revision, Date.now()];
     refresh();
   }
-  for (const part of [editor, folders, leases]) part.update();
+  for (const part of [editor, folders, changes, space, leases]) part.update();
   draw();
 }
 
@@ -65,6 +67,8 @@ function select(kind, key) {
     if (location.hash !== shownHash) history.pushState(null, "", shownHash);
     folders.open(kind === "folder" && key);
     editor.element.hidden = kind === "folder";
+    changes.follow(kind, key);
+    if (kind === "folder") space.follow(key, keyOfText(separator.value));
   };
   if (kind === "folder") showIt();
   else editor.open(key, showIt);

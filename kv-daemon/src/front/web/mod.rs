@@ -27,7 +27,9 @@ pub const PAGE: File = embed!("index.html");
 pub static FILES: &[File] = &[
     embed!("access.js"),
     embed!("api.js"),
+    embed!("changes.js"),
     embed!("cluster.js"),
+    embed!("clusters.js"),
     embed!("dom.js"),
     embed!("drawing.css"),
     embed!("drawing.js"),
@@ -44,6 +46,7 @@ pub static FILES: &[File] = &[
     embed!("rates.js"),
     embed!("rights.js"),
     embed!("shards.js"),
+    embed!("space.js"),
 ];
 
 impl File {
@@ -62,9 +65,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_together_have_less_than_105_kb() {
+    fn all_files_together_have_less_than_120_kb() {
         let bytes: usize = FILES.iter().chain([&PAGE]).map(|file| file.text.len()).sum();
-        assert!(bytes < 105_000, "{bytes} bytes");
+        assert!(bytes < 120_000, "{bytes} bytes");
     }
 
     /// Not every browser enforces Trusted Types, so the scripts must avoid these functions anyway.

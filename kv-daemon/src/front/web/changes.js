@@ -1,0 +1,101 @@
+// The recent revisions of the open key or folder, or of all keys. Each can be taken back.
+
+import { encodeKey, keyOfItem, keyText, request, urlOf } from "./api.js";
+import { getFromAll, inCluster } from "./clusters.js";
+import { button, confirm, count, el, inform, show, size, table } from "./dom.js";
+import { storeVersion } from "./live.js";
+import { mayReadAll } from "./rights.js";
+
+const [PAGE_REVISIONS, REFRESH_MS, NAMED_KEYS_MAX] = [10, 2000, 200];
+const REASONS = { "changed-since": "changed since", "lease-ended": "its lease has ended",
+  denied: "not yours to write" };
+
+const content = el("div");
+export const element = el("details.card.changes", { ontoggle: update },
+  el("summary", el("h2", "Recent changes")), content);
+
+/** `query` selects the keys. `before` has the revision at which each cluster's page ends, once paged. */
+let scope = { query: "", name: "all keys" };
+
+/** Follows a `key`, a `folder`, or without either all keys that the caller may read. */
+export function follow(kind, key) {
+  const isKey = kind === "key";
+  scope = isKey || (kind && mayReadAll(key))
+    ? { query: `&${isKey ? "key" : "prefix"}=${encodeKey(key)}`, name: keyText(key) }
+    : { query: "", name: "all keys" };
+  update();
+}
+
+export async function update() {
+  const shown = scope;
+  if (!element.open) return;
+  draw();
+  if (shown.version === storeVersion() || Date.now() < shown.nextRead) return;
+  Object.assign(shown, { version: storeVersion(), nextRead: Infinity, problem: null });
+  const before = name => (shown.before ? `&before=${shown.before.get(name) ?? 0}` : "");
+  shown.pages = await getFromAll(name => `history?limit=${PAGE_REVISIONS}${shown.query}${before(name)}`)
+    .catch(problem => void Object.assign(shown, { problem, version: null }));
+  shown.nextRead = Date.now() + REFRESH_MS;
+  draw();
+}
+
+function turnTo(before) {
+  scope = { query: scope.query, name: scope.name, before };
+  update();
+}
+
+function draw() {
+  const { name, query, pages, problem, before } = scope;
+  const rows = (pages ?? []).flatMap(({ cluster, items }) => items.map(item => {
+    const key = keyOfItem(item);
+    const isOne = item.created + item.replaced + item.deleted === 1;
+    const what = ["created", "replaced", "deleted"].filter(verb => item[verb])
+      .map(verb => (isOne ? verb : `${verb} ${count(item[verb], "key")}`)).join(", ");
+    return [cluster ? `${cluster}=${item.revision}` : item.revision,
+      [`${what} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
+        item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes))],
+      button("Undo", () => confirmUndo([[cluster, item.revision]], query))];
+  }));
+  const older = new Map(pages?.filter(it => it.next).map(it => [it.cluster ?? null, it.next]));
+  show(content,
+    el("div.bar", el("span.grow.dim", `Of ${name}.`), query && button("All keys", () => follow()),
+      before && button("Newest", () => turnTo()), 0 < older.size && button("Older", () => turnTo(older))),
+    problem ? el("p.warn", problem.message) : rows.length ? table(["revision", "change", ""], rows)
+      : el("p.dim", !pages ? "Loading\u2026" : older.size ? "None so far." : "The history has none."));
+}
+
+/** Shows what taking back these pairs of a cluster and a revision would do, and then does it. */
+export async function confirmUndo(revisions, query = "") {
+  async function undo(more) {
+    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [] };
+    for (const [cluster, revision] of revisions) {
+      const path = `undo?rev=${revision}${query}${inCluster(cluster)}${more}`;
+      const report = await (await request("POST", path)).json();
+      for (const [field, sum] of Object.entries(total)) {
+        total[field] = sum.concat?.(report[field]) ?? sum + report[field];
+      }
+    }
+    return total;
+  }
+  const plan = await undo("&dry_run").catch(problem => inform("Undo", el("p.bad", problem.message)));
+  if (!plan) return;
+  if (!plan.restored && !plan.removed) return inform("Nothing to undo", remarks(plan));
+  const keys = it => `${count(it.restored, "key")}${it.removed ? `, and removes ${count(it.removed, "key")}` : ""}`;
+  const named = revisions.map(pair => pair.filter(Boolean).join("=")).join(",");
+  confirm("Undo", `This takes back revision ${named}. It restores ${keys(plan)}.`, async () => {
+    const done = await undo("");
+    inform("Undone", el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done));
+  }, remarks(plan));
+}
+
+function remarks({ items, unchanged, hidden, may_lack_ttl }) {
+  const left = items.filter(it => it.action in REASONS);
+  return el("div",
+    0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),
+    0 < may_lack_ttl && el("p.warn", "A key that had a time to live of its own comes back permanent."),
+    0 < left.length + hidden && el("p.warn", `Left alone: ${count(left.length + hidden, "key")}.`,
+      0 < hidden && ` You may not read ${hidden}.`,
+      NAMED_KEYS_MAX < left.length && ` These are the first ${NAMED_KEYS_MAX}; kv undo names all.`),
+    el("div.left", left.slice(0, NAMED_KEYS_MAX).map(it =>
+      el("div", el("code", keyText(keyOfItem(it))), `: ${REASONS[it.action]}`))));
+}
