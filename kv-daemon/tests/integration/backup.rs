@@ -157,7 +157,10 @@ fn keys_are_exported_imported_and_mirrored() {
     let file = dir.path().join("lines").display().to_string();
     fs::write(&file, b"app/color\tgreen\nother\t1\t2\n").unwrap();
     let replace_output = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
-    assert!(replace_output.stderr.ends_with("wrote 2 keys\ndeleted 1 key\n"), "{replace_output:?}");
+    assert!(
+        replace_output.stderr.contains("wrote 2 keys\ndeleted 1 key\nto take it back"),
+        "{replace_output:?}"
+    );
     // `--replace` refuses likely mistakes: piped input, an empty prefix, or a prefix that no
     // imported key has.
     for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 1)] {

@@ -92,7 +92,7 @@ fn delete_by_prefix_works_beyond_the_limit_of_one_request() {
     let refused = node.server.request("DELETE", "/kv?prefix=old/", &[], b"").json();
     assert_eq!(refused["type"], "urn:kv:too-many-keys");
     let deleted = node.kv(&["delete", "old/", "--prefix", "--format", "json"]).json();
-    assert_eq!(deleted, json!({"deleted": 110_000, "revision": 15}));
+    assert_eq!(deleted, json!({"deleted": 110_000, "revision": 15, "undo": "14,15"}));
     assert_eq!(node.kv(&["list", "--keys"]).text(), "kept\n");
 }
 

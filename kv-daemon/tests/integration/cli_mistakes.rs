@@ -4,13 +4,9 @@ use std::fs;
 
 use crate::support::daemon::Setup;
 use crate::support::etcd::Etcd;
-use crate::support::kv::{KvOutput, kv, new_token};
+use crate::support::kv::{KvOutput, kv, kv_at as run, kv_ok, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
-
-fn run(port: u16, line: &str) -> KvOutput {
-    kv(&Vec::from_iter(format!("-p {port} {line}").split(' ')))
-}
 
 #[track_caller]
 fn assert_refused(output: &KvOutput, advice: &str) {
@@ -50,6 +46,7 @@ fn a_file_of_another_kind_is_named() {
         ("settings", b"color: blue\n", "YAML"),
         ("app.conf", b"[server]\nport = 80\n", "TOML or INI"),
         ("keys", b"<?xml version=\"1.0\"?>\n<a/>\n", "XML"),
+        ("a.properties", b"<?xml version=\"1.0\"?>\n<properties/>\n", "XML"),
         ("packed", zstd, "unzstd"),
     ] {
         fs::write(path(name), contents).unwrap();
@@ -90,4 +87,94 @@ fn a_mirror_from_etcd_names_the_command_that_works() {
         &run(etcd.port, &format!("mirror 127.0.0.1:{}", node.port())),
         "etcdctl make-mirror",
     );
+}
+
+#[test]
+fn a_part_of_a_list_does_not_pass_for_the_whole() {
+    let node = OneNode::start("");
+    let port = node.port();
+    let lease = kv_ok(port, "lease grant 1h", "").text().trim().to_owned();
+    let lines = String::from_iter((0..1500).map(|number| format!("k{number:04}\t{number}\n")));
+    kv_ok(port, "import -", &lines);
+    let listed = kv_ok(port, "-q list", "");
+    assert_eq!(listed.text().lines().count(), 1000);
+    assert!(listed.stderr.contains("only the first 1000 keys"), "{listed:?}");
+    assert_eq!(kv_ok(port, "-q list --limit 3", "").stderr, "");
+
+    kv_ok(port, &format!("import - --lease {lease}"), &lines);
+    assert!(kv_ok(port, &format!("-q lease show {lease}"), "").stderr.contains("1000 of its 1500"));
+    assert!(kv_ok(port, "-q export", "").stderr.contains("1500 keys had a lease"));
+}
+
+#[test]
+fn a_list_of_keys_has_the_sizes_of_their_values() {
+    let node = OneNode::start("");
+    let sizes = [0, 4, 5000, 9 << 20, 1];
+    for (number, size) in sizes.into_iter().enumerate() {
+        node.put(&format!("/kv/{number}"), &vec![0xff; size]);
+    }
+    for flags in ["--format json", "--format json --protocol grpc"] {
+        let listed = kv_ok(node.port(), &format!("list --keys {flags}"), "").json();
+        let items = listed["items"].as_array().unwrap();
+        assert_eq!(
+            Vec::from_iter(items.iter().map(|it| it["bytes"].as_u64().unwrap() as usize)),
+            sizes
+        );
+        assert!(items.iter().all(|it| it["version"] == 1 && it.get("value_b64").is_none()));
+    }
+}
+
+#[test]
+fn a_properties_file_is_read_by_its_own_rules() {
+    let (node, sandbox) = (OneNode::start(""), Sandbox::new());
+    let text = "mail.subject=Order #1 shipped\ndb.url=jdbc\\:h2\\:mem\ncity = Z\\u00fcrich\n";
+    let path = sandbox.path("application.properties");
+    fs::write(&path, text).unwrap();
+    kv_ok(node.port(), &format!("import {}", path.display()), "");
+    let expected = "city\tZürich\ndb.url\tjdbc:h2:mem\nmail.subject\tOrder #1 shipped\n";
+    assert_eq!(kv_ok(node.port(), "list", "").text(), expected);
+    // A pipe has no name to tell.
+    assert!(kv_ok(node.port(), "-q import - --dry-run", text).stderr.contains("--from properties"));
+}
+
+#[test]
+fn flags_and_patterns_of_other_tools_get_the_hint_that_fits() {
+    let node = OneNode::start("");
+    for (line, hint) in [
+        ("get app/ --prefix", "use kv list PREFIX"),
+        ("list app/ --prefix", "without this flag"),
+        ("get a --json", "use --format json"),
+        ("get a --rev=7", "use --at REV"),
+        ("get a --rev 7", "use --at 7"),
+        ("delete -r app/", "use kv delete PREFIX --prefix"),
+        (
+            "delete app/*",
+            "no wildcard, so for all keys with a prefix, use kv delete PREFIX --prefix",
+        ),
+        ("delete app/* --prefix", "no wildcard"),
+        ("get app/", "use kv list PREFIX"),
+        ("list app/*", "no wildcard"),
+    ] {
+        let output = run(node.port(), line);
+        assert!(output.stderr.contains(hint), "{line}: {}", output.stderr);
+    }
+}
+
+#[test]
+fn the_help_has_headings_and_a_command_s_own_options_first() {
+    let position =
+        |help: &str, text: &str| help.find(text).unwrap_or_else(|| panic!("{text}: {help}"));
+    let assert_order = |help: KvOutput, texts: &[&str], hidden: &str| {
+        assert!(texts.iter().map(|it| position(help.text(), it)).is_sorted(), "{}", help.text());
+        assert!(!help.text().contains(hidden), "{}", help.text());
+    };
+    assert_order(
+        kv(&["--help"]),
+        &["\nKeys:\n  put ", "\nClusters:\n", "--server"],
+        "join-cluster",
+    );
+    let put = ["--file", "--if-rev", "--keep-ttl", "Options of every command:", "--server"];
+    assert_order(kv(&["put", "--help"]), &put, "Possible values:");
+    let server = ["\nThis node:\n", "--data-dir <", "\nSecurity:\n", "\nTuning:\n"];
+    assert_order(kv(&["serve", "-h"]), &server, "--bind-address");
 }

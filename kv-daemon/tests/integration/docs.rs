@@ -141,8 +141,12 @@ fn the_table_of_flags_agrees_with_the_program() {
 
     let help = daemon_output("--help");
     let (_, options) = help.split_once("\nOptions:\n").unwrap();
+    // The help leaves out the spellings for old scripts.
+    for hidden in ["--http-port", "--bind-address", "--bootstrap"] {
+        assert!(documented.remove(hidden).is_some(), "{hidden}");
+    }
     let (mut flag, mut default) = ("", String::new());
-    for line in options.lines().filter(|line| !line.trim().is_empty()) {
+    for line in options.lines().filter(|line| line.starts_with(' ') && !line.trim().is_empty()) {
         // The text about a flag is indented further than the flag.
         if !line.starts_with("        ") {
             flag = line.split_whitespace().find(|word| word.starts_with("--")).unwrap();

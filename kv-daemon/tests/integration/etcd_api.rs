@@ -224,8 +224,11 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
     ] {
         let [http_output, grpc_output] =
             [(http_node.port(), "http"), (grpc_port, "grpc")].map(|(port, protocol)| {
-                let line =
-                    format!("-p {port} --protocol {protocol} --format json --timeout 1m {line}");
+                // Only HTTP tells the sizes of values without sending them.
+                let format = if line.contains("--keys") { "table" } else { "json" };
+                let line = format!(
+                    "-p {port} --protocol {protocol} --format {format} --timeout 1m {line}"
+                );
                 let output = kv(&line.split(' ').collect::<Vec<_>>());
                 (output.code, output.text().to_owned(), output.stderr)
             });

@@ -24,6 +24,8 @@ mod cli_bench;
 mod cli_cluster;
 mod cli_commands;
 mod cli_dev;
+mod cli_expiry;
+mod cli_history;
 mod cli_mistakes;
 mod cli_moves;
 mod cli_tools;

@@ -36,6 +36,9 @@ const ROUTES: &[(Allowed, &[&str])] = &[
             "GET,DELETE /kv?prefix={key}",
             "GET /watch?key={key}",
             "POST /txn",
+            "GET /history?key={key}",
+            "POST /undo?rev=1&key={key}",
+            "GET /usage?prefix={key}",
         ],
     ),
     (

@@ -41,6 +41,20 @@ pub fn kv(args: &[&str]) -> KvOutput {
     kv_output(kv_command(args).output().expect("kv starts"))
 }
 
+/// Runs `kv` at the node with this port. `line` has its arguments, separated by spaces.
+pub fn kv_at(port: u16, line: &str) -> KvOutput {
+    kv(&Vec::from_iter(format!("-p {port} {line}").split(' ')))
+}
+
+/// Like [`kv_at`] with this standard input, for a command that must succeed.
+#[track_caller]
+pub fn kv_ok(port: u16, line: &str, stdin: &str) -> KvOutput {
+    let line = format!("-p {port} {line}");
+    let output = kv_with_stdin(&Vec::from_iter(line.split(' ')), stdin.as_bytes());
+    assert_eq!(output.code, Some(0), "{line}: {}", output.stderr);
+    output
+}
+
 /// Starts `kv`, which runs while the test goes on.
 pub fn spawn_kv(args: &[&str]) -> Process {
     Process::start("kv", &mut kv_command(args))
