@@ -6,7 +6,6 @@
 pub mod access;
 mod cluster_id;
 pub mod etcd;
-mod etcd_version;
 pub mod http;
 mod large_values;
 pub mod shared;

@@ -4,6 +4,7 @@ mod damage;
 mod disk;
 pub mod etcd_calls;
 mod etcd_families;
+pub mod etcd_version;
 pub mod leader_status;
 pub mod metrics;
 pub mod problems;

@@ -66,7 +66,7 @@ fn a_deleted_prefix_is_found_read_and_brought_back_without_what_has_changed_sinc
     run(port, "undo 6");
     assert_eq!(kv_at(port, "get app/b").code, Some(4));
     run(port, "put app/a 1 --ttl 1h");
-    run(port, "undo 11");
+    run(port, "undo 12");
     assert!(!run(port, "get app/a --meta").contains("ttl_ms"));
     for (line, why) in
         [("undo 99", "not reached"), ("undo 1", "no key"), ("undo a=5", "one cluster")]

@@ -142,7 +142,10 @@ fn a_team_gets_its_keys_and_locks_and_loses_them_again() {
     }
     root.run("user delete pay-api");
     root.run("auth disable");
-    assert_eq!(nobody.run("role list"), format!("all\t-\t-\n{grants}"));
+    assert_eq!(
+        nobody.run("role list"),
+        format!("all\t-\t-\n{grants}root\tread and write\tall keys\n")
+    );
 }
 
 #[test]

@@ -15,8 +15,8 @@ use super::errors::{status_from_admin, status_from_failure};
 use super::relay::ask_leader;
 use crate::admin::backup::take_snapshot;
 use crate::front::access::Role;
-use crate::front::etcd_version::EtcdVersion;
 use crate::node::value_reader::ValueReader;
+use crate::observe::etcd_version::EtcdVersion;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{

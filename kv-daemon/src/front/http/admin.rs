@@ -5,9 +5,9 @@ use tokio::time::timeout_at;
 use warp::http::StatusCode;
 
 use crate::admin::backup::take_snapshot;
-use crate::front::etcd_version::EtcdVersion;
 use crate::front::http::reply::{self, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
+use crate::observe::etcd_version::EtcdVersion;
 use crate::observe::problems::Code;
 use crate::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
