@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::classify::RequestKind;
 use crate::error::{Error, Problem};
 use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
-use crate::json::keys::DeletedKeys;
+use crate::json::keys::{DeletedKeys, DeletedRange};
 use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{HttpRequest, HttpResponse};
@@ -282,7 +282,7 @@ impl Client {
         if is_sharded {
             push_param(&mut request.path_and_query, "scatter", b"true");
         }
-        let DeletedKeys { deleted, revision, cluster, position, .. } =
+        let DeletedRange { keys: DeletedKeys { deleted, revision, cluster, .. }, position } =
             parse_json(&self.request(None, RequestKind::Write, request).await?)?;
         match position {
             Some(text) => steps.extend(parse_position(&text).unwrap_or_default()),

@@ -10,7 +10,7 @@ use super::{Body, Operation, SchemaFn, body, json, optional};
 use crate::json::ReceivedPage;
 use crate::json::blocking_leases::BlockingLeases;
 use crate::json::history::{HistoryPage, UndoReport, UsagePage};
-use crate::json::keys::{DeletedKeys, WrittenKey};
+use crate::json::keys::{DeletedKeys, DeletedRange, WrittenKey};
 use crate::json::lease::*;
 use crate::json::map_changes::*;
 use crate::json::map_reports::*;
@@ -64,7 +64,7 @@ pub const LIST_KEYS: Operation = Operation::new("GET", "list_keys", "List keys i
 pub const DELETE_KEYS: Operation =
     Operation::new("DELETE", "delete_keys", "Delete a range of keys")
         .with(&[RANGE, RANGE_DELETE, IDEMPOTENCY, ROUTING])
-        .returns(&[(200, json::<DeletedKeys>())]);
+        .returns(&[(200, json::<DeletedRange>())]);
 
 pub const RUN_TRANSACTION: Operation =
     Operation::new("POST", "run_transaction", "Read and write several keys atomically")
@@ -388,4 +388,4 @@ pub const GET_METRICS: Operation =
 
 pub const GET_VERSION: Operation =
     Operation::new("GET", "get_version", "Show the version of the program")
-        .returns(&[(200, json::<Version>())]);
+        .returns(&[(200, json::<VersionReport>())]);

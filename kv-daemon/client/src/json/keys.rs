@@ -50,9 +50,24 @@ pub struct DeletedKeys {
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
     pub previous: Option<Value>,
     pub revision: u64,
+}
+
+/// The answer to a delete of a range.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DeletedRange {
+    #[serde(flatten)]
+    pub keys: DeletedKeys,
     /// With `scatter`: the revision of each cluster that has deleted keys, such as `a=12,b=7`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
+}
+
+impl DeletedRange {
+    pub fn new(keys: DeletedKeys, position: Option<String>) -> DeletedRange {
+        DeletedRange { keys, position }
+    }
 }
 
 /// Like [`PageJson`](super::PageJson), but an item may be a folder, which has only a key.

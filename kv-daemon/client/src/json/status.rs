@@ -198,6 +198,24 @@ pub struct Leader {
 
 /// The body of `/version`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Version"))]
+#[non_exhaustive]
+pub struct VersionReport {
+    #[serde(flatten)]
+    pub version: Version,
+    /// As in etcd from 3.6 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage: Option<String>,
+}
+
+impl VersionReport {
+    pub fn new(version: Version, storage: Option<String>) -> VersionReport {
+        VersionReport { version, storage }
+    }
+}
+
+/// The fields of `/version` that every server has.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct Version {
@@ -206,9 +224,6 @@ pub struct Version {
     pub etcdcluster: String,
     pub etcdserver: String,
     pub name: String,
-    /// As in etcd from 3.6 on.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub storage: Option<String>,
     pub version: String,
 }
 

@@ -11,7 +11,7 @@ use crate::observe::etcd_version::EtcdVersion;
 use crate::observe::problems::Code;
 use crate::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
-use kv_client::json::status::{Leader, Version};
+use kv_client::json::status::{Leader, Version, VersionReport};
 use kv_service::admin::members::node_id_hex;
 use kv_service::request::{Failure, Reason};
 
@@ -148,7 +148,7 @@ pub async fn version(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         build: crate::version::build().to_owned(),
         etcdserver: etcd.server.to_owned(),
         etcdcluster: etcd.cluster.to_owned(),
-        storage: etcd.storage.map(str::to_owned),
     };
+    let version = VersionReport::new(version, etcd.storage.map(str::to_owned));
     Ok(reply::json(StatusCode::OK, &version, context.pretty))
 }

@@ -28,7 +28,7 @@ use kv_client::Revision;
 use kv_client::headers::{CLUSTER, REVISION};
 use kv_client::internal::{format_position, parse_position};
 use kv_client::json::ValueEncoding;
-use kv_client::json::keys::{DeletedKeys, FolderPageJson};
+use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor};
 use kv_service::internal::deleted_count_and_revision;
@@ -276,10 +276,11 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         deleted_count_and_revision(&answer).ok_or_else(internal_error)?
     };
     let position = (!position.is_empty()).then(|| format_position(&position));
-    let mut body = DeletedKeys { deleted, revision, position, ..DeletedKeys::default() };
+    let mut body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
     if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
         body.cluster = Some(ownership.cluster().clone());
     }
+    let body = DeletedRange::new(body, position);
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
     Ok(response)
