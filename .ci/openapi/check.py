@@ -28,6 +28,8 @@ GENERATED_BODIES = {
     "limit_moves",
 }
 STREAMS = {"watch", "stream_events"}
+# After these, generated requests would get no further than the check of their token.
+LOCKING = {"enable_auth"}
 
 # The fields for programs of the release ac9c422, which the document leaves out.
 OLD_FIELDS = (
@@ -66,7 +68,7 @@ def operations(document):
 def is_generated(operation):
     if "requestBody" in operation:
         return operation["operationId"] in GENERATED_BODIES
-    return operation["operationId"] not in STREAMS
+    return operation["operationId"] not in STREAMS | LOCKING
 
 
 def forbid_unlisted_fields(document):
@@ -88,7 +90,7 @@ def check_client(url):
     )
 
 
-def check_examples(document, url, other_url, joining_url):
+def check_examples(document, url, other_url, joining_url, rights_url):
     """What must not be generated, and the answers that generated requests hardly reach."""
     schema = schemathesis.openapi.from_dict(document)
     unchecked = {it["operationId"] for _, _, it in operations(document) if not is_generated(it)}
@@ -128,6 +130,19 @@ def check_examples(document, url, other_url, joining_url):
     )
     call("get_digest", query=call("request_digests").json())
     call("resume_writes", path=call("pause_writes").json())
+
+    call("get_history", query={"key": "a"})
+    call("undo_revision", query={"rev": "2", "dry_run": "true"})
+
+    grant, name = {"keys": {"prefix": "pay/"}, "read": True}, {"name": "pay"}
+    call("add_role", server=rights_url, body=name | {"grants": [grant]})
+    call("update_role", 200, name, rights_url, body={"grant": [grant | {"write": True}]})
+    call("add_user", server=rights_url, body=name | {"password": "secret"})
+    call("update_user", 200, name, rights_url, body={"grant": ["pay"]})
+    call("add_token", server=rights_url, body={"user": "pay", "ttl": "1h"})
+    for operation in ["get_role", "get_user"]:
+        call(operation, 200, name, rights_url)
+    call("enable_auth", server=rights_url)
 
     address = url.removeprefix("http://")
     call("add_member", body={"address": address})
@@ -171,12 +186,13 @@ def main(program):
         node(program, "a") as url,
         node(program, "b") as other_url,
         node(program, "c") as joining_url,
+        node(program, "d") as rights_url,
     ):
         check_client(url)
         document = requests.get(f"{url}/openapi.json", timeout=60).json()
         schemathesis.openapi.from_dict(document).validate()
         forbid_unlisted_fields(document)
-        check_examples(document, url, other_url, joining_url)
+        check_examples(document, url, other_url, joining_url, rights_url)
         check_generated_requests(document, url)
 
 
