@@ -2,6 +2,9 @@
 //! nodes is permanently lost. This file runs the steps in order and prints the messages. The server
 //! implements the steps ([`StoppedCluster`]), because only the server knows the file formats.
 
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
@@ -9,7 +12,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::args::RecoverArgs;
+use crate::backup::files::dir_of;
 use crate::exit::CliError;
+use crate::interrupt;
 use crate::output::{self, Table};
 use crate::session::Session;
 
@@ -102,9 +107,9 @@ pub async fn run(
 
     let new_dir = match args.to {
         Some(to) => to,
-        None => default_new_dir(&newest.path)?,
+        None => sibling(&newest.path, ".recovered")?,
     };
-    let (source_dir, target_dir) = (newest.path.display(), new_dir.display());
+    let (source_dir, mut target_dir) = (newest.path.display(), new_dir.display());
     if !args.yes {
         session.print_note(format!(
             "\nNothing was changed. With --yes, this command copies all {} keys of {source_dir} to the new \
@@ -117,7 +122,15 @@ pub async fn run(
         ));
         return Ok(());
     }
-    let commands = cluster.create_cluster(&new_dir).map_err(CliError::other)?;
+    let mut commands = cluster.create_cluster(&new_dir).map_err(CliError::other)?;
+    if args.in_place {
+        let old_dir = sibling(&newest.path, &format!(".old-{}", newest.cluster))?;
+        replace(&newest.path, &old_dir, &new_dir)?;
+        session.print_note(format!("\nThe old directory is now {}.", old_dir.display()));
+        let place = source_dir.to_string();
+        commands.first = commands.first.replacen(&target_dir.to_string(), &place, 1);
+        target_dir = source_dir;
+    }
     session.print_note(format!(
         "\n{target_dir} is ready. Start it with this node's usual flags, except --peers:\n    {}",
         commands.first
@@ -171,13 +184,37 @@ fn explain_choice(directories: &[DirectorySummary], newest: &DirectorySummary) -
     }
 }
 
-/// The default for the new directory: `data/node1.recovered` for `data/node1`.
-fn default_new_dir(dir: &Path) -> Result<PathBuf, CliError> {
+/// For example, `data/node1.recovered` for `data/node1`.
+fn sibling(dir: &Path, suffix: &str) -> Result<PathBuf, CliError> {
     let name =
         dir.file_name().ok_or_else(|| CliError::usage("name the new directory with --to"))?;
     let mut name = name.to_owned();
-    name.push(".recovered");
+    name.push(suffix);
     Ok(dir.with_file_name(name))
+}
+
+/// Renames `dir` to `old_dir`, and `new_dir` to `dir`.
+fn replace(dir: &Path, old_dir: &Path, new_dir: &Path) -> Result<(), CliError> {
+    let _postponed = interrupt::postpone();
+    // A link or a volume inside would stay with the old name, and the node would leave its disk.
+    let device = |path: &Path| path.symlink_metadata().map(|it| (it.is_dir(), it.dev())).ok();
+    let parts = ["wal", "snap", "values"].map(|name| dir.join(name));
+    let is_plain = parts
+        .iter()
+        .map(PathBuf::as_path)
+        .chain([dir])
+        .filter_map(device)
+        .all(|it| Some(it) == device(new_dir));
+    let result = match is_plain {
+        true => fs::rename(dir, old_dir).and_then(|()| fs::rename(new_dir, dir)),
+        false => Err(io::Error::other("it is, or has, a link or a volume of its own")),
+    };
+    result.and_then(|()| File::open(dir_of(dir))?.sync_all()).map_err(|why| {
+        let (dir, new_dir) = (dir.display(), new_dir.display());
+        CliError::other(format!(
+            "{new_dir} is ready, but put it in the place of {dir} yourself: {why}"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -186,11 +223,9 @@ mod tests {
 
     #[test]
     fn the_new_directory_is_beside_the_old_one() {
-        assert_eq!(
-            default_new_dir(Path::new("data/node1/")).unwrap(),
-            Path::new("data/node1.recovered")
-        );
-        assert_eq!(default_new_dir(Path::new("node1")).unwrap(), Path::new("node1.recovered"));
-        assert!(default_new_dir(Path::new("..")).is_err());
+        let new_dir = |dir| sibling(Path::new(dir), ".recovered");
+        assert_eq!(new_dir("data/node1/").unwrap(), Path::new("data/node1.recovered"));
+        assert_eq!(new_dir("node1").unwrap(), Path::new("node1.recovered"));
+        assert!(new_dir("..").is_err());
     }
 }

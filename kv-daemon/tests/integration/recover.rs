@@ -138,6 +138,35 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
 }
 
+/// An image has no `mv`.
+#[test]
+fn a_recovery_in_place_keeps_the_old_directory_beside_the_new_one() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.put(1, "/kv/a", b"1");
+    cluster.wait_synced(1);
+    cluster.kill_all();
+    let dir = cluster.node_setup_mut(1).data_dir.clone();
+    let (files_before, link) = (read_all(&dir), dir.with_file_name("link"));
+    std::os::unix::fs::symlink(&dir, &link).unwrap();
+    assert_refused(
+        &recover(&[&link], &["--yes", "--in-place"]),
+        &["link.recovered is ready", "a link"],
+    );
+
+    let recovery = recover(&[&dir], &["--yes", "--in-place"]);
+    assert!(recovery.stderr.contains(&format!("--data-dir {}\n", dir.display())), "{recovery:?}");
+    let old_dir =
+        recovery.stderr.lines().find_map(|it| it.strip_prefix("The old directory is now "));
+    assert_eq!(
+        read_all(Path::new(old_dir.unwrap().trim_end_matches('.'))).len(),
+        files_before.len()
+    );
+    cluster.node_setup_mut(1).peers.clear();
+    cluster.start_node(1);
+    cluster.daemon(1).wait_ready();
+    assert_eq!(cluster.get(1, "/kv/a"), b"1");
+}
+
 #[test]
 fn recovery_chooses_the_directory_with_the_newest_log() {
     let mut cluster = Cluster::start(3, &[]);

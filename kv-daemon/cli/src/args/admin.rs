@@ -306,6 +306,9 @@ pub struct RecoverArgs {
     /// The new directory [default: the most up-to-date DIR with `.recovered` appended]
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
+    /// Put the new directory in the place of the most up-to-date DIR, and keep that one beside it
+    #[arg(long, conflicts_with = "to")]
+    pub in_place: bool,
     /// Do not check that the old members at these addresses are stopped. Use this if an unrelated
     /// program now listens at such an address
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]

@@ -1,7 +1,7 @@
 //! `kv backup`: writes backups and checks them. `source` chooses a node of each cluster, `moment`
 //! begins their backups together, `files` stores and verifies them, and `periodic` repeats that.
 
-mod files;
+pub mod files;
 mod moment;
 mod periodic;
 mod source;
