@@ -11,7 +11,7 @@ use carp::Change;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, Setup};
-use crate::support::kv::{kv, kv_command};
+use crate::support::kv::{kv, kv_command, kv_ok};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -108,4 +108,16 @@ fn another_node_takes_over_from_one_that_falls_silent_in_the_middle() {
     let file = sandbox.path("all").display().to_string();
     let output = kv(&["--server", &servers, "--timeout", "5s", "backup", &file]);
     assert_eq!((output.code, key_count(&file)), (Some(0), 1), "{output:?}");
+}
+
+#[test]
+fn a_backup_removes_the_file_of_a_killed_one_but_not_that_of_a_running_one() {
+    let cluster = Cluster::start(1, &[]);
+    let paths =
+        [".kv-backup-killed", ".kv-backup-running", "new"].map(|it| cluster.sandbox.path(it));
+    paths[..2].iter().for_each(|path| fs::write(path, "a part").unwrap());
+    let running = fs::File::open(&paths[1]).unwrap();
+    running.lock().unwrap();
+    kv_ok(cluster.ports()[0], &format!("backup {}", paths[2].display()), "");
+    assert_eq!(paths.map(|it| it.exists()), [false, true, true]);
 }

@@ -2,10 +2,11 @@
 //! them. Files get their names only when all are complete, and only their owner can read them.
 
 use std::cell::Cell;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, BufRead, BufReader, Read, Write as _};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use kv_service::backup::set::check_slots;
@@ -20,7 +21,9 @@ use crate::interrupt;
 use crate::session::Session;
 
 /// How the name of an unfinished file begins.
-pub const UNFINISHED_PREFIX: &str = ".kv-backup-";
+const UNFINISHED_PREFIX: &str = ".kv-backup-";
+/// Where a lock cannot tell, an unfinished file that has not grown for this long is abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 const MANIFEST_FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
@@ -61,6 +64,7 @@ pub async fn download(
     begun: Vec<BegunBackup>,
     dir: &Path,
 ) -> Result<Vec<Download>, CliError> {
+    remove_abandoned(dir);
     let total_bytes = Cell::new(0);
     let receive = async |mut backup: BegunBackup| {
         let mut file = create_unfinished(dir)?;
@@ -196,8 +200,32 @@ fn open(path: &Path) -> Result<BufReader<File>, CliError> {
 fn create_unfinished(dir: &Path) -> Result<NamedTempFile, CliError> {
     let _postponed = interrupt::postpone();
     let file = NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, dir);
-    file.inspect(|it| interrupt::remove_if_interrupted(it.path()))
-        .map_err(|it| CliError::file(dir, it))
+    let file = file.map_err(|it| CliError::file(dir, it))?;
+    interrupt::remove_if_interrupted(file.path());
+    // Some file systems have no locks.
+    let _ = file.as_file().lock();
+    Ok(file)
+}
+
+/// Removes the unfinished files of processes that were killed. A writer locks its file before the first byte.
+fn remove_abandoned(dir: &Path) {
+    let is_abandoned = |path: &Path| {
+        // NFS locks only a file that is open for writing.
+        let file = File::options().write(true).open(path).ok()?;
+        let metadata = file.metadata().ok()?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => Some(false),
+            Ok(()) if 0 < metadata.len() => Some(true),
+            _ => Some(ABANDONED_AFTER < metadata.modified().ok()?.elapsed().ok()?),
+        }
+    };
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let is_unfinished = entry.file_name().to_string_lossy().starts_with(UNFINISHED_PREFIX)
+            && entry.file_type().is_ok_and(|it| it.is_file());
+        if is_unfinished && is_abandoned(&entry.path()) == Some(true) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 /// Renames a file and syncs its directory, so that the new name survives a power loss.

@@ -11,15 +11,12 @@ use std::time::Duration;
 
 use kv_service::backup::BackupInfo;
 
-use super::files::{self, Backup, Download, UNFINISHED_PREFIX};
+use super::files::{self, Backup, Download};
 use super::moment::BegunBackup;
 use super::source::{Source, Sources};
 use super::{download, print_summary};
 use crate::exit::CliError;
 use crate::session::Session;
-
-/// An unfinished file that has not grown for this long was left by a process that was killed.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 struct Archive<'a> {
     dir: &'a Path,
@@ -105,10 +102,7 @@ impl Archive<'_> {
         let mut found = Vec::new();
         for entry in fs::read_dir(self.dir).map_err(|it| CliError::file(self.dir, it))?.flatten() {
             let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-            let age = entry.metadata().ok().and_then(|it| it.modified().ok()?.elapsed().ok());
-            if name.starts_with(UNFINISHED_PREFIX) && Some(ABANDONED_AFTER) < age {
-                remove(&path)?;
-            } else if is_periodic_name(&name) && self.examined.insert(path.clone()) {
+            if is_periodic_name(&name) && self.examined.insert(path.clone()) {
                 match files::verify(&path) {
                     Ok(backup) => found.push((path, backup)),
                     Err(it) => CliError::other(format!("{}; it is left alone", it.message)).print(),
