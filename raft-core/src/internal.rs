@@ -43,6 +43,11 @@ pub const DATA_FILES: [&str; 6] =
 /// The folders of a data directory.
 pub const DATA_FOLDERS: [&str; 3] = [WAL_DIR, SNAPSHOT_DIR, PACK_DIR];
 
+/// Why the last lookup of `host:port` has failed, if it has.
+pub fn lookup_failure(address: &str) -> Option<String> {
+    crate::transport::names::last_failure(address)
+}
+
 /// Lets the passes of the node call its state machine, which must never block. That spares each
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {

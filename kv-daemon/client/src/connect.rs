@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use raft_core::internal::lookup_failure;
 use raft_core::transport::names::{Found, Lookup};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
@@ -81,7 +82,11 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
         last_error = Some(error);
     }
     match last_error {
-        Some(error) => Err(ConnectError { is_port_closed, message: error_text(&error) }),
+        Some(error) => {
+            let cause = lookup_failure(address).map(|why| why + "; at its former address: ");
+            let message = cause.unwrap_or_default() + &error_text(&error);
+            Err(ConnectError { is_port_closed, message })
+        }
         None => Err(lookup_error(address, "the host name has no address")),
     }
 }

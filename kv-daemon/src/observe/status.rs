@@ -183,7 +183,8 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
     }
     let has_majority =
         failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
-    let advice = match has_majority || old_peer_warning(raft).is_some() {
+    let has_proxy = peer_problems.iter().any(|it| it.contains("): a proxy "));
+    let advice = match has_majority || has_proxy || old_peer_warning(raft).is_some() {
         true => "",
         false => {
             "; a majority is needed: if the others have new addresses, name them with --peers; if too \

@@ -67,6 +67,8 @@ fn nodes_and_clients_work_with_a_slow_or_failing_name_server() {
     let leader = wait_leader(&dns, bytes);
     nodes[leader].kill();
     wait_until_serving(&dns, &[bytes[(leader + 1) % 3], bytes[(leader + 2) % 3]]);
+    let cause = format!("retrying: cannot look up {}", NAMES[leader]);
+    wait_until("the log has the cause", || nodes.iter().any(|it| it.stderr().contains(&cause)));
 }
 
 /// Regression: a node kept the name at which it had found a peer, although that was another's name.

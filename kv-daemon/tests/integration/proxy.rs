@@ -5,6 +5,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::is_installed;
+use crate::support::fake_server::{FakeServer, Reaction};
 use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv, kv_with_stdin, spawn_kv};
 use crate::support::process::{Exit, Process};
@@ -116,4 +117,22 @@ fn an_event_source_is_told_to_come_back_while_the_node_starts() {
         assert_eq!(cluster.call(0, &Request::get(target)).status, 503);
     }
     assert_eq!(as_browser("/watch?unknown").status, 400);
+}
+
+/// Istio's sidecar answers like the first. nginx leaves the headers out, so that the node answers like the second.
+#[test]
+fn a_node_names_a_proxy_that_does_not_pass_its_upgrade_on() {
+    for status in [403, 426] {
+        let mut cluster = Cluster::start(2, &[]);
+        cluster.kill(1);
+        let headers = vec!["server: envoy".to_owned()];
+        let _proxy = FakeServer::start_on(cluster.ports()[1], move |_, _| {
+            Reaction::Answer(status, headers.clone(), String::new())
+        });
+        wait_until("the node names the proxy", || {
+            let health = cluster.call(0, &Request::get("/health"));
+            ["a proxy (envoy)", "appProtocol: tcp"].iter().all(|it| health.text().contains(it))
+                && !health.text().contains("kv recover")
+        });
+    }
 }

@@ -38,6 +38,8 @@ struct Host {
     was_slow: bool,
     /// With the time at which it expires.
     answer: Option<(Found, Instant)>,
+    /// Why the last lookup has failed, even if an earlier answer is still used.
+    failure: Option<String>,
 }
 
 impl Lookup<'_> {
@@ -78,6 +80,12 @@ pub fn has_moved(address: &str, peer: SocketAddr) -> bool {
     // A connection to `0.0.0.0` reports another address.
     let differs = |it: &SocketAddr| it.ip() != peer.ip() && !it.ip().is_unspecified();
     matches!(known(address), Some(Ok(current)) if current.iter().all(differs))
+}
+
+/// Why the last lookup of `host:port` has failed. An address that is still in use may be out of date then.
+pub(crate) fn last_failure(address: &str) -> Option<String> {
+    let why = lock(&HOSTS).get(address.rsplit_once(':')?.0)?.failure.clone()?;
+    Some(format!("cannot look up {address}: {why}"))
 }
 
 /// For a caller that cannot wait any longer.
@@ -134,6 +142,7 @@ impl Host {
     fn finish(&mut self, now: Instant, found: Found) {
         self.was_slow = self.running_since.take().is_some_and(|since| since + QUICK < now);
         self.finished_at = Some(now);
+        self.failure = found.as_ref().err().cloned();
         if found.is_ok() {
             self.answer = Some((found, now + ADDRESS_AGE_MAX));
         } else if !matches!(self.answer, Some((Ok(_), expires_at)) if now < expires_at) {

@@ -32,7 +32,8 @@ pub(crate) const KV_ADDRESS: HeaderName = HeaderName::from_static("kv-address");
 pub(crate) const FRAMES_CONTENT_TYPE: HeaderValue =
     HeaderValue::from_static("application/x-bincode");
 pub(crate) const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
-const PROBLEM_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/problem+json");
+pub(super) const PROBLEM_CONTENT_TYPE: HeaderValue =
+    HeaderValue::from_static("application/problem+json");
 
 /// The value of the `Upgrade` header that switches a connection from HTTP to a stream of frames.
 pub(crate) const UPGRADE_PROTOCOL: HeaderValue = HeaderValue::from_static("kv-raft");

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join;
-use hyper::header::{CONNECTION, HOST, UPGRADE};
-use hyper::{Request, StatusCode};
+use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
+use hyper::{HeaderMap, Request, StatusCode};
+use kv_client::tls_errors::NEEDS_TLS;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
@@ -23,7 +24,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::discovery::fetch_hello;
 use crate::cluster::transport::config::PeersConfig;
-use crate::cluster::transport::headers::{KV_ADDRESS, UPGRADE_PROTOCOL, insert_peer_headers};
+use crate::cluster::transport::headers::{
+    KV_ADDRESS, PROBLEM_CONTENT_TYPE, UPGRADE_PROTOCOL, insert_peer_headers,
+};
 use crate::cluster::transport::http1::{
     OpenConnection, PeerError, Refusal, drive_connection, error_text, full_body, open_to_peer,
     read_refusal_reason,
@@ -158,6 +161,20 @@ async fn open_stream(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<S
     }
 }
 
+/// Explains an answer that shows an HTTP proxy: it refuses the upgrade, or leaves its headers out.
+fn proxy_refusal(status: StatusCode, headers: &HeaderMap) -> Option<String> {
+    let is_from_node = headers.get(CONTENT_TYPE) == Some(&PROBLEM_CONTENT_TYPE);
+    let is_refusal = matches!(status.as_u16(), 400 | 403 | 405 | 501) && !is_from_node;
+    (is_refusal || status == StatusCode::UPGRADE_REQUIRED).then(|| {
+        let name = headers.get(SERVER).and_then(|it| it.to_str().ok());
+        format!(
+            "a proxy{} does not pass `Upgrade: kv-raft` on ({status}): let it treat the port as plain TCP, \
+             in Kubernetes with `appProtocol: tcp`",
+            name.map_or(String::new(), |it| format!(" ({it:.40})"))
+        )
+    })
+}
+
 /// Asks the peer to accept the stream on this connection, and waits until it has.
 async fn upgrade(
     shared: &Shared,
@@ -185,6 +202,7 @@ async fn upgrade(
         response.and_then(|it| it.map_err(|it| error_text(&it))).map_err(PeerError::Failed)?;
     let status = response.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
+        let proxy_refusal = proxy_refusal(status, response.headers());
         let detail =
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
         // Release ac9c422 has no such path, and says so before it looks at the protocol version.
@@ -194,7 +212,11 @@ async fn upgrade(
         {
             return Err(PeerError::Refused(Refusal::OldRelease));
         }
-        return Err(PeerError::from_response(status, detail.unwrap_or_default()));
+        let detail = detail.unwrap_or_default();
+        return Err(match proxy_refusal.filter(|_| detail != NEEDS_TLS) {
+            Some(why) => PeerError::Refused(Refusal::Given(why)),
+            None => PeerError::from_response(status, detail),
+        });
     }
     *lock(&peer.program) = Some(Program::from_headers(response.headers()));
     let upgraded = drive_connection(&mut connection, hyper::upgrade::on(response)).await;

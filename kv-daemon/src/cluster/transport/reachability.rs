@@ -163,7 +163,13 @@ impl Reachability {
     /// row are not logged.
     fn schedule_retry_after_failure(&self, error: &str, unlogged_failures_max: u32) {
         let mut state = lock(&self.state);
-        if !state.is_outage_logged && unlogged_failures_max <= state.consecutive_failures {
+        // An outage often begins with an open connection that falls silent, which hides this cause.
+        let is_lookup = |error: &str| error.starts_with("cannot look up");
+        let has_new_cause = is_lookup(error)
+            && matches!(&state.last_attempt, LastAttempt::Failed(last) if !is_lookup(last));
+        if has_new_cause
+            || !state.is_outage_logged && unlogged_failures_max <= state.consecutive_failures
+        {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
             state.is_outage_logged = true;
         }
