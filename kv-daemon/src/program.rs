@@ -47,7 +47,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
     let expanded = match config_file::expand_arguments(arguments) {
         Ok(expanded) => expanded,
         Err(why) => {
-            let _ = writeln!(std::io::stderr(), "error: {why}");
+            log_lines::print_error(&format!("error: {why}"));
             return 2;
         }
     };
@@ -60,18 +60,18 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
                 && let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string)
                 && from_etcd::is_flag(flag.trim_start_matches('-'))
             {
-                let _ = writeln!(std::io::stderr(), "{flag} is a flag of etcd: {}", etcd::ADVICE);
+                log_lines::print_error(&format!("{flag} is a flag of etcd: {}", etcd::ADVICE));
             }
             let origins = expanded.origins_in(cause);
             if error.kind() == ErrorKind::ArgumentConflict && cause.contains("'--restore <") {
                 let steps = kv_cli::internal::RESTORE_STEPS;
-                let _ = writeln!(std::io::stderr(), "{cause}{origins}\n\nUse {steps}");
+                log_lines::print_error(&format!("{cause}{origins}\n\nUse {steps}"));
                 return 2;
             }
             if origins.is_empty() || !error.use_stderr() {
                 kv_cli::hints::report_and_exit(&error);
             }
-            let _ = writeln!(std::io::stderr(), "{cause}{origins}");
+            log_lines::print_error(&format!("{cause}{origins}"));
             return 2;
         }
     };
@@ -85,7 +85,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
                 log::error!("{}", exit.message);
             } else {
                 // `RUST_LOG` is set to hide errors, but the reason for the exit must be visible.
-                let _ = writeln!(std::io::stderr(), "{}", exit.message);
+                log_lines::print_error(&exit.message);
             }
             exit.code
         }

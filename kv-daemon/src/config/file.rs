@@ -21,7 +21,7 @@ use crate::config::added;
 const CONF_DIR_VARIABLE: &str = "KV_CONF_DIR";
 
 /// Names the data directory unless anything else does. A service has this in its unit.
-const DEFAULT_DIR_VARIABLE: &str = "KV_DEFAULT_DATA_DIR";
+pub(crate) const DEFAULT_DIR_VARIABLE: &str = "KV_DEFAULT_DATA_DIR";
 
 /// A command line with the settings of its files.
 #[derive(Default)]

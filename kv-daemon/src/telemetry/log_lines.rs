@@ -14,6 +14,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use env_logger::fmt::ConfigurableFormat;
 use env_logger::{Builder, Target, TimestampPrecision};
 use serde::Serialize;
 
@@ -40,17 +41,20 @@ pub fn start(format: LogFormat, filter: Option<&str>) -> io::Result<()> {
     builder.parse_filters(&translate_log_targets(filter.split('/').next().unwrap_or_default()));
     // A quieter `RUST_LOG` must not hide the audit lines either.
     builder.filter_module("audit", log::LevelFilter::Info);
-    match format {
-        LogFormat::Text => {
-            builder.format_timestamp(Some(TimestampPrecision::Millis));
+    let (mut text, is_journal) = (ConfigurableFormat::default(), is_journal());
+    text.timestamp(Some(TimestampPrecision::Millis));
+    builder.format(move |out, record| {
+        if is_journal {
+            out.write_all(journal_prefix(record.level()).as_bytes())?;
         }
-        LogFormat::Json => {
-            builder.format(|out, record| {
+        match format {
+            LogFormat::Text => text.format(out, record),
+            LogFormat::Json => {
                 let time = out.timestamp_millis().to_string();
                 writeln!(out, "{}", json_line(&time, record))
-            });
+            }
         }
-    }
+    });
     let (queue, lines) = sync_channel(QUEUED_LINES_MAX);
     builder.target(Target::Pipe(Box::new(LineQueue(queue))));
     // This fails if logging was already started, as in tests that run several nodes in one process.
@@ -63,6 +67,30 @@ pub fn start(format: LogFormat, filter: Option<&str>) -> io::Result<()> {
         let _ = tracing::dispatcher::set_global_default(tracing::Dispatch::none());
     }
     Ok(())
+}
+
+/// Writes the reason for an exit where the log cannot be used.
+pub fn print_error(text: &str) {
+    let prefix = if is_journal() { journal_prefix(log::Level::Error) } else { "" };
+    for line in text.lines() {
+        let _ = writeln!(io::stderr(), "{prefix}{line}");
+    }
+}
+
+/// Whether systemd has connected stderr to its journal. A child process may inherit only the variable.
+fn is_journal() -> bool {
+    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+}
+
+/// The journal takes this off a line, as its priority: see sd-daemon(3).
+fn journal_prefix(level: log::Level) -> &'static str {
+    match level {
+        log::Level::Error => "<3>",
+        log::Level::Warn => "<4>",
+        log::Level::Info => "<6>",
+        log::Level::Debug | log::Level::Trace => "<7>",
+    }
 }
 
 /// Waits until the lines logged so far are written, or until `timeout` has passed.
