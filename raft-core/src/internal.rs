@@ -34,6 +34,7 @@ use crate::storage::simulated_disk::SimulatedDisk;
 use crate::storage::snapshot::SNAPSHOT_DIR;
 use crate::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 use crate::storage::{WAL_DIR, founding, salvage, types_file};
+pub use crate::typed::shape::StoredTypes;
 use crate::values::{ValueId, ValueStore, lock};
 
 /// The files that move with a node's data, its identity first. The lock and the list of volumes stay.

@@ -5,7 +5,7 @@
 //! encodes commands and snapshots; it never decides what a command does.
 
 mod sample;
-mod shape;
+pub(crate) mod shape;
 mod trace;
 mod walk;
 

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::internal::StoredTypes;
 use raft_core::node::StoppedNode;
 use raft_core::prelude::*;
 use raft_core::storage::disk::FileDisk;
@@ -44,12 +45,41 @@ fn open<C: Data>(dir: &Path) -> Result<Node<Typed<Program<C>>>, String> {
     Node::open(dir, program()).map_err(|error| error.to_string())
 }
 
+/// Claims the types of another program. A node for each of them would take minutes to compile.
+struct Claiming(Option<StoredTypes>, Typed<Program<()>>);
+
+impl StateMachine for Claiming {
+    type Reply = Result<u32, Malformed>;
+
+    fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply {
+        self.1.apply(at, command)
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotSource> {
+        self.1.snapshot()
+    }
+
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
+        self.1.restore(step)
+    }
+
+    fn stored_types(&self) -> Option<StoredTypes> {
+        self.0.clone()
+    }
+}
+
+/// Starts and stops a node that has the types of a program with the commands `C`.
+fn start<C: Data>(dir: &Path) -> Result<(), String> {
+    let state = Claiming(program::<C, ()>().stored_types(), program());
+    Node::open(dir, state).map(drop).map_err(|error| error.to_string())
+}
+
 /// Why a program with the commands `New` does not open the directory of one with `Old`.
 fn refusal<Old: Data, New: Data>() -> Option<String> {
     let dir = tempfile::tempdir().unwrap();
-    open::<Old>(dir.path()).unwrap();
-    let refusal = open::<New>(dir.path()).err();
-    assert!(open::<Old>(dir.path()).is_ok(), "the old program can come back");
+    start::<Old>(dir.path()).unwrap();
+    let refusal = start::<New>(dir.path()).err();
+    assert!(start::<Old>(dir.path()).is_ok(), "the old program can come back");
     refusal
 }
 
@@ -128,9 +158,9 @@ fn changes_that_keep_the_meaning_are_accepted() {
 #[test]
 fn an_older_program_does_not_make_a_directory_forget_a_variant() {
     let dir = tempfile::tempdir().unwrap();
-    open::<Appended>(dir.path()).unwrap();
+    start::<Appended>(dir.path()).unwrap();
     open::<Original>(dir.path()).unwrap();
-    assert!(open::<AppendedTwice>(dir.path()).err().unwrap().contains("Delete"));
+    assert!(start::<AppendedTwice>(dir.path()).err().unwrap().contains("Delete"));
 }
 
 #[test]
