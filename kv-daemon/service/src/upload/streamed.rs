@@ -135,7 +135,9 @@ fn begin_fingerprint(command: &Bytes, length: u64) -> Option<(XxHash64, Bytes)> 
     // A put is encoded as the length of the value, that of the key, the key, and the value. A
     // decoded key is a slice of the command.
     let key = Command::decode(command).ok()?.then.into_iter().find_map(|it| match it {
-        Operation::Put { key, .. } | Operation::PutKeepingExpiry { key, .. } => Some(key),
+        Operation::Put { key, .. } | Operation::PutKeepingExpiry { key, value: Some(_) } => {
+            Some(key)
+        }
         _ => None,
     })?;
     let key_start = key.as_ptr().addr() - command.as_ptr().addr();
@@ -147,4 +149,23 @@ fn begin_fingerprint(command: &Bytes, length: u64) -> Option<(XxHash64, Bytes)> 
     let mut hasher = XxHash64::with_seed(0);
     hasher.write(&head);
     Some((hasher, command.slice(value_start..)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The value was once hashed in the place of an earlier operation that has none.
+    #[test]
+    fn the_fingerprint_is_that_of_the_whole_command() {
+        let encode = |value: &'static str| {
+            let keep = Operation::PutKeepingExpiry { key: "a".into(), value: None };
+            let then = vec![keep, Operation::Put { key: "b".into(), value: value.into() }];
+            Command { then, ..Command::default() }.encode()
+        };
+        let (mut hasher, rest) = begin_fingerprint(&encode(""), 5).unwrap();
+        hasher.write(b"value");
+        hasher.write(&rest);
+        assert_eq!(hasher.finish(), XxHash64::oneshot(0, &encode("value")));
+    }
 }
