@@ -46,6 +46,10 @@ pub(super) fn check(store: &Store, rng: &mut Rng) {
 /// An undo puts back what the revision's first event of a key had replaced, and only for keys without a later
 /// event. Unless a move has brought the key since, the conditions of its writes hold.
 fn check_undo(store: &Store, revision: u64, range: &KeyRange) {
+    // After a move, the history can begin with the next revision.
+    if revision < store.oldest_revision() {
+        return assert!(UndoPlan::new(store, revision, |_| true).is_err(), "{revision} is gone");
+    }
     let from = EventId { revision, number: 0 };
     let (events, _) = store.changes(range, from, usize::MAX, usize::MAX).expect("it is kept");
     let (own, later) = events.split_at(events.partition_point(|it| it.id.revision == revision));
