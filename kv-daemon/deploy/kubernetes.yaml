@@ -4,8 +4,9 @@
 #     kubectl apply -f kv-daemon/deploy/kubernetes.yaml
 #     kubectl exec kv-0 -- kv cluster-status
 #
-# Clients use http://kv:8001. After a change of the image or the settings, apply the file again and run
-# kv-daemon/deploy/kubernetes-update.
+# Clients use http://kv:8001. After a change of the image or the settings, run
+#
+#     kv-daemon/deploy/kubernetes-update kv-daemon/deploy/kubernetes.yaml
 
 apiVersion: v1
 kind: Service
@@ -15,7 +16,8 @@ metadata:
 spec:
   selector: {app: kv}
   ports:
-    - {name: http, port: 8001}
+    # Nodes upgrade their connections from HTTP, which a service mesh allows only on a port for TCP.
+    - {name: http, port: 8001, appProtocol: tcp}
 ---
 # Gives each node a name that stays the same, such as kv-0.kv-nodes.
 apiVersion: v1
@@ -29,8 +31,8 @@ spec:
   publishNotReadyAddresses: true
   selector: {app: kv}
   ports:
-    - {name: http, port: 8001}
-    - {name: metrics, port: 9001}
+    - {name: http, port: 8001, appProtocol: tcp}
+    - {name: metrics, port: 9001, appProtocol: http}
 ---
 # Without this, an upgrade of the machines may stop a majority of the nodes at the same time.
 apiVersion: policy/v1
@@ -49,6 +51,7 @@ metadata:
   labels: {app: kv}
 spec:
   serviceName: kv-nodes
+  # Change the number here, and not with `kubectl scale`: the next `kubectl apply` would undo that.
   replicas: 3
   # At the first start every node waits for the others, so all of them have to start together.
   podManagementPolicy: Parallel
@@ -80,6 +83,7 @@ spec:
             matchLabels: {app: kv}
       securityContext:
         runAsNonRoot: true
+        # On OpenShift, delete these three lines.
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
@@ -101,11 +105,14 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: KV_METRICS_PORT
               value: "9001"
+            # Replace cluster.local if your Kubernetes has another domain. With a low `ndots`, only full names are found.
+            - name: NODES
+              value: kv-nodes.$(NAMESPACE).svc.cluster.local:8001
             - name: KV_ADVERTISE
-              value: $(KV_ID).kv-nodes.$(NAMESPACE).svc:8001
+              value: $(KV_ID).$(NODES)
             # The first three nodes. If you add replicas later, add them with `kv member add`.
             - name: KV_PEERS
-              value: kv-0.kv-nodes.$(NAMESPACE).svc:8001,kv-1.kv-nodes.$(NAMESPACE).svc:8001,kv-2.kv-nodes.$(NAMESPACE).svc:8001
+              value: kv-0.$(NODES),kv-1.$(NODES),kv-2.$(NODES)
           # By default, keys and values may take half of the memory limit, and the node keeps all else within the other
           # half. Give it at least 512Mi. There is no limit for the CPU, because a
           # node that is paused loses its leadership.
@@ -114,13 +121,16 @@ spec:
             limits: {memory: 2Gi}
           # Does not depend on other nodes. Reading a large log does not make it fail.
           livenessProbe:
-            httpGet: {path: /livez, port: metrics}
+            httpGet: {path: "/livez", port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
+          # A node with a full disk stays in the service, because it serves reads and the deletes that make room.
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
+            httpGet: {path: "/readyz?exclude=storage", port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
+          # `kubectl describe pod` then says why a node does not start.
+          terminationMessagePolicy: FallbackToLogsOnError
           lifecycle:
             # Clients stop using this node before it refuses their requests. It then transfers leadership by itself.
             preStop:

@@ -119,6 +119,7 @@ fn the_user_of_the_service_can_read_the_installed_files() {
     assert!(Command::new("install").args(install).status().unwrap().success());
     let mut check = Command::new(program);
     check.env_clear().current_dir(&etc).args(["--check", "--env-file", "kv-daemon.env"]);
+    check.env("KV_DEFAULT_DATA_DIR", "/var/lib/kv-daemon/node");
     if is_root {
         check.uid(service_id).gid(service_id);
     } else {
@@ -127,6 +128,34 @@ fn the_user_of_the_service_can_read_the_installed_files() {
     let output = check.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(printed.starts_with("the settings are fine: node1 at db1.example:8001"), "{output:?}");
+    assert!(!String::from_utf8_lossy(&output.stderr).contains("must exist"), "{output:?}");
+}
+
+#[test]
+fn lines_have_a_priority_only_if_they_go_to_the_journal() {
+    let sandbox = Sandbox::new();
+    let (log, settings) = (sandbox.path("log"), sandbox.path("settings"));
+    let run = |text: &str, flags: &[&str], other_inode| {
+        fs::write(&settings, text).unwrap();
+        let file = fs::File::create(&log).unwrap();
+        let metadata = file.metadata().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv-daemon"));
+        let stream = format!("{}:{}", metadata.dev(), metadata.ino() + other_inode);
+        command.env_clear().env("JOURNAL_STREAM", stream).current_dir(sandbox.root());
+        command.args(flags).args(["--check", "--env-file"]).arg(&settings);
+        command.stderr(file).output().unwrap();
+        fs::read_to_string(&log).unwrap()
+    };
+    for (text, flags, other_inode, start) in [
+        ("", &[][..], 0, "<4>["),
+        ("", &["--log-format", "json"], 0, "<4>{"),
+        ("KV_HOST=0.0.0.0", &[], 0, "<3>["),
+        ("KV_COLOR=blue", &[], 0, "<3>error: "),
+        ("", &[], 1, "["),
+    ] {
+        let lines = run(text, flags, other_inode);
+        assert!(lines.starts_with(start), "{text} {flags:?}: {lines}");
+    }
 }
 
 #[test]
@@ -149,17 +178,17 @@ fn the_settings_of_the_containers_are_valid() {
     });
     assert_eq!(outputs, expected);
 
+    const NODES: &str = "kv-nodes.default.svc.cluster.local:8001";
     let mut settings = image_settings;
     let kubernetes = read_deploy_file("kubernetes.yaml");
     let mut lines = kubernetes.lines().map(str::trim).peekable();
     while let Some(line) = lines.next() {
         let Some(name) = line.strip_prefix("- name: KV_") else { continue };
         let value = lines.peek().and_then(|next| next.strip_prefix("value: ")).unwrap_or("kv-0");
-        let value =
-            value.trim_matches('"').replace("$(KV_ID)", "kv-0").replace("$(NAMESPACE)", "default");
+        let value = value.trim_matches('"').replace("$(KV_ID)", "kv-0").replace("$(NODES)", NODES);
         settings.insert(format!("KV_{name}"), value);
     }
-    let [a, b, c] = [0, 1, 2].map(|node| format!("kv-{node}.kv-nodes.default.svc:8001"));
+    let [a, b, c] = [0, 1, 2].map(|node| format!("kv-{node}.{NODES}"));
     let expected =
         format!("the settings are fine: kv-0 at {a}, with {a} and {b} and {c}, data in /data/node");
     assert_eq!(check_settings(&settings, ""), expected);
@@ -218,8 +247,8 @@ fn the_probes_of_the_containers_work_with_tls_and_tokens() {
     let kubernetes = read_deploy_file("kubernetes.yaml");
     let image_port = &parse_settings(&dockerfile)["KV_METRICS_PORT"];
     assert!(kubernetes.contains(&format!("name: metrics, containerPort: {image_port}")));
-    for path in ["/livez", "/readyz"] {
-        assert!(kubernetes.contains(&format!("path: {path}, port: metrics")));
+    for path in ["/livez", "/readyz?exclude=storage"] {
+        assert!(kubernetes.contains(&format!("path: \"{path}\", port: metrics")));
         wait_until("the probe succeeds", || status(path) == 200);
     }
     assert_eq!(status("/metrics"), 200);
