@@ -12,3 +12,14 @@ resources:
   limits: {memory: 256Mi}
 nodeSelector: {}
 tolerations: []
+podLabels: {}
+podAnnotations: {}
+
+# The user is that of the image, unless the platform assigns one, as OpenShift does.
+podSecurityContext:
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}

@@ -5,6 +5,7 @@
 //! Raft cluster, so a new cluster never overwrites the backups of an earlier one.
 
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
 use schemars::JsonSchema;
@@ -12,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::Result;
-use crate::manifests::{PodBuilder, metadata};
+use crate::manifests::{PodBuilder, metadata, node_resources, pod_metadata};
 use crate::objects::{CLUSTER_LABEL, Objects};
+use crate::observe::pod_of;
 use crate::resource::{Backups, KvCluster};
 
 const FILE_ANNOTATION: &str = "raft-kv.dev/file";
@@ -28,7 +30,7 @@ pub struct Backup {
     pub file: String,
 }
 
-/// Updates `last`, the newest good backup. Fails if the newest job has failed.
+/// Updates `last`, the newest good backup. Fails if the newest job cannot run, or the last one has failed.
 pub async fn reconcile(
     objects: Objects<'_>,
     cluster_id: &str,
@@ -50,17 +52,35 @@ pub async fn reconcile(
         let file = cluster.name_with(&format!("{cluster_id}-{slot}.backup"));
         objects.apply::<CronJob>(cron_job(cluster, backups, &file)).await?;
     }
-    let ended = jobs.iter().filter(|job| has_failed(job) || backup_of(job).is_some());
-    match ended.max_by_key(|job| job.creation_timestamp()).filter(|job| has_failed(job)) {
-        Some(job) => {
-            let name = job.name_any();
-            Err(format!(
-                "a job has failed: see kubectl logs job/{name}, and kubectl describe job/{name}"
-            )
-            .into())
-        }
-        None => Ok(()),
+    let Some(job) = newest_without_backup(&jobs) else { return Ok(()) };
+    let params = ListParams::default().labels(&format!("job-name={}", job.name_any()));
+    let pods = objects.api::<Pod>().list(&params).await?.items;
+    let cause = pods.iter().max_by_key(|pod| pod.creation_timestamp()).and_then(obstacle);
+    let older = jobs.iter().filter(|it| it.uid() != job.uid());
+    let failed = [job]
+        .into_iter()
+        .chain(older.max_by_key(|it| it.creation_timestamp()))
+        .find(|it| has_failed(it));
+    let cause = cause.map(|why| format!("the job {}: {why}", job.name_any()));
+    match (cause, failed.map(ResourceExt::name_any)) {
+        (Some(cause), None) => Err(cause.into()),
+        (cause, Some(name)) => Err(format!(
+            "{}: see kubectl logs job/{name}, and kubectl describe job/{name}",
+            cause.as_deref().unwrap_or("a job has failed")
+        )
+        .into()),
+        (None, None) => Ok(()),
     }
+}
+
+fn newest_without_backup(jobs: &[Job]) -> Option<&Job> {
+    jobs.iter().max_by_key(|job| job.creation_timestamp()).filter(|job| backup_of(job).is_none())
+}
+
+/// Why the pod finds no machine, does not start, or has failed.
+pub fn obstacle(pod: &Pod) -> Option<String> {
+    let problem = pod_of(pod, None).problem;
+    (!["", "ContainerCreating", "PodInitializing"].contains(&problem.as_str())).then_some(problem)
 }
 
 pub fn next_slot(last: Option<&Backup>, keep: u32) -> u32 {
@@ -80,21 +100,25 @@ fn has_failed(job: &Job) -> bool {
     conditions.any(|it| it.type_ == "Failed" && it.status == "True")
 }
 
-fn cron_job(cluster: &KvCluster, backups: &Backups, file: &str) -> Value {
+pub fn cron_job(cluster: &KvCluster, backups: &Backups, file: &str) -> Value {
     let mut pod = PodBuilder::default();
     let urls = (0..cluster.spec.replicas).map(|ordinal| cluster.url(ordinal));
-    pod.set("KV_SERVER", &Vec::from_iter(urls).join(","));
+    pod.set_client(cluster, &Vec::from_iter(urls).join(","));
     pod.mount("backups", json!({"persistentVolumeClaim": {"claimName": backups.claim}}));
     if let Some(secret) = &cluster.spec.tls_secret {
         pod.mount_secret("tls", secret, &["ca.crt"]);
-        pod.set("KV_CA", "/tls/ca.crt");
     }
-    if let Some(secret) = &cluster.spec.tokens_secret {
-        let token = json!({"secretKeyRef": {"name": secret, "key": "operator-token"}});
-        pod.env.push(json!({"name": "KV_TOKEN", "valueFrom": token}));
-    }
-    let mut pod =
-        pod.build(cluster, json!({"command": ["kv", "backup", format!("/backups/{file}")]}));
+    // A backup is streamed to its file, so it needs little memory.
+    let limits = &node_resources(cluster)["limits"];
+    let default = json!({"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": limits});
+    let mut pod = pod.build(
+        cluster,
+        json!({
+            "command": ["kv", "backup", format!("/backups/{file}")],
+            "resources": backups.resources.clone().map_or(default, Value::Object),
+        }),
+    );
+    let pod_metadata = pod_metadata(cluster, [&backups.pod_labels, &backups.pod_annotations]);
     pod["restartPolicy"] = json!("Never");
     json!({
         "metadata": metadata(cluster, &cluster.name_with("backup")),
@@ -109,7 +133,7 @@ fn cron_job(cluster: &KvCluster, backups: &Backups, file: &str) -> Value {
                 "spec": {
                     "backoffLimit": 2,
                     "activeDeadlineSeconds": JOB_SECONDS_MAX,
-                    "template": {"spec": pod},
+                    "template": {"metadata": pod_metadata, "spec": pod},
                 },
             },
         },

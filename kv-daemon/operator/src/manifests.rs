@@ -1,16 +1,20 @@
 //! The objects that make up a cluster. `deploy/kubernetes.yaml` gives the reasons for the settings
 //! that both have. Secrets appear here only by their names.
 
+use std::collections::BTreeMap;
+
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use crate::objects::CLUSTER_LABEL;
-use crate::resource::KvCluster;
+use crate::resource::{KvCluster, Object, REPLICAS_MAX};
 use crate::view::Start;
 
 /// The annotation of the ConfigMap that records the id of the Raft cluster.
 pub const CLUSTER_ID_ANNOTATION: &str = "raft-kv.dev/cluster-id";
 pub const RESTORE_DIR: &str = "/restore/";
+/// A node with a full disk stays in the Service, because it serves reads and the deletes that make room.
+pub const READY_PATH: &str = "/readyz?exclude=storage";
 
 pub fn metadata(cluster: &KvCluster, name: &str) -> Value {
     let owners = Vec::from_iter(cluster.controller_owner_ref(&()));
@@ -21,10 +25,20 @@ fn labels(cluster: &KvCluster) -> Value {
     json!({CLUSTER_LABEL: cluster.name_any()})
 }
 
-pub fn client_service(cluster: &KvCluster) -> Value {
+/// Nodes upgrade their connections from HTTP, which a service mesh allows only on a port for TCP.
+fn client_port() -> Value {
+    json!({"name": "client", "port": 8001, "appProtocol": "tcp"})
+}
+
+/// The second of two members is removed while it runs. With `is_first_alone`, it gets no requests then.
+pub fn client_service(cluster: &KvCluster, is_first_alone: bool) -> Value {
+    let mut selector = labels(cluster);
+    if is_first_alone {
+        selector["statefulset.kubernetes.io/pod-name"] = json!(cluster.pod_name(0));
+    }
     json!({
         "metadata": metadata(cluster, &cluster.name_any()),
-        "spec": {"selector": labels(cluster), "ports": [{"name": "client", "port": 8001}]},
+        "spec": {"selector": selector, "ports": [client_port()]},
     })
 }
 
@@ -35,20 +49,41 @@ pub fn node_service(cluster: &KvCluster) -> Value {
             "clusterIP": "None",
             "publishNotReadyAddresses": true,
             "selector": labels(cluster),
-            "ports": [{"name": "client", "port": 8001}, {"name": "metrics", "port": 9001}],
+            "ports": [client_port(), {"name": "metrics", "port": 9001, "appProtocol": "http"}],
         },
     })
 }
 
-pub fn disruption_budget(cluster: &KvCluster) -> Value {
+pub fn disruption_budget(cluster: &KvCluster, unavailable_max: u32) -> Value {
     json!({
         "metadata": metadata(cluster, &cluster.name_any()),
-        "spec": {"maxUnavailable": 1, "selector": {"matchLabels": labels(cluster)}},
+        "spec": {"maxUnavailable": unavailable_max, "selector": {"matchLabels": labels(cluster)}},
     })
 }
 
+/// After `kv recover`, any one pod may be the whole cluster.
 fn join_addresses(cluster: &KvCluster) -> String {
-    [0, 1, 2].map(|ordinal| cluster.address(&cluster.pod_name(ordinal))).join(",")
+    Vec::from_iter((0..REPLICAS_MAX).map(|it| cluster.address(&cluster.pod_name(it)))).join(",")
+}
+
+/// The labels and annotations that the spec asks for, and then these. Only nodes may have our label.
+pub fn pod_metadata(cluster: &KvCluster, more: [&Option<BTreeMap<String, String>>; 2]) -> Value {
+    let join = |first: &Option<BTreeMap<_, _>>, second: &Option<_>| {
+        let all = BTreeMap::<String, String>::from_iter(
+            first.iter().chain(second).flat_map(Clone::clone),
+        );
+        Some(all).filter(|it| !it.is_empty())
+    };
+    let mut labels = join(&cluster.spec.pod_labels, more[0]);
+    labels.as_mut().map(|it| it.remove(CLUSTER_LABEL));
+    let annotations = join(&cluster.spec.pod_annotations, more[1]);
+    without_nulls(json!({"labels": labels, "annotations": annotations}))
+}
+
+pub fn node_resources(cluster: &KvCluster) -> Value {
+    let default =
+        json!({"requests": {"cpu": "500m", "memory": "2Gi"}, "limits": {"memory": "2Gi"}});
+    cluster.spec.resources.clone().map_or(default, Value::Object)
 }
 
 /// The founder's pod reads the way to start from here, so that it founds no cluster a second time.
@@ -72,6 +107,8 @@ pub fn stateful_set(
     replicas: u32,
     size: &str,
 ) -> Value {
+    let mut pod_metadata = pod_metadata(cluster, [&None, &None]);
+    pod_metadata["labels"][CLUSTER_LABEL] = json!(cluster.name_any());
     without_nulls(json!({
         "metadata": metadata(cluster, &cluster.name_any()),
         "spec": {
@@ -80,7 +117,7 @@ pub fn stateful_set(
             "podManagementPolicy": "Parallel",
             "updateStrategy": {"type": "OnDelete"},
             "selector": {"matchLabels": labels(cluster)},
-            "template": {"metadata": {"labels": labels(cluster)}, "spec": node_pod(cluster, start)},
+            "template": {"metadata": pod_metadata, "spec": node_pod(cluster, start)},
             "volumeClaimTemplates": [{
                 "metadata": {"name": "data"},
                 "spec": {
@@ -117,6 +154,8 @@ fn node_pod(cluster: &KvCluster, start: Option<&Start>) -> Value {
         pod.set("KV_PEER_CERT", "/tls/tls.crt");
         pod.set("KV_PEER_KEY", "/tls/tls.key");
         pod.set("KV_PEER_CA", "/tls/ca.crt");
+        // For `kubectl exec POD -- kv`.
+        pod.set_client(cluster, &format!("https://{}", cluster.address("$(KV_ID)")));
     }
     if let Some(secret) = &spec.tokens_secret {
         pod.mount_secret("auth", secret, &["tokens"]);
@@ -143,10 +182,9 @@ fn node_pod(cluster: &KvCluster, start: Option<&Start>) -> Value {
         ],
         "envFrom": [{"configMapRef": {"name": cluster.name_with("start")}}],
         "livenessProbe": {"httpGet": probe("/livez"), "timeoutSeconds": 5, "failureThreshold": 6},
-        "readinessProbe": {"httpGet": probe("/readyz"), "timeoutSeconds": 5, "periodSeconds": 5},
+        "readinessProbe": {"httpGet": probe(READY_PATH), "timeoutSeconds": 5, "periodSeconds": 5},
         "lifecycle": {"preStop": {"sleep": {"seconds": 5}}},
-        // The status of the pod then says why a node does not start.
-        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "resources": node_resources(cluster),
     }));
 
     let scheduling = spec.scheduling.clone().unwrap_or_default();
@@ -180,6 +218,18 @@ impl PodBuilder {
         self.env.push(json!({"name": name, "value": value}));
     }
 
+    /// The settings of `kv`. The CA must be mounted.
+    pub fn set_client(&mut self, cluster: &KvCluster, servers: &str) {
+        self.set("KV_SERVER", servers);
+        if cluster.spec.tls_secret.is_some() {
+            self.set("KV_CA", "/tls/ca.crt");
+        }
+        if let Some(secret) = &cluster.spec.tokens_secret {
+            let token = json!({"secretKeyRef": {"name": secret, "key": "operator-token"}});
+            self.env.push(json!({"name": "KV_TOKEN", "valueFrom": token}));
+        }
+    }
+
     /// Mounts the volume at `/name`.
     pub fn mount(&mut self, name: &str, mut volume: Value) {
         volume["name"] = json!(name);
@@ -196,16 +246,24 @@ impl PodBuilder {
     pub fn build(self, cluster: &KvCluster, mut container: Value) -> Value {
         container["name"] = json!("kv");
         container["image"] = json!(cluster.spec.image);
-        let default =
-            json!({"requests": {"cpu": "500m", "memory": "2Gi"}, "limits": {"memory": "2Gi"}});
-        container["resources"] = cluster.spec.resources.clone().map_or(default, Value::Object);
+        // The status of the pod then says why its program has failed.
+        container["terminationMessagePolicy"] = json!("FallbackToLogsOnError");
         container["env"] = json!(self.env);
         container["volumeMounts"] = json!(self.mounts);
-        container["securityContext"] = json!({
+        let restrictions = json!({
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
             "capabilities": {"drop": ["ALL"]},
         });
+        container["securityContext"] = with_fields(restrictions, &cluster.spec.security_context);
+        let mut context = json!({
+            "runAsNonRoot": true,
+            "fsGroupChangePolicy": "OnRootMismatch",
+            "seccompProfile": {"type": "RuntimeDefault"},
+        });
+        if cluster.spec.pod_security_context.is_none() {
+            ["runAsUser", "runAsGroup", "fsGroup"].iter().for_each(|it| context[it] = json!(65532));
+        }
         let scheduling = cluster.spec.scheduling.clone().unwrap_or_default();
         let pull_secrets = cluster.spec.image_pull_secrets.iter().flatten();
         without_nulls(json!({
@@ -216,16 +274,14 @@ impl PodBuilder {
             "tolerations": scheduling.tolerations,
             "enableServiceLinks": false,
             "automountServiceAccountToken": false,
-            "securityContext": {
-                "runAsNonRoot": true,
-                "runAsUser": 65532,
-                "runAsGroup": 65532,
-                "fsGroup": 65532,
-                "fsGroupChangePolicy": "OnRootMismatch",
-                "seccompProfile": {"type": "RuntimeDefault"},
-            },
+            "securityContext": with_fields(context, &cluster.spec.pod_security_context),
         }))
     }
+}
+
+fn with_fields(mut object: Value, fields: &Option<Object>) -> Value {
+    fields.iter().flatten().for_each(|(name, value)| object[name] = value.clone());
+    object
 }
 
 /// Leaves out the fields that the spec does not set.

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
 use kv_client::http::Method;
-use kv_client::json::status::{ClusterStatus, Health};
+use kv_client::json::status::{ClusterStatus, HealthReport};
 use kv_client::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use kv_client::{Client, HttpRequest, HttpResponse, Settings, problem_from_response};
 
 use crate::Result;
+use crate::manifests::READY_PATH;
 use crate::objects::Objects;
 use crate::resource::{KvCluster, REPLICAS_MAX};
 use crate::view::{Member, Node, Raft};
@@ -20,19 +21,33 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const COMMIT_POLLS_MAX: usize = 20;
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub struct Nodes<'a> {
-    cluster: &'a KvCluster,
+/// The codes of the problems with which a node refuses writes.
+const FULL_CODES: [&str; 2] = ["storage", "log-full"];
+/// The metrics for each quota: how much is used, and the limit.
+const QUOTA_METRICS: [(&str, &str); 2] =
+    [("kv_store_used_bytes", "kv_store_quota_bytes"), ("kv_values_bytes", "kv_values_quota_bytes")];
+
+/// What the secrets of a cluster hold for the operator.
+#[derive(Default)]
+pub struct Credentials {
     tls: Option<Arc<ClientTls>>,
     token: Option<String>,
+    /// The nodes' certificate, in PEM format.
+    pub certificate: Option<Vec<u8>>,
 }
 
-impl<'a> Nodes<'a> {
+pub struct Nodes<'a> {
+    pub cluster: &'a KvCluster,
+    pub credentials: Credentials,
+}
+
+impl Credentials {
     /// Fails if a secret lacks something, so that no pod is replaced by one that cannot start.
-    pub async fn new(objects: Objects<'a>) -> Result<Nodes<'a>> {
-        let spec = &objects.cluster.spec;
-        let mut nodes = Nodes { cluster: objects.cluster, tls: None, token: None };
+    pub async fn read(objects: Objects<'_>) -> Result<Credentials> {
+        let (spec, mut credentials) = (&objects.cluster.spec, Credentials::default());
         if let Some(name) = &spec.tls_secret {
-            let [ca, _, _] = read_secret(objects, name, ["ca.crt", "tls.crt", "tls.key"]).await?;
+            let [ca, certificate, _] =
+                read_secret(objects, name, ["ca.crt", "tls.crt", "tls.key"]).await?;
             // The client reads certificates only from files.
             let mut file = tempfile::NamedTempFile::new()?;
             file.write_all(&ca)?;
@@ -40,44 +55,42 @@ impl<'a> Nodes<'a> {
             let tls = ClientTls::read(files, ALPN_HTTP, false);
             let why =
                 |_| format!("ca.crt in the secret {name} must be a certificate in PEM format");
-            nodes.tls = Some(Arc::new(tls.map_err(why)?));
+            credentials.tls = Some(Arc::new(tls.map_err(why)?));
+            credentials.certificate = Some(certificate);
         }
         if let Some(name) = &spec.tokens_secret {
             let [token, _] = read_secret(objects, name, ["operator-token", "tokens"]).await?;
-            nodes.token = Some(String::from_utf8_lossy(&token).trim().to_owned());
+            credentials.token = Some(String::from_utf8_lossy(&token).trim().to_owned());
         }
         if let Some(name) = &spec.encryption_secret {
             read_secret(objects, name, ["key"]).await?;
         }
-        Ok(nodes)
+        Ok(credentials)
     }
+}
 
+impl Nodes<'_> {
     /// A client that asks only this node.
     pub fn client(&self, ordinal: u32) -> Result<Client> {
         let mut settings = Settings::new(vec![self.cluster.url(ordinal).parse()?]);
         settings.timeout = TIMEOUT;
         settings.use_shard_map = false;
-        settings.tls = self.tls.clone();
-        settings.token = self.token.clone();
+        settings.tls = self.credentials.tls.clone();
+        settings.token = self.credentials.token.clone();
         Ok(Client::new(settings))
     }
 
-    /// Returns the node, and what it says is wrong.
+    /// Returns the node, and why it does not serve or refuses writes.
     pub async fn probe(&self, ordinal: u32) -> Result<(Node, String)> {
         let client = self.client(ordinal)?;
-        let read = send(&client, Method::GET, "/readyz?sync").await?;
+        let read = send(&client, Method::GET, &format!("{READY_PATH}&sync")).await?;
         let response = send(&client, Method::GET, "/health").await?;
         // An unhealthy node sends its report too. A node that refuses the token does not.
-        let report = serde_json::from_slice::<Health>(&response.body).ok();
-        let health =
-            report.filter(|it| !it.node_id.is_empty()).ok_or_else(|| refusal(&response))?;
-        let serves = read.status.is_success() && health.is_ok();
-        let problem = match (serves, health.is_ok()) {
-            (true, _) => String::new(),
-            (false, true) => "a linearizable read has failed".to_owned(),
-            (false, false) => health.status,
-        };
-        Ok((Node { id: health.node_id, cluster_id: health.cluster, serves }, problem))
+        let report = serde_json::from_slice::<HealthReport>(&response.body).ok();
+        let report =
+            report.filter(|it| !it.health.node_id.is_empty()).ok_or_else(|| refusal(&response))?;
+        let metrics = send(&client, Method::GET, "/metrics").await?.body;
+        Ok(node_of(read.status.is_success(), report, &String::from_utf8_lossy(&metrics)))
     }
 
     /// Asks a node that has just done a linearizable read, and so knows all earlier changes.
@@ -104,6 +117,38 @@ impl<'a> Nodes<'a> {
     pub async fn finish_upgrade(&self, ordinal: u32) -> Result<()> {
         require(&self.client(ordinal)?, Method::POST, "/cluster/upgrade/finish").await.map(drop)
     }
+}
+
+pub fn node_of(serves: bool, report: HealthReport, metrics: &str) -> (Node, String) {
+    let (health, problems) = (report.health, report.problems.unwrap_or_default());
+    let metric = |name: &str| {
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok())
+    };
+    let over_quota = QUOTA_METRICS.iter().find_map(|(used, limit)| {
+        let (used, limit) = metric(used).zip(metric(limit)).filter(|(used, limit)| limit < used)?;
+        Some(format!(
+            "it stores {} MiB, but its quota is {} MiB",
+            used.div_ceil(1 << 20),
+            limit >> 20
+        ))
+    });
+    let full_disk = problems.iter().find(|it| FULL_CODES.contains(&it.code.as_str()));
+    let shortage = full_disk.map(|it| it.message.clone()).or(over_quota);
+    let node = Node {
+        id: health.node_id.clone(),
+        cluster_id: health.cluster.clone(),
+        serves,
+        is_full: shortage.is_some(),
+        problems: problems.iter().map(|it| format!("{}: {it}", it.code)).collect(),
+    };
+    let problem = match (serves, health.is_ok()) {
+        (true, _) => shortage.unwrap_or_default(),
+        (false, true) => "a linearizable read has failed".to_owned(),
+        (false, false) => health.status,
+    };
+    (node, problem)
 }
 
 /// A node reports the newest members in its log. They are committed once that whole log is.

@@ -19,6 +19,8 @@ use crate::view::{Claim, Pod, Start, StatefulSet, View};
 
 /// How long a pod may be unready, or outlive its grace period, before it is given up.
 const OVERDUE_SECONDS: i64 = 60;
+/// For how long the status tells of a process that has failed.
+const EXIT_SECONDS: i64 = 3600;
 /// For how long the DNS of Kubernetes caches an address by default.
 const DNS_CACHE_SECONDS: i64 = 30;
 
@@ -112,7 +114,10 @@ async fn observe_pods(
         let mut pod = pod_of(&object, revision);
         match answers.remove(&object.uid()) {
             Some(Ok((node, problem))) => (pod.node, pod.problem) = (Some(node), problem),
-            Some(Err(error)) if pod.is_running => pod.problem = error.to_string(),
+            Some(Err(error)) if pod.is_running => {
+                let earlier = pod.last_exit.as_ref().map(|it| format!("{it}, and now: "));
+                pod.problem = earlier.unwrap_or_default() + &error.to_string();
+            }
             _ => {}
         }
         pods.insert(ordinal, pod);
@@ -126,17 +131,24 @@ pub fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
     let container = status.container_statuses.iter().flatten().find(|it| it.name == "kv");
     let container = container.cloned().unwrap_or_default();
     let state = container.state.unwrap_or_default();
-    let last_words = container.last_state.and_then(|it| it.terminated?.message);
+    let age = |time: &Time| Timestamp::now().as_second() - time.0.as_second();
+    let exit = state.terminated.or(container.last_state.and_then(|it| it.terminated));
+    let last_exit = exit
+        .filter(|it| it.exit_code != 0 && it.finished_at.as_ref().map(age) < Some(EXIT_SECONDS))
+        .map(describe_exit);
     let problems = [
+        status.message.clone(),
         condition("PodScheduled").and_then(|it| it.message.clone()),
-        state.waiting.and_then(|it| it.reason),
-        last_words.and_then(|log| log.lines().rfind(|it| it.contains("error")).map(str::to_owned)),
+        state.waiting.and_then(|it| match (it.reason?, it.message) {
+            (reason, Some(why)) if reason != "CrashLoopBackOff" => Some(format!("{reason}: {why}")),
+            (reason, _) => Some(reason),
+        }),
+        last_exit.clone(),
     ];
     let ready = condition("Ready").filter(|it| it.status == "True");
     // `Ready` also turns false when the control plane loses sight of a machine whose pods serve on.
     let unready = condition("ContainersReady").filter(|it| it.status != "True");
     let deadline = pod.metadata.deletion_timestamp.as_ref();
-    let age = |time: &Time| Timestamp::now().as_second() - time.0.as_second();
     let age_of = |it: Option<&core::PodCondition>| it?.last_transition_time.as_ref().map(age);
     Pod {
         uid: pod.uid().unwrap_or_default(),
@@ -149,6 +161,25 @@ pub fn pod_of(pod: &core::Pod, revision: Option<&String>) -> Pod {
         is_stuck: Some(OVERDUE_SECONDS) < deadline.map(age),
         node: None,
         problem: Vec::from_iter(problems.into_iter().flatten()).join(", "),
+        last_exit,
+    }
+}
+
+/// The message is the end of the log, whose last error says why the program has exited.
+fn describe_exit(exit: core::ContainerStateTerminated) -> String {
+    if exit.reason.as_deref() == Some("OOMKilled") {
+        return "OOMKilled: it needs a higher limit for memory".to_owned();
+    }
+    let (code, log) = (exit.exit_code, exit.message.unwrap_or_default());
+    let is_error =
+        |line: &&str| ["ERROR", "error: ", "panicked"].iter().any(|it| line.contains(it));
+    // After a signal, the log only shows what the program was doing.
+    match log.lines().rfind(is_error).or(log.lines().next_back()).filter(|_| code <= 128) {
+        Some(line) => {
+            let text = line.strip_prefix('[').and_then(|it| it.split_once("] "));
+            format!("exit code {code}: {}", text.map_or(line, |(_, text)| text))
+        }
+        None => format!("exit code {code}"),
     }
 }
 

@@ -1,5 +1,6 @@
 //! One pass over one cluster: observes it, carries out the next step, and writes the status.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,31 +13,40 @@ use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::nodes::Nodes;
+use crate::nodes::{Credentials, Nodes};
 use crate::objects::Objects;
 use crate::observe::{observe, serving_ordinal};
 use crate::resource::KvCluster;
 use crate::status::{Status, describe};
-use crate::step::{Step, next_step};
+use crate::step::{Step, leaves_member_without_pod, next_step};
 use crate::view::{Start, View};
-use crate::{Error, Result, backups, manifests};
+use crate::{Error, Result, backups, domain, manifests};
 
 /// The operator polls, because Kubernetes does not tell it what the nodes know.
 pub const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// A pass is given up after this time, so that no step follows from an old view.
-const PASS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A pass is given up after this time, so that no step follows from an old view. So is any other request.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn reconcile(cached: Arc<KvCluster>, client: Arc<Client>) -> kube::Result<Action> {
-    let (api, name) = (Objects { client: &client, cluster: &cached }.api(), cached.name_any());
-    let cluster: Option<KvCluster> = api.get_opt(&name).await?;
+const NO_ANSWER: &str = "the API server has not answered in time";
+
+pub struct Context {
+    pub client: Client,
+    /// The domain of Kubernetes, if it is known.
+    pub domain: Option<String>,
+}
+
+pub async fn reconcile(cached: Arc<KvCluster>, context: Arc<Context>) -> io::Result<Action> {
+    let client = &context.client;
+    let (api, name) = (Objects { client, cluster: &cached }.api(), cached.name_any());
+    let cluster: Option<KvCluster> = in_time(api.get_opt(&name)).await?;
     let Some(cluster) = cluster.filter(|it| it.metadata.deletion_timestamp.is_none()) else {
         return Ok(Action::await_change());
     };
 
     let mut status = cluster.status.clone().unwrap_or_default();
-    let pass = pass(Objects { client: &client, cluster: &cluster }, &mut status);
-    let result = timeout(PASS_TIMEOUT, pass).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let pass = pass(&context, cluster.clone(), &mut status);
+    let result = timeout(TIMEOUT, pass).await.unwrap_or_else(|_| Err(NO_ANSWER.into()));
     let is_idle = result.unwrap_or_else(|error| {
         log::warn!("{}: {}", full_name(&cluster), explain(&error));
         status.record_no_view(&cluster, explain(&error));
@@ -45,20 +55,27 @@ pub async fn reconcile(cached: Arc<KvCluster>, client: Arc<Client>) -> kube::Res
     if cluster.status.as_ref() != Some(&status) {
         // With the UID, this status cannot land on a new resource of the same name.
         let patch = Patch::Merge(json!({"metadata": {"uid": cluster.uid()}, "status": status}));
-        api.patch_status(&name, &PatchParams::default(), &patch).await?;
+        in_time(api.patch_status(&name, &PatchParams::default(), &patch)).await?;
     }
     Ok(Action::requeue(if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }))
 }
 
+async fn in_time<T>(request: impl Future<Output = kube::Result<T>>) -> io::Result<T> {
+    let result = timeout(TIMEOUT, request).await.map_err(|_| io::Error::other(NO_ANSWER))?;
+    result.map_err(io::Error::other)
+}
+
 /// Returns whether there is nothing to do. Fails if it gets no view.
-async fn pass(objects: Objects<'_>, status: &mut Status) -> Result<bool> {
-    let cluster = objects.cluster;
-    let nodes = Nodes::new(objects).await?;
+async fn pass(context: &Context, mut cluster: KvCluster, status: &mut Status) -> Result<bool> {
+    let client = &context.client;
+    let credentials = Credentials::read(Objects { client, cluster: &cluster }).await?;
+    domain::choose(&mut cluster, context.domain.as_deref(), credentials.certificate.as_deref())?;
+    let cluster = &cluster;
+    let (objects, nodes) = (Objects { client, cluster }, Nodes { cluster, credentials });
     if !cluster.spec.paused {
         // Nothing is created beside a StatefulSet of somebody else.
         objects.get_own::<StatefulSet>(&cluster.name_any()).await?;
         objects.apply::<Service>(manifests::node_service(cluster)).await?;
-        objects.apply::<PodDisruptionBudget>(manifests::disruption_budget(cluster)).await?;
     }
 
     let view = observe(objects, &nodes).await?;
@@ -68,11 +85,21 @@ async fn pass(objects: Objects<'_>, status: &mut Status) -> Result<bool> {
     if reason == "Working" || status.message.as_ref() != Some(&message) {
         log::info!("{}: {reason}: {message}", full_name(cluster));
     }
-    let mut result = carry_out(objects, &nodes, &view, &step).await;
-    // Clients get their service only when the cluster can no longer be founded a second time.
-    if view.start == Some(Start::Join) && result.is_ok() && !cluster.spec.paused {
-        result = objects.apply::<Service>(manifests::client_service(cluster)).await.map(drop);
-    }
+    let result = async {
+        if !cluster.spec.paused {
+            let unavailable_max = u32::from(!leaves_member_without_pod(&view, &step));
+            let budget = manifests::disruption_budget(cluster, unavailable_max);
+            objects.apply::<PodDisruptionBudget>(budget).await?;
+        }
+        carry_out(objects, &nodes, &view, &step).await?;
+        // Clients get their service only when the cluster can no longer be founded a second time.
+        if view.start == Some(Start::Join) && !cluster.spec.paused {
+            let is_first_alone = cluster.spec.replicas == 1 && view.has_healthy_member(0);
+            objects.apply::<Service>(manifests::client_service(cluster, is_first_alone)).await?;
+        }
+        Result::Ok(())
+    };
+    let result = result.await;
     match result {
         Ok(()) => status.record_progress(cluster, reason, message),
         Err(error) => {

@@ -13,7 +13,7 @@ use crate::status::Status;
 pub const REPLICAS_MAX: u32 = 9;
 
 /// A part of a pod's spec. The API server checks it when the StatefulSet is written.
-type Object = Map<String, Value>;
+pub type Object = Map<String, Value>;
 
 /// What the cluster should be like.
 #[allow(clippy::duplicated_attributes, reason = "several columns have the same type")]
@@ -79,7 +79,7 @@ pub struct Spec {
     /// A secret with at least 32 random bytes in key, which encrypt the volumes.
     #[schemars(length(min = 1, max = 253))]
     pub encryption_secret: Option<String>,
-    /// The resources of each node and of each backup. The default is half a CPU and 2Gi of memory.
+    /// The resources of each node. The default is half a CPU and 2Gi of memory.
     #[schemars(transform = keep_fields)]
     pub resources: Option<Object>,
     /// More settings of the nodes, such as KV_QUOTA.
@@ -91,6 +91,19 @@ pub struct Spec {
     pub env: Option<BTreeMap<String, String>>,
     /// Where the pods run. By default, each needs a machine of its own.
     pub scheduling: Option<Scheduling>,
+    /// More labels for the pods of nodes and backups.
+    pub pod_labels: Option<BTreeMap<String, String>>,
+    /// Annotations for the pods of nodes and backups.
+    pub pod_annotations: Option<BTreeMap<String, String>>,
+    /// Takes the place of the user and the groups 65532 in all pods. With {}, the platform chooses them.
+    #[schemars(transform = keep_fields)]
+    pub pod_security_context: Option<Object>,
+    /// Adds to the security context of all containers.
+    #[schemars(transform = keep_fields)]
+    pub security_context: Option<Object>,
+    /// The end of the nodes' host names. The default is the operator's, if the certificate allows it.
+    #[schemars(pattern(r"^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$"), length(max = 100))]
+    pub cluster_domain: Option<String>,
     /// Takes backups regularly.
     pub backups: Option<Backups>,
     /// The backup that a new cluster starts from. It has no effect after that.
@@ -127,7 +140,8 @@ pub struct Scheduling {
     pub priority_class_name: Option<String>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Backups {
     /// When to take them, in the format of a CronJob.
     pub schedule: String,
@@ -137,6 +151,13 @@ pub struct Backups {
     /// How many to keep. Each further backup replaces the oldest.
     #[schemars(range(min = 1, max = 10_000))]
     pub keep: u32,
+    /// The resources of a backup. By default, it asks for little, and has the limits of a node.
+    #[schemars(transform = keep_fields)]
+    pub resources: Option<Object>,
+    /// Labels that only the pods of backups get.
+    pub pod_labels: Option<BTreeMap<String, String>>,
+    /// Annotations that only the pods of backups get.
+    pub pod_annotations: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -175,9 +196,14 @@ impl KvCluster {
         format!("{}-{suffix}", self.name_any())
     }
 
-    pub fn address(&self, pod_name: &str) -> String {
+    pub fn host(&self, pod_name: &str) -> String {
         let namespace = self.namespace().unwrap_or_default();
-        format!("{pod_name}.{}.{namespace}.svc:8001", self.name_with("nodes"))
+        let domain = self.spec.cluster_domain.as_ref().map_or(String::new(), |it| format!(".{it}"));
+        format!("{pod_name}.{}.{namespace}.svc{domain}", self.name_with("nodes"))
+    }
+
+    pub fn address(&self, pod_name: &str) -> String {
+        format!("{}:8001", self.host(pod_name))
     }
 
     pub fn url(&self, ordinal: u32) -> String {

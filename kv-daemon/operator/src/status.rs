@@ -12,7 +12,11 @@ use crate::view::View;
 /// What the operator has seen last.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+// Without a status, `helm install --wait` and others that use kstatus would take the resource for ready.
+#[schemars(extend("default" = {"observedGeneration": -1}))]
 pub struct Status {
+    /// The generation of the spec that this status is about, or -1 until an operator has looked.
+    pub observed_generation: Option<i64>,
     /// What the operator does, or waits for.
     pub message: Option<String>,
     /// The number of members.
@@ -29,7 +33,11 @@ pub struct Status {
     pub volume_size: Option<String>,
     /// The newest good backup.
     pub last_backup: Option<Backup>,
-    /// Ready: a majority serves. Reconciled: all is as the spec says. BackedUp: backups succeed.
+    /// What the nodes say is wrong, and how their processes have failed in the last hour.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    /// Ready: a majority serves. Reconciled: all is as the spec says; otherwise there is Reconciling,
+    /// or Stalled if a person has to act. BackedUp: backups succeed.
     #[serde(default)]
     pub conditions: Vec<Condition>,
 }
@@ -62,6 +70,7 @@ impl Status {
         if let Some(set) = &view.set {
             self.volume_size = Some(set.volume_size.clone());
         }
+        self.problems = problems(cluster, view).collect();
         let finding = match (raft, &view.cluster_id) {
             (Some(_), _) => (Some(true), "Serving", "a majority serves"),
             (None, Some(_)) => (Some(false), "NoMajority", "no majority answers the operator"),
@@ -71,13 +80,22 @@ impl Status {
     }
 
     pub fn record_no_view(&mut self, cluster: &KvCluster, why: String) {
-        (self.ready, self.leader) = (None, None);
+        (self.ready, self.leader, self.problems) = (None, None, Vec::new());
         self.set(cluster, "Ready", (None, "NotObserved", why.clone()));
         self.record_progress(cluster, "Failed", why);
     }
 
     pub fn record_progress(&mut self, cluster: &KvCluster, reason: &str, message: String) {
         self.message = Some(message.clone());
+        self.observed_generation = cluster.metadata.generation;
+        // By the rules of kstatus, these two exist only while they are true.
+        let is_reconciling = matches!(reason, "Working" | "Waiting" | "Failed");
+        for (name, holds) in [("Reconciling", is_reconciling), ("Stalled", reason == "Blocked")] {
+            match holds {
+                true => self.set(cluster, name, (Some(true), reason, message.clone())),
+                false => self.conditions.retain(|it| it.r#type != name),
+            }
+        }
         self.set(cluster, "Reconciled", (Some(reason == "Done"), reason, message));
     }
 
@@ -110,15 +128,28 @@ impl Status {
     }
 }
 
+fn problems(cluster: &KvCluster, view: &View) -> impl Iterator<Item = String> {
+    view.pods.iter().flat_map(|(ordinal, pod)| {
+        let all = pod.last_exit.iter().chain(pod.node.iter().flat_map(|node| &node.problems));
+        all.map(|it| format!("{}: {it}", cluster.pod_name(*ordinal)))
+    })
+}
+
 /// The reason and the message of the condition `Reconciled`.
 pub fn describe(cluster: &KvCluster, view: &View, step: &Step) -> (&'static str, String) {
     let (pod, claim) = (|it: &u32| cluster.pod_name(*it), |it: &u32| cluster.claim_name(*it));
     let can_rise = view.raft.as_ref().is_some_and(|raft| raft.level < raft.level_max);
     let work = match step {
-        Step::Done if can_rise => {
-            return ("Done", "up to date; spec.finishUpgradeTo would finish the upgrade".into());
+        Step::Done => {
+            let first = problems(cluster, view).next();
+            let first = first.map(|it| format!("status.problems begins with \"{it}\""));
+            let notes = [
+                Some("up to date"),
+                first.as_deref(),
+                can_rise.then_some("spec.finishUpgradeTo would finish the upgrade"),
+            ];
+            return ("Done", Vec::from_iter(notes.into_iter().flatten()).join("; "));
         }
-        Step::Done => return ("Done", "up to date".into()),
         Step::Paused => return ("Paused", "paused".into()),
         Step::Wait(what) => return ("Waiting", format!("waiting for {what}")),
         Step::Blocked(why) => return ("Blocked", why.clone()),

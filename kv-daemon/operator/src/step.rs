@@ -7,6 +7,7 @@
 //! 2. The spec says how many members there are, and not the pods that happen to run.
 //! 3. A claim is deleted only after the removal of its member is committed.
 //! 4. A cluster is founded once, and only if nothing is left of an earlier one.
+//! 5. No message advises deleting a claim, unless a majority serves without it.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
@@ -61,6 +62,15 @@ pub fn next_step(cluster: &KvCluster, view: &View) -> Step {
     Planner { cluster, view }.choose().break_value().unwrap_or(Step::Done)
 }
 
+/// Whether a member has no pod, once this step is taken. The disruption budget would not count it as down.
+pub fn leaves_member_without_pod(view: &View, step: &Step) -> bool {
+    let replicas = match step {
+        Step::ApplySet { replicas } => Some(*replicas),
+        _ => view.set.as_ref().map(|set| set.replicas),
+    };
+    replicas.is_some() && view.members().any(|member| replicas <= member.ordinal)
+}
+
 struct Planner<'a> {
     cluster: &'a KvCluster,
     view: &'a View,
@@ -85,7 +95,8 @@ impl<'a> Planner<'a> {
         self.grow(set)?;
         self.replace_healthy_pods(raft)?;
         self.finish_upgrade(raft)?;
-        self.await_volumes()
+        self.await_volumes()?;
+        self.require_room()
     }
 
     fn choose_start(&self) -> Choice {
@@ -97,9 +108,9 @@ impl<'a> Planner<'a> {
             _ if cluster_id.is_some() => Break(Step::Join { cluster_id: cluster_id.clone() }),
             Some(Start::Found { backup: chosen }) if *chosen == backup => Continue(()),
             None if has_remains && backup.is_some() => Break(Step::Blocked(format!(
-                "claims or pods of an earlier cluster exist, such as {}: delete them to restore \
-                 the backup, or remove spec.restore to use them",
-                self.cluster.claim_name(0)
+                "claims or pods of an earlier cluster exist, such as {}, and may have newer data \
+                 than the backup: remove spec.restore to use them, or restore under another name",
+                self.cluster.claim_name(claims.keys().next().copied().unwrap_or(0))
             ))),
             None if has_remains => Break(Step::Join { cluster_id: None }),
             _ => Break(Step::Found { backup }),
@@ -181,15 +192,23 @@ impl<'a> Planner<'a> {
             return Step::ApplySet { replicas: self.replicas_with_data() };
         }
         let problems = (0..set.replicas).map(|ordinal| self.describe_pod(ordinal));
-        let advice = match self.view.cluster_id {
-            Some(_) => "if its volumes are lost for good, use kv recover or restore a backup",
-            None => "to start empty, delete this resource and its claims, and create it again",
-        };
         let problems = Vec::from_iter(problems).join("; ");
-        Step::Blocked(format!("no majority answers; {advice} ({problems})"))
+        // Only a node itself can tell that its volume is empty.
+        let is_empty = |pod: &&Pod| {
+            pod.is_long_unready && pod.node.as_ref().is_some_and(|it| it.cluster_id.is_none())
+        };
+        let empty_count = self.view.pods.values().filter(is_empty).count();
+        if set.replicas as usize <= 2 * empty_count {
+            return Step::Blocked(format!(
+                "no majority has the data: see \"When something is lost\" in docs/kubernetes.md \
+                 ({problems})"
+            ));
+        }
+        Step::Wait(format!("a majority ({problems})"))
     }
 
-    /// Removes a member, then its pod, then its claim.
+    /// Stops a pod, then removes its member, then deletes its claim. A removed node refuses requests,
+    /// so it must have left the Service before, unless the majority needs it until then.
     fn shrink(&self, set: &StatefulSet, raft: &Raft) -> Choice {
         let (view, replicas) = (self.view, self.cluster.spec.replicas);
         if let Some((&ordinal, _)) = view.pods.range(set.replicas..).next() {
@@ -222,8 +241,12 @@ impl<'a> Planner<'a> {
         if member.is_voter && others.len() < majority(view.voter_count() - 1) {
             return Continue(());
         }
+        let can_stop = view.is_healthy(member) && majority(view.voter_count()) <= others.len();
         match others.into_iter().min() {
             Some(to) if raft.leader == Some(ordinal) => Break(Step::TransferLeadership { to }),
+            _ if can_stop && ordinal + 1 == set.replicas => {
+                Break(Step::ApplySet { replicas: ordinal })
+            }
             _ => Break(Step::RemoveMember { ordinal, node_id: member.node_id.clone() }),
         }
     }
@@ -270,10 +293,29 @@ impl<'a> Planner<'a> {
         Continue(())
     }
 
-    /// The leader is the last, so that the leadership moves only once.
+    /// The leader is the last, so that the leadership moves only once. While a node is full, those with
+    /// room stay: the new spec may be the cause, and they accept the writes.
     fn replace_healthy_pods(&self, raft: &Raft) -> Choice {
-        let next = self.pods_to_replace().min_by_key(|(it, _)| raft.leader == Some(*it));
-        next.map_or(Continue(()), |(ordinal, pod)| Break(self.stop(ordinal, pod)))
+        let order = |(it, pod): &(u32, &Pod)| (!pod.is_full(), raft.leader == Some(*it));
+        let Some((ordinal, pod)) = self.pods_to_replace().min_by_key(order) else {
+            return Continue(());
+        };
+        if !pod.is_full() {
+            self.require_room()?;
+        }
+        Break(self.stop(ordinal, pod))
+    }
+
+    fn require_room(&self) -> Choice {
+        let full = self.view.pods.iter().filter(|(_, pod)| pod.is_full());
+        match Vec::from_iter(full.map(|(ordinal, _)| self.describe_pod(*ordinal))).as_slice() {
+            [] => Continue(()),
+            full => Break(Step::Blocked(format!(
+                "no room for writes ({}): delete keys, or raise storage.size for a full disk, or \
+                 the memory in resources for a quota",
+                full.join("; ")
+            ))),
+        }
     }
 
     fn finish_upgrade(&self, raft: &Raft) -> Choice {
@@ -336,10 +378,17 @@ impl<'a> Planner<'a> {
         let set = self.cluster.name_any();
         match self.view.pods.get(&ordinal) {
             None => format!("{name}, which is missing (see kubectl describe statefulset {set})"),
-            Some(pod) if pod.is_stuck => format!(
-                "{name} does not terminate: if its machine is off for good, run kubectl delete pod \
-                 {name} --force, and if its volume is lost too, kubectl delete pvc {claim}"
-            ),
+            Some(pod) if pod.is_stuck => {
+                let has_copies = self.view.raft.is_some()
+                    && majority(self.view.voter_count())
+                        <= self.view.healthy_voters_without(ordinal).count();
+                let volume = format!(", and if its volume is lost too, kubectl delete pvc {claim}");
+                format!(
+                    "{name} does not terminate: if its machine is off for good, run kubectl delete \
+                     pod {name} --force{}",
+                    if has_copies { &volume } else { "" }
+                )
+            }
             Some(pod) if pod.is_terminating => format!("{name}, which is terminating"),
             Some(pod) if pod.problem.is_empty() => name,
             Some(pod) => format!("{name}: {}", pod.problem),

@@ -55,8 +55,10 @@ pub struct Pod {
     pub is_stuck: bool,
     /// `None` if its node does not answer.
     pub node: Option<Node>,
-    /// Why it does not serve, in the words of the kubelet or of the node.
+    /// Why it does not serve or refuses writes, in the words of the kubelet or of the node.
     pub problem: String,
+    /// How its last process has ended, if that was a failure in the last hour.
+    pub last_exit: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -66,6 +68,10 @@ pub struct Node {
     pub cluster_id: Option<String>,
     /// Whether it has caught up, and has just done a linearizable read.
     pub serves: bool,
+    /// Whether it refuses writes for lack of room, on its disk or in a quota.
+    pub is_full: bool,
+    /// Its own list of what is wrong.
+    pub problems: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -97,6 +103,12 @@ pub struct Member {
     /// `None` for a member that somebody has added by hand, under another name.
     pub ordinal: Option<u32>,
     pub is_voter: bool,
+}
+
+impl Pod {
+    pub fn is_full(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_full)
+    }
 }
 
 impl View {

@@ -49,6 +49,25 @@ spec:
                     maximum: 10000.0
                     minimum: 1.0
                     type: integer
+                  podAnnotations:
+                    additionalProperties:
+                      type: string
+                    description: Annotations that only the pods of backups get.
+                    nullable: true
+                    type: object
+                  podLabels:
+                    additionalProperties:
+                      type: string
+                    description: Labels that only the pods of backups get.
+                    nullable: true
+                    type: object
+                  resources:
+                    description: >-
+                      The resources of a backup. By default, it asks for little, and has the limits
+                      of a node.
+                    nullable: true
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
                   schedule:
                     description: When to take them, in the format of a CronJob.
                     type: string
@@ -57,6 +76,14 @@ spec:
                 - keep
                 - schedule
                 type: object
+              clusterDomain:
+                description: >-
+                  The end of the nodes' host names. The default is the operator's, if the
+                  certificate allows it.
+                maxLength: 100
+                nullable: true
+                pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                type: string
               encryptionSecret:
                 description: A secret with at least 32 random bytes in key, which encrypt the volumes.
                 maxLength: 253
@@ -99,6 +126,25 @@ spec:
                 default: false
                 description: Makes the operator change nothing but the status.
                 type: boolean
+              podAnnotations:
+                additionalProperties:
+                  type: string
+                description: Annotations for the pods of nodes and backups.
+                nullable: true
+                type: object
+              podLabels:
+                additionalProperties:
+                  type: string
+                description: More labels for the pods of nodes and backups.
+                nullable: true
+                type: object
+              podSecurityContext:
+                description: >-
+                  Takes the place of the user and the groups 65532 in all pods. With {}, the
+                  platform chooses them.
+                nullable: true
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
               replicas:
                 description: "The number of members: 1, or 3 to 9."
                 format: uint32
@@ -106,9 +152,7 @@ spec:
                 minimum: 1.0
                 type: integer
               resources:
-                description: >-
-                  The resources of each node and of each backup. The default is half a CPU and
-                  2Gi of memory.
+                description: The resources of each node. The default is half a CPU and 2Gi of memory.
                 nullable: true
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -157,6 +201,11 @@ spec:
                     nullable: true
                     type: array
                 type: object
+              securityContext:
+                description: Adds to the security context of all containers.
+                nullable: true
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
               storage:
                 description: The volume of each member.
                 properties:
@@ -216,6 +265,8 @@ spec:
             - message: only a new cluster can start from a backup
               rule: has(oldSelf.restore) || !has(self.restore)
           status:
+            default:
+              observedGeneration: -1
             description: What the operator has seen last.
             nullable: true
             properties:
@@ -225,7 +276,9 @@ spec:
                 type: string
               conditions:
                 default: []
-                description: "Ready: a majority serves. Reconciled: all is as the spec says. BackedUp: backups succeed."
+                description: |-
+                  Ready: a majority serves. Reconciled: all is as the spec says; otherwise there is Reconciling,
+                  or Stalled if a person has to act. BackedUp: backups succeed.
                 items:
                   properties:
                     lastTransitionTime:
@@ -277,6 +330,21 @@ spec:
                 description: What the operator does, or waits for.
                 nullable: true
                 type: string
+              observedGeneration:
+                description: >-
+                  The generation of the spec that this status is about, or -1 until an operator
+                  has looked.
+                format: int64
+                nullable: true
+                type: integer
+              problems:
+                default: []
+                description: >-
+                  What the nodes say is wrong, and how their processes have failed in the last
+                  hour.
+                items:
+                  type: string
+                type: array
               ready:
                 description: The members that serve, and how many the spec asks for.
                 nullable: true

@@ -1,40 +1,45 @@
+{{- $labels := dict "app.kubernetes.io/name" "kv-operator" "app.kubernetes.io/instance" .Release.Name -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
+  name: {{ quote .Release.Name }}
+  namespace: {{ quote .Release.Namespace }}
 spec:
   # Clusters serve without the operator, so one is enough, and there is no election among several.
   replicas: 1
   strategy: {type: Recreate}
   selector:
-    matchLabels: &labels
-      app.kubernetes.io/name: kv-operator
-      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+    matchLabels: {{ toJson $labels }}
   template:
     metadata:
-      labels: *labels
+      labels:
+        {{- range $name, $value := merge (dict) $labels (default (dict) .Values.podLabels) }}
+        {{ quote $name }}: {{ quote $value }}
+        {{- end }}
+      annotations:
+        {{- range $name, $value := .Values.podAnnotations }}
+        {{ quote $name }}: {{ quote $value }}
+        {{- end }}
     spec:
-      serviceAccountName: {{ .Release.Name }}
+      serviceAccountName: {{ quote .Release.Name }}
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {{ toJson .Values.podSecurityContext }}
       containers:
         - name: operator
           image: {{ .Values.image | quote }}
-          {{- with .Values.watchNamespace }}
-          args: [--namespace, {{ quote . }}]
-          {{- end }}
+          args:
+            - --probe-port=8080
+            {{- with .Values.watchNamespace }}
+            - {{ print "--namespace=" . | quote }}
+            {{- end }}
+          ports:
+            - {name: probe, containerPort: 8080}
+          readinessProbe: {httpGet: {path: /, port: probe}, timeoutSeconds: 5, periodSeconds: 5}
+          livenessProbe: {httpGet: {path: /, port: probe}, timeoutSeconds: 5, failureThreshold: 12}
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ toJson .Values.securityContext }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
       volumes:

@@ -1,6 +1,8 @@
 //! Tests without Kubernetes. `scenarios/` has those with the real API server and real nodes.
 
+mod causes;
 mod model;
+mod platforms;
 mod steps;
 
 use std::fs;
@@ -76,7 +78,8 @@ fn values_of(name: &str, cluster: &KvCluster, start: &Start) -> Vec<String> {
 #[test]
 fn a_later_pod_joins_even_if_its_kubelet_has_the_config_map_of_the_founder() {
     assert!(values_of("KV_JOIN", &cluster(3), &Start::Found { backup: None }).is_empty());
-    assert!(values_of("KV_JOIN", &cluster(3), &Start::Join)[0].starts_with("kv-0.kv-nodes."));
+    let addresses = &values_of("KV_JOIN", &cluster(3), &Start::Join)[0];
+    assert!(addresses.starts_with("kv-0.kv-nodes.") && addresses.contains(",kv-8.kv-nodes."));
 }
 
 #[test]

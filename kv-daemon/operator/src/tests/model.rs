@@ -272,7 +272,7 @@ impl World {
         let is_single =
             self.voters().count() == 1 && self.set.as_ref().is_some_and(|it| it.replicas == 1);
         // A pod may start while the step that deletes it is on its way.
-        let was_down = matches!(step, Step::DeletePod(it) if view.pods[it].node.is_none() && !view.pods[it].is_running);
+        let was_down = matches!(step, Step::DeletePod(it) if view.pods[it].node.is_none());
         self.carry_out(step, view);
         let is_excused = self.is_surprised || was_down || is_single;
         assert!(
@@ -335,6 +335,7 @@ impl World {
                 id: volume.node_id.to_string(),
                 cluster_id: cluster_id.clone().filter(|_| volume.has_joined),
                 serves: self.serves(ordinal),
+                ..Node::default()
             };
             let pod = Pod {
                 uid: pod.uid.to_string(),

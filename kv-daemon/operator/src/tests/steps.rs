@@ -2,7 +2,7 @@
 
 use super::cluster;
 use crate::resource::Restore;
-use crate::step::{Step, next_step};
+use crate::step::{Step, leaves_member_without_pod, next_step};
 use crate::view::{Claim, Member, Node, Pod, Raft, Start, StatefulSet, View};
 
 /// A healthy cluster that is up to date, and is led by its first pod.
@@ -15,6 +15,7 @@ fn healthy(replicas: u32) -> View {
             id: format!("n{ordinal}"),
             cluster_id: Some(cluster_id()),
             serves: true,
+            ..Node::default()
         }),
         ..Pod::default()
     };
@@ -152,9 +153,9 @@ fn without_a_majority_only_down_pods_are_replaced() {
     for pod in view.pods.values_mut() {
         (pod.node.as_mut().unwrap().serves, pod.is_ready) = (false, false);
     }
-    assert_says(next_step(&cluster(3), &view), "kv recover");
+    assert_says(next_step(&cluster(3), &view), "a majority");
     pod(&mut view, 1).node = None;
-    assert_says(next_step(&cluster(3), &view), "kv recover");
+    assert_says(next_step(&cluster(3), &view), "a majority");
     pod(&mut view, 1).is_long_unready = true;
     assert_eq!(next_step(&cluster(3), &view), Step::DeletePod(1));
 }
@@ -164,7 +165,7 @@ fn an_operator_that_is_cut_off_stops_no_running_pod() {
     let mut view = View { raft: None, ..outdated(3) };
     view.pods.values_mut().for_each(|pod| pod.node = None);
     (pod(&mut view, 1).is_ready, pod(&mut view, 1).is_long_unready) = (false, true);
-    assert_says(next_step(&cluster(3), &view), "no majority answers");
+    assert_says(next_step(&cluster(3), &view), "a majority (kv-0;");
 }
 
 #[test]
@@ -184,18 +185,79 @@ fn a_cluster_grows_by_one_when_all_have_caught_up_but_from_one_by_two() {
 }
 
 #[test]
-fn a_cluster_shrinks_by_leadership_then_member_then_pod_then_claim() {
+fn a_cluster_shrinks_by_leadership_then_pod_then_member_then_claim() {
     let (cluster, mut view) = (cluster(3), healthy(4));
     raft(&mut view).leader = Some(3);
     assert_eq!(next_step(&cluster, &view), Step::TransferLeadership { to: 0 });
+    assert!(!leaves_member_without_pod(&view, &Step::TransferLeadership { to: 0 }));
     raft(&mut view).leader = Some(0);
-    assert_eq!(next_step(&cluster, &view), Step::RemoveMember { ordinal: 3, node_id: "n3".into() });
-    raft(&mut view).members.pop();
     assert_eq!(next_step(&cluster, &view), Step::ApplySet { replicas: 3 });
+    assert!(leaves_member_without_pod(&view, &Step::ApplySet { replicas: 3 }));
     view.set.as_mut().unwrap().replicas = 3;
     assert_says(next_step(&cluster, &view), "kv-3");
+    assert!(leaves_member_without_pod(&view, &Step::Done));
     view.pods.remove(&3);
+    assert_eq!(next_step(&cluster, &view), Step::RemoveMember { ordinal: 3, node_id: "n3".into() });
+    raft(&mut view).members.pop();
     assert_eq!(next_step(&cluster, &view), Step::DeleteClaim(3));
+    assert!(!leaves_member_without_pod(&view, &Step::DeleteClaim(3)));
+}
+
+#[test]
+fn a_member_that_the_majority_needs_is_removed_before_its_pod_stops() {
+    let removal = |ordinal| Step::RemoveMember { ordinal, node_id: format!("n{ordinal}") };
+    assert_eq!(next_step(&cluster(1), &healthy(2)), removal(1));
+    let mut view = healthy(4);
+    crash(&mut view, 1);
+    assert_eq!(next_step(&cluster(3), &view), removal(3));
+}
+
+#[test]
+fn no_message_advises_deleting_a_claim_without_a_majority() {
+    let starting = |view: View| {
+        let pods =
+            (0..3).map(|it| (it, Pod { problem: "ContainerCreating".into(), ..Pod::default() }));
+        View { raft: None, pods: pods.collect(), ..view }
+    };
+    let mut takeover = starting(View { cluster_id: None, ..healthy(3) });
+    for view in [&takeover, &starting(healthy(3))] {
+        let step = next_step(&cluster(3), view);
+        assert!(
+            matches!(&step, Step::Wait(it) if it.starts_with("a majority (kv-0: Container")),
+            "{step:?}"
+        );
+    }
+    for ordinal in [0, 2] {
+        let pod = pod(&mut takeover, ordinal);
+        (pod.node, pod.is_long_unready) = (Some(Node::default()), true);
+    }
+    let mut restoring = cluster(3);
+    restoring.spec.restore = Some(Restore { claim: "backups".into(), file: "monday".into() });
+    let mut founding = View { raft: None, cluster_id: None, ..healthy(1) };
+    (founding.start, pod(&mut founding, 0).is_stuck) = (Some(Start::Found { backup: None }), true);
+    let claims = View { claims: healthy(3).claims, ..View::default() };
+    for (cluster, view) in [(cluster(3), takeover), (restoring, claims), (cluster(3), founding)] {
+        let Step::Blocked(text) = next_step(&cluster, &view) else { panic!("{view:?}") };
+        assert!(!text.replace("delete pod", "").contains("delete"), "{text}");
+    }
+}
+
+#[test]
+fn a_new_pod_without_room_stops_the_rollout_and_the_previous_spec_replaces_it() {
+    let fill = |view: &mut View, ordinal| {
+        pod(view, ordinal).node.as_mut().unwrap().is_full = true;
+        pod(view, ordinal).problem = "its quota".into();
+    };
+    let mut view = outdated(5);
+    fill(&mut view, 3);
+    assert_eq!(next_step(&cluster(5), &view), Step::EvictPod(3));
+    pod(&mut view, 3).is_outdated = false;
+    assert_says(next_step(&cluster(5), &view), "no room for writes (kv-3: its quota)");
+    fill(&mut view, 4);
+    assert_eq!(next_step(&cluster(5), &view), Step::EvictPod(4));
+    let mut view = healthy(3);
+    fill(&mut view, 0);
+    assert_says(next_step(&cluster(3), &view), "no room for writes (kv-0: its quota)");
 }
 
 #[test]
