@@ -21,6 +21,7 @@ import control_plane
 from control_plane import TRANSIENT, run
 
 PAUSE_SECONDS = 0.4
+DOMAIN = "cluster.local"
 SYSTEM_DIRS = ["/usr", "/lib", "/lib64", "/dev", "/proc", "/sys"]
 
 
@@ -48,6 +49,7 @@ class Network:
         Path("etc").mkdir()
         Path("etc/hosts").write_text("127.0.0.1 localhost\n")
         Path("etc/nsswitch.conf").write_text("hosts: files\n")
+        Path("etc/resolv.conf").write_text(f"search a.svc.{DOMAIN} svc.{DOMAIN} {DOMAIN}\n")
         run("mount", "--bind", "etc/hosts", "/etc/hosts")
         commands = f"""link set lo up
             link add pods type bridge
@@ -71,7 +73,7 @@ class Network:
                 run("ip", "-batch", "-", stdin=outside)
                 run(*enter, "ip", "-batch", "-", stdin=inside)
                 with open("etc/hosts", "a") as hosts:
-                    hosts.write(f"{address} {name}\n")
+                    hosts.write(f"{address} {name} {name}.{DOMAIN}\n")
                 self.hosts[name] = address, enter
             return self.hosts[name]
 
@@ -124,7 +126,7 @@ class Pod:
         self.log = Path(f"logs/{self.namespace}.{self.name}.log")
         self.address, self.enter = kubelet.network.attach(self.host)
         self.process = self.reported = self.started_at = self.stop_at = None
-        self.is_gone = False
+        self.is_gone, self.last_state = False, {}
         threading.Thread(target=self.run, daemon=True).start()
 
     def is_running(self):
@@ -167,15 +169,20 @@ class Pod:
         if self.is_running():
             self.report("Running", {"running": {"startedAt": self.started_at}}, self.probe())
         elif self.process and self.spec["restartPolicy"] == "Never":
-            code = self.process.returncode
-            self.report("Failed" if code else "Succeeded", {"terminated": {"exitCode": code}})
+            self.report("Failed" if self.process.returncode else "Succeeded", self.exit())
         elif image is None:
             self.report("Pending", {"waiting": {"reason": "ImagePullBackOff"}})
         elif self.process or self.name in self.kubelet.down:
+            self.last_state = self.exit() if self.process else self.last_state
             self.report("Running", {"waiting": {"reason": "CrashLoopBackOff"}})
             self.process = None
         else:
             self.start(image)
+
+    def exit(self):
+        code, log = self.process.returncode, self.log.read_text(errors="replace")
+        code = 128 - code if code < 0 else code
+        return {"terminated": {"exitCode": code, "message": log[-2048:]}}
 
     def terminate(self):
         if self.is_running():
@@ -209,7 +216,9 @@ class Pod:
             "phase": phase,
             "podIP": self.address,
             "conditions": [{"type": "Ready", "status": str(is_ready)}],
-            "containerStatuses": [{"name": self.container["name"], "state": state}],
+            "containerStatuses": [
+                {"name": self.container["name"], "state": state, "lastState": self.last_state}
+            ],
         }
         if status != self.reported:
             patch = {"metadata": {"uid": self.uid}, "status": status}

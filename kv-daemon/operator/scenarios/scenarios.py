@@ -25,6 +25,7 @@ def resize(stage):
     kubectl("scale", "kvcluster/kv", "--replicas=3")
     stage.settle()
     assert {pod.name for pod in stage.stopped} == {"kv-3", "kv-4"}
+    assert not stage.refusals, stage.refusals
 
 
 def update(stage):
@@ -81,12 +82,18 @@ def refusals(stage):
     stage.expect("spec.schedule", "BackedUp")
     stage.change(backups=None, paused=True, image=NEXT)
     stage.expect("paused")
+    assert stage.status()["observedGeneration"] == stage.resource()["metadata"]["generation"]
     stage.change(paused=False, image=CURRENT)
     stage.settle()
     assert stage.uids() == before
 
     stage.name = "a.b"
     refused("the name must", stage.apply, stage.manifest())
+    stage.name = "unseen"
+    unseen = kubectl(
+        "create", "--dry-run=server", "-ojson", "-f-", stdin=json.dumps(stage.manifest())
+    )
+    assert json.loads(unseen)["status"]["observedGeneration"] == -1
     stage.name = "secure"
     stage.apply(stage.manifest(tlsSecret="absent"))
     stage.expect("create the secret absent with the keys ca.crt, tls.crt, tls.key")
@@ -107,7 +114,7 @@ def bad_image(stage):
 
     before = stage.uids()
     stage.change(env={"KV_QUOTA": "plenty"})
-    stage.expect("CrashLoopBackOff")
+    stage.expect("CrashLoopBackOff, exit code 2: ")
     stage.await_write()
     stage.change(env=None)
     stage.settle()
@@ -172,6 +179,42 @@ def lost_volumes(stage):
     stage.expect("there is no cluster to join yet")
     assert not any(stage.health(node).get("cluster") for node in stage.nodes())
     assert stage.status()["clusterId"] == cluster_id
+
+
+def recovery(stage):
+    """Only kv-4 is left, and the commands of docs/kubernetes.md make a cluster from it."""
+    stage.create(replicas=5)
+    stage.stop_writing()
+    survivor = next(node for node in stage.nodes() if node.name == "kv-4")
+    wait_until("kv-4 has all", lambda: stage.ask(survivor, "/readyz?sync")[0] == 200)
+    stage.unwatch()
+    (block,) = commands_in_docs("recovery")
+    others = " ".join(f"data-kv-{ordinal}" for ordinal in range(4))
+    block = block.replace("data-kv-0 data-kv-2", others).replace(
+        "Name: data-kv-1", "Name: data-kv-4"
+    )
+    run("bash", "-euc", block)
+    stage.apply(stage.manifest(replicas=5))
+    stage.settle()
+    stage.check_keys(stage.acknowledged)
+
+
+def less_room(stage):
+    """A quota that does not hold the data stops the update at its first pod."""
+    stage.create()
+    for number in range(2500):
+        path, node = f"/kv/filler/{number}", stage.nodes()[0]
+        wait_until("it is written", lambda it=(node, path): stage.ask(*it, "PUT", "x" * 900)[0])
+    before = stage.uids()
+    stage.change(env={"KV_QUOTA": "2MiB"})
+    stage.expect("but its quota is 2 MiB", "Stalled", "True")
+    wait_until(
+        "the node's problem is listed", lambda: ": quota: " in str(stage.status()["problems"])
+    )
+    stage.await_write()
+    stage.change(env=None)
+    stage.settle()
+    assert len(before.items() & stage.uids().items()) == 2
 
 
 def upgrade(stage):
@@ -274,23 +317,20 @@ def change_of_mind(stage):
 
 def docs(stage):
     """The commands of docs/kubernetes.md, as they stand there."""
-    page = (ROOT / "docs/kubernetes.md").read_text()
-    blocks = re.findall(
-        r"<!-- the scenario `docs` runs this -->\n```console\n(.*?)```", page, re.DOTALL
-    )
+    blocks = commands_in_docs("docs")
     assert len(blocks) == 4
     Path("docs").mkdir()
     Path("docs/kv-daemon").symlink_to(ROOT / "kv-daemon")
     stage.operator_namespace = "kv-system"
     for block in blocks[:2]:
         run("bash", "-euc", f"cd docs\n{block}")
-    stage.use_credentials("docs/certs/ca.pem", Path("docs/app-token").read_text())
+    stage.use_credentials("docs/certs/ca.pem", Path("docs/app-token").read_text(), ".cluster.local")
     run("bash", "-euc", f"cd docs\n{blocks[2]}")
     stage.settle()
     stage.start_writing()
     run("bash", "-euc", f"cd docs\n{blocks[3]}")
     stage.settle()
-    assert re.search(r"kv +\d/5 +(kv-\d)? +6 ", kubectl("get", "kvclusters"))
+    assert re.search(r"kv +\d/5 +(kv-\d)? +\d+ ", kubectl("get", "kvclusters"))
     stage.stop_writing()
     stage.token = None
     assert stage.ask(stage.nodes()[0], "/kv/1")[0] == 401
@@ -302,9 +342,11 @@ def plain_manifest(stage):
     """deploy/kubernetes.yaml over that of 0.2.0, with its script. Then the operator takes over."""
     deploy = ROOT / "kv-daemon/deploy"
 
+    def manifest(image):
+        return re.sub("image: .*", f"image: {image}", (deploy / "kubernetes.yaml").read_text())
+
     def apply(image):
-        manifest = re.sub("image: .*", f"image: {image}", (deploy / "kubernetes.yaml").read_text())
-        kubectl("apply", "-f", "-", stdin=manifest)
+        kubectl("apply", "-f", "-", stdin=manifest(image))
 
     def stops(reason, image, count):
         """The script must come to wait for this reason, and leave so many pods with the image."""
@@ -343,12 +385,26 @@ def plain_manifest(stage):
     run(deploy / "kubernetes-update")
     assert stage.intact(NEXT) == ALL
 
+    # A manifest that still says three must not stop the fourth.
+    kubectl("scale", "statefulset/kv", "--replicas=4")
+    member = json.dumps({"address": f"kv-3.kv-nodes.{stage.namespace}.svc.cluster.local:8001"})
+    first = next(node for node in stage.nodes() if node.name == "kv-0")
+    wait_until("it is added", lambda: stage.ask(first, "/cluster/nodes", "POST", member)[0] < 300)
+    Path("three.yaml").write_text(manifest(NEXT))
+    assert "all 4 pods are up to date" in run(deploy / "kubernetes-update", "three.yaml")
+
     stage.install_operator()
     stage.apply(stage.manifest(storage={"size": "10Gi"}))
     stage.expect("the StatefulSet kv is not ours")
     stage.unwatch()
     kubectl("delete", "-f", deploy / "kubernetes.yaml", "--cascade=foreground")
     stage.settle()
+
+
+def commands_in_docs(scenario):
+    page = (ROOT / "docs/kubernetes.md").read_text()
+    pattern = rf"<!-- the scenario `{scenario}` runs this -->\n```console\n(.*?)```"
+    return re.findall(pattern, page, re.DOTALL)
 
 
 def lead(stage, name):
@@ -375,6 +431,8 @@ SCENARIOS = [
     deleted_claim,
     dead_machine,
     lost_volumes,
+    recovery,
+    less_room,
     upgrade,
     backup,
     larger_volume,

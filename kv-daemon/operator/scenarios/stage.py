@@ -30,6 +30,8 @@ class Stage:
         # The cluster that the scenario is about, and how a client gets into it.
         self.name, self.tls, self.token = "kv", None, None
         self.acknowledged, self.outages, self.stopped, self.kills = [], [], [], 0
+        # The writes that a removed node has refused while the Service could still lead to it.
+        self.refusals = []
         self.is_over, self.writer, self.cuts_eviction = False, None, False
         kubelet.on_stop = self.check_majority
         manifest = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}
@@ -42,7 +44,9 @@ class Stage:
         values = f"watchNamespace={self.namespace},secretNames={{tls,tokens,disk,absent}}"
         run("helm", "install", "kv-operator", CHART, "--set", values)
 
-    def use_credentials(self, ca, token):
+    def use_credentials(self, ca, token, domain=""):
+        """`domain` is the end of the names in the certificate."""
+        self.domain = domain
         self.tls, self.token = ssl.create_default_context(cafile=ca), token.strip()
 
     def apply(self, manifest):
@@ -140,7 +144,7 @@ class Stage:
     def ask(self, node, path, method="GET", body=None, timeout=60):
         if self.tls:
             connection = http.client.HTTPSConnection(
-                node.host, 8001, timeout=timeout, context=self.tls
+                node.host + self.domain, 8001, timeout=timeout, context=self.tls
             )
         else:
             connection = http.client.HTTPConnection(node.host, 8001, timeout=timeout)
@@ -183,8 +187,11 @@ class Stage:
             number += 1
             if nodes := self.nodes():
                 node = nodes[number % len(nodes)]
-                if self.ask(node, f"/kv/{number}", "PUT", str(number), timeout=10)[0] in (200, 201):
+                status, text = self.ask(node, f"/kv/{number}", "PUT", str(number), timeout=10)
+                if status in (200, 201):
                     self.acknowledged.append(number)
+                elif "urn:kv:removed" in text and not node.is_terminating():
+                    self.refusals.append(node.name)
             time.sleep(0.1)
 
     def await_write(self):
