@@ -17,6 +17,10 @@ use crate::rng::Rng;
 pub(super) fn check(store: &Store, rng: &mut Rng) {
     let revision = rng.range(store.oldest_revision().min(store.revision())..store.revision() + 1);
     let range = KeyRange::with_prefix(rng.pick::<&[u8]>(&[b"k", b"k1", b"{t}"]));
+    // A store that was emptied to make room for a snapshot has no history, and serves no reads.
+    if revision < store.oldest_revision() {
+        return;
+    }
     check_undo(store, revision, &range);
     check_size(store, &range);
     let now = Query { shape: ListShape::Keys, ..Query::of(range.clone()) };
@@ -46,10 +50,6 @@ pub(super) fn check(store: &Store, rng: &mut Rng) {
 /// An undo puts back what the revision's first event of a key had replaced, and only for keys without a later
 /// event. Unless a move has brought the key since, the conditions of its writes hold.
 fn check_undo(store: &Store, revision: u64, range: &KeyRange) {
-    // After a move, the history can begin with the next revision.
-    if revision < store.oldest_revision() {
-        return assert!(UndoPlan::new(store, revision, |_| true).is_err(), "{revision} is gone");
-    }
     let from = EventId { revision, number: 0 };
     let (events, _) = store.changes(range, from, usize::MAX, usize::MAX).expect("it is kept");
     let (own, later) = events.split_at(events.partition_point(|it| it.id.revision == revision));
