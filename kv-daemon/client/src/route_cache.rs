@@ -25,6 +25,11 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// individual slots from redirects.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
+/// How long a map without the id of its store is used. Until the client knows the id, it cannot tell a
+/// member from another store at its address. The id comes without a new epoch, and a node that is still
+/// reading its log may not have it yet.
+const AGE_WITHOUT_ID_MAX: Duration = Duration::from_secs(1);
+
 /// How long the given servers forward the requests for a cluster that only they can reach.
 const BYPASS_TIME: Duration = Duration::from_secs(10);
 
@@ -190,8 +195,11 @@ impl RouteCache {
             (Some(_), None) => MapFetch::NotNow,
             (Some(fetched_at), Some(router)) => {
                 let ttl = Duration::from_secs(u64::from(router.ttl_s()));
-                let age_max =
-                    if router.needs_refresh() { REFRESH_INTERVAL_MIN.min(ttl) } else { ttl };
+                let age_max = match (router.needs_refresh(), cached.store_id) {
+                    (true, _) => REFRESH_INTERVAL_MIN.min(ttl),
+                    (false, None) => AGE_WITHOUT_ID_MAX.min(ttl),
+                    (false, Some(_)) => ttl,
+                };
                 match age_max <= fetched_at.elapsed() {
                     true => MapFetch::InBackground,
                     false => MapFetch::NotNow,
@@ -440,6 +448,18 @@ mod tests {
         assert_eq!(routes.when_to_fetch_map(), MapFetch::NotNow);
         routes.note_server_epoch(Epoch(1));
         assert_eq!(routes.when_to_fetch_map(), MapFetch::InBackground);
+    }
+
+    /// A client once got the map from a node that was restarting, and for a minute took the empty list of
+    /// another store for that of its own.
+    #[test]
+    fn a_map_without_the_id_of_its_store_is_soon_fetched_again() {
+        let routes = new_cache();
+        routes.update_map(map()).unwrap();
+        routes.write().fetched_at = Some(Instant::now() - AGE_WITHOUT_ID_MAX);
+        assert_eq!(routes.when_to_fetch_map(), MapFetch::InBackground);
+        routes.note_store_id(Some(&HeaderValue::from_static("1398240fa66e0b35")));
+        assert_eq!(routes.when_to_fetch_map(), MapFetch::NotNow);
     }
 
     #[test]
