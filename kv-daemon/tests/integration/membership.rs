@@ -307,6 +307,24 @@ fn members_find_each_other_at_new_addresses() {
     });
 }
 
+/// Only a leader once took note of a new address, so these two never elected one.
+#[test]
+fn a_member_that_has_moved_is_found_while_its_vote_is_missing() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.wait_leader();
+    let [moving, lost] = cluster.others(leader)[..] else { unreachable!() };
+    cluster.kill(moving);
+    // With a shorter log, it cannot win the election itself.
+    cluster.put(leader, "/kv/color", b"blue");
+    cluster.kill(lost);
+    cluster.kill(leader);
+    cluster.start_node(leader);
+    cluster.node_setup_mut(moving).port = cluster.sandbox.reserve_port();
+    cluster.start_node(moving);
+    cluster.daemon(moving).wait_ready();
+    assert_eq!(cluster.get(moving, "/kv/color"), b"blue");
+}
+
 /// Creates the data directory of a new member whose log is still empty, as if the member had
 /// stopped before the leader sent it anything.
 fn prepare_new_member(cluster: &mut Cluster, i: usize) -> Identity {

@@ -16,6 +16,7 @@ use kv_client::json::members::{
 use kv_client::json::status::MemberStatus;
 use kv_service::admin::{AdminError, members};
 use kv_service::request::Reason;
+use raft_core::cluster::{Contact, Input};
 use raft_core::types::NodeId;
 use tokio::time::{sleep, timeout_at};
 
@@ -66,11 +67,23 @@ pub async fn update(
     should_wait: bool,
 ) -> Result<Changed, AdminError> {
     let target = format!("/cluster/nodes/{name_or_id}{}", if should_wait { "?wait" } else { "" });
+    report_address(admin, name_or_id, request.address.clone());
     if let Some(answer) = admin.forward(Method::PATCH, &target, encode(&request)).await? {
         return Changed::from_leader(&answer);
     }
     let id = leader::update(admin, name_or_id, request).await?;
     Ok(wait_for_role(admin, id, should_wait).await)
+}
+
+/// A member that has moved announces its address in this way. If there is no leader to record it, that
+/// member may be the one whose vote is missing, so the driver has to look for it there.
+fn report_address(admin: Admin<'_>, name_or_id: &str, address: Option<String>) {
+    let status = admin.raft.handle.status();
+    if status.leader().is_none() {
+        let id = members::require(&status.core.membership, name_or_id).ok();
+        let contact = Contact { cluster: admin.raft.cluster, address, id, expects_member: false };
+        admin.node.step_driver(Input::Contact(contact));
+    }
 }
 
 /// Removes a member, and waits until it is gone or the deadline has come.
