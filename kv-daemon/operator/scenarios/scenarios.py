@@ -188,7 +188,8 @@ def recovery(stage):
     survivor = next(node for node in stage.nodes() if node.name == "kv-4")
     wait_until("kv-4 has all", lambda: stage.ask(survivor, "/readyz?sync")[0] == 200)
     stage.unwatch()
-    (block,) = commands_in_docs("recovery")
+    # The stand-in for the kubelet serves no logs.
+    block = "".join(commands_in_docs("recovery")).replace("kubectl logs recover", "")
     others = " ".join(f"data-kv-{ordinal}" for ordinal in range(4))
     block = block.replace("data-kv-0 data-kv-2", others).replace(
         "Name: data-kv-1", "Name: data-kv-4"

@@ -17,7 +17,7 @@ pub fn from_search_list(resolv_conf: &str) -> Option<String> {
     names.get(1)?.strip_prefix("svc.").map(str::to_owned)
 }
 
-/// Fills in `spec.clusterDomain`. Fails if the spec asks for names that the certificate does not have.
+/// Fills in `spec.clusterDomain`. Fails if the certificate lacks the names that the spec asks for, or both kinds.
 pub fn choose(
     cluster: &mut KvCluster,
     default: Option<&str>,
@@ -29,15 +29,17 @@ pub fn choose(
     }
     let lacks =
         |host: &String| certificate.is_some_and(|pem| is_valid_for(pem, host) == Some(false));
-    let mut hosts = (0..cluster.spec.replicas).map(|it| cluster.host(&cluster.pod_name(it)));
-    match hosts.find(lacks) {
-        Some(host) if is_given => {
-            return Err(format!(
-                "the certificate must be valid for {host}, because of clusterDomain"
-            ));
-        }
-        Some(_) => cluster.spec.cluster_domain = None,
-        None => {}
+    let first_lacking = |cluster: &KvCluster| {
+        (0..cluster.spec.replicas).map(|it| cluster.host(&cluster.pod_name(it))).find(lacks)
+    };
+    let Some(host) = first_lacking(cluster) else { return Ok(()) };
+    if is_given {
+        return Err(format!("the certificate must be valid for {host}, because of clusterDomain"));
+    }
+    let domain = cluster.spec.cluster_domain.take();
+    if first_lacking(cluster).is_some() {
+        cluster.spec.cluster_domain = domain;
+        return Err(format!("the certificate must be valid for {host}"));
     }
     Ok(())
 }

@@ -21,8 +21,6 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const COMMIT_POLLS_MAX: usize = 20;
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The codes of the problems with which a node refuses writes.
-const FULL_CODES: [&str; 2] = ["storage", "log-full"];
 /// The metrics for each quota: how much is used, and the limit.
 const QUOTA_METRICS: [(&str, &str); 2] =
     [("kv_store_used_bytes", "kv_store_quota_bytes"), ("kv_values_bytes", "kv_values_quota_bytes")];
@@ -134,13 +132,17 @@ pub fn node_of(serves: bool, report: HealthReport, metrics: &str) -> (Node, Stri
             limit >> 20
         ))
     });
-    let full_disk = problems.iter().find(|it| FULL_CODES.contains(&it.code.as_str()));
+    // A disk that is only slow has the problem `storage` too.
+    let lacks_room =
+        |code| code == "log-full" || code == "storage" && metric("kv_wal_has_room") == Some(0);
+    let full_disk = problems.iter().find(|it| lacks_room(it.code.as_str()));
     let shortage = full_disk.map(|it| it.message.clone()).or(over_quota);
     let node = Node {
         id: health.node_id.clone(),
         cluster_id: health.cluster.clone(),
         serves,
         is_full: shortage.is_some(),
+        is_damaged: problems.iter().any(|it| it.code == "damage"),
         problems: problems.iter().map(|it| format!("{}: {it}", it.code)).collect(),
     };
     let problem = match (serves, health.is_ok()) {

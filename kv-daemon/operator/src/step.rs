@@ -198,7 +198,9 @@ impl<'a> Planner<'a> {
             pod.is_long_unready && pod.node.as_ref().is_some_and(|it| it.cluster_id.is_none())
         };
         let empty_count = self.view.pods.values().filter(is_empty).count();
-        if set.replicas as usize <= 2 * empty_count {
+        // After a recovery, one node alone has the data.
+        let have_all_answered = self.view.pods.values().all(|pod| pod.node.is_some());
+        if have_all_answered && set.replicas as usize <= 2 * empty_count {
             return Step::Blocked(format!(
                 "no majority has the data: see \"When something is lost\" in docs/kubernetes.md \
                  ({problems})"
@@ -213,6 +215,12 @@ impl<'a> Planner<'a> {
         let (view, replicas) = (self.view, self.cluster.spec.replicas);
         if let Some((&ordinal, _)) = view.pods.range(set.replicas..).next() {
             return Break(self.wait_for_pod(ordinal));
+        }
+        let is_shrinking = view.claims.range(replicas..).next().is_some();
+        let mut staying = view.pods.range(..replicas).filter(|_| is_shrinking);
+        if let Some((ordinal, _)) = staying.find(|(_, pod)| pod.is_damaged()) {
+            let name = self.cluster.pod_name(*ordinal);
+            return wait(format!("{name} to heal its damage, for which it may need the others"));
         }
         for (&ordinal, claim) in view.claims.range(set.replicas..) {
             if claim.is_terminating {
@@ -284,6 +292,11 @@ impl<'a> Planner<'a> {
     fn grow(&self, set: &StatefulSet) -> Choice {
         let replicas = self.cluster.spec.replicas;
         if self.view.members().any(|member| Some(replicas) <= member.ordinal) {
+            if set.replicas == 2 && self.view.voter_count() == 1 {
+                let why =
+                    "a sole voter hands over only to two others: raise spec.replicas to 3 first";
+                return Break(Step::Blocked(why.to_owned()));
+            }
             return wait("a majority of the members that remain");
         }
         if set.replicas < replicas {

@@ -70,6 +70,8 @@ pub struct Node {
     pub serves: bool,
     /// Whether it refuses writes for lack of room, on its disk or in a quota.
     pub is_full: bool,
+    /// Whether it lacks a file or a value.
+    pub is_damaged: bool,
     /// Its own list of what is wrong.
     pub problems: Vec<String>,
 }
@@ -106,6 +108,10 @@ pub struct Member {
 }
 
 impl Pod {
+    pub fn is_damaged(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_damaged)
+    }
+
     pub fn is_full(&self) -> bool {
         self.node.as_ref().is_some_and(|node| node.is_full)
     }

@@ -74,7 +74,8 @@ fn a_full_node_serves_and_its_problems_reach_the_status() {
         serde_json::from_value(json!({"status": "ok", "problems": [problem]})).unwrap()
     };
     let metrics = |mib: u64| {
-        format!("kv_store_used_bytes {}\nkv_store_quota_bytes {}\n", 117 << 20, mib << 20)
+        let (used, quota) = (117 << 20, mib << 20);
+        format!("kv_store_used_bytes {used}\nkv_store_quota_bytes {quota}\nkv_wal_has_room 0\n")
     };
     for (code, quota, problem) in [
         ("storage", 128, "it is full"),
@@ -87,6 +88,9 @@ fn a_full_node_serves_and_its_problems_reach_the_status() {
             (true, !problem.is_empty(), problem)
         );
     }
+
+    assert!(!node_of(true, report("storage"), "kv_wal_has_room 1\n").0.is_full, "it is only slow");
+    assert!(node_of(true, report("damage"), "").0.is_damaged);
 
     let node = Some(node_of(true, report("quota"), "").0);
     let pod = view::Pod { node, last_exit: Some("OOMKilled".into()), ..Default::default() };

@@ -93,6 +93,11 @@ fn nodes_get_full_names_unless_their_certificate_lacks_them() {
     }
     let refusal = address(Some("corp.test"), None, certificate).unwrap_err();
     assert!(refusal.contains("kv-0.kv-nodes.default.svc.corp.test"), "{refusal}");
+
+    let mut elsewhere: KvCluster = cluster(3);
+    elsewhere.metadata.namespace = Some("other".into());
+    let refusal = domain::choose(&mut elsewhere, Some("cluster.local"), certificate).unwrap_err();
+    assert!(refusal.ends_with("kv-0.kv-nodes.other.svc.cluster.local"), "{refusal}");
 }
 
 #[test]

@@ -231,6 +231,7 @@ fn no_message_advises_deleting_a_claim_without_a_majority() {
         let pod = pod(&mut takeover, ordinal);
         (pod.node, pod.is_long_unready) = (Some(Node::default()), true);
     }
+    pod(&mut takeover, 1).node = Some(Node { cluster_id: Some("c1".into()), ..Node::default() });
     let mut restoring = cluster(3);
     restoring.spec.restore = Some(Restore { claim: "backups".into(), file: "monday".into() });
     let mut founding = View { raft: None, cluster_id: None, ..healthy(1) };
@@ -340,4 +341,31 @@ fn a_paused_cluster_is_left_alone() {
     let mut cluster = cluster(5);
     cluster.spec.paused = true;
     assert_eq!(next_step(&cluster, &outdated(3)), Step::Paused);
+}
+
+#[test]
+fn a_cluster_does_not_shrink_to_a_member_with_damage() {
+    let mut view = healthy(3);
+    pod(&mut view, 0).node.as_mut().unwrap().is_damaged = true;
+    let step = next_step(&cluster(1), &view);
+    assert!(matches!(&step, Step::Wait(what) if what.contains("kv-0 to heal")), "{step:?}");
+    assert_eq!(next_step(&cluster(3), &view), Step::Done);
+}
+
+#[test]
+fn a_recovered_node_that_is_still_starting_is_not_taken_for_lost() {
+    let mut view = View { raft: None, ..healthy(2) };
+    *pod(&mut view, 0) =
+        Pod { is_long_unready: true, node: Some(Node::default()), ..Pod::default() };
+    pod(&mut view, 1).node = None;
+    assert!(matches!(next_step(&cluster(3), &view), Step::Wait(_)));
+}
+
+#[test]
+fn a_sole_voter_that_has_to_leave_asks_for_three_replicas() {
+    let mut view = healthy(2);
+    raft(&mut view).leader = Some(1);
+    raft(&mut view).members[0].is_voter = false;
+    let step = next_step(&cluster(1), &view);
+    assert!(matches!(&step, Step::Blocked(why) if why.contains("to 3 first")), "{step:?}");
 }
