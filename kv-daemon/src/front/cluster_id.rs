@@ -9,7 +9,7 @@ use crate::node::KvNode;
 use kv_client::headers::{
     ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
 };
-use kv_service::internal::sharding::Sender;
+use kv_service::internal::sharding::{Sender, StoreId};
 
 /// Why a request is not for this node.
 pub enum Refusal {
@@ -53,6 +53,18 @@ pub fn check_store(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
     let is_named = sender.map_name.is_some() || sender.store_id.is_some();
     let Some(raft) = node.raft().filter(|_| is_named) else { return Ok(()) };
     sender.check(&raft.store).inspect_err(|why| WARNING.call_once(|| log::warn!("{why}")))
+}
+
+/// A client that names a store gets keys only from a node that knows itself to be of it. One that is
+/// still reading its files would pass [`check_store`], and answer once it has read them.
+pub fn require_store(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
+    let Some(theirs) = sender(headers).store_id else { return Ok(()) };
+    match node.raft().and_then(|raft| StoreId::of(&raft.store)) {
+        Some(_) => Ok(()),
+        None => Err(format!(
+            "A request is meant for the store {theirs}, but this node knows of none yet."
+        )),
+    }
 }
 
 /// Names this cluster in a response. A client that did not know the id also gets the name in the

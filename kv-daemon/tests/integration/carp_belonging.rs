@@ -27,6 +27,18 @@ fn start_store(level: u32) -> ShardedClusters {
     store
 }
 
+/// A node of another store that was still reading its snapshot once gave a client its own, empty list.
+#[test]
+fn a_node_without_the_id_of_a_store_serves_no_client_that_names_one() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.wait_leader();
+    for request in [Request::get("/kv?scatter"), Request::put("/kv/a", b"1")] {
+        let response =
+            cluster.call(0, &request.with_headers(&["KV-Shard-Map: kv@1398240fa66e0b35"]));
+        assert_eq!((response.status, response.problem_kind().as_str()), (503, "not-in-map"));
+    }
+}
+
 #[test]
 fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
     for [level, their_level] in [[6, 6], [7, 6], [7, 7]] {

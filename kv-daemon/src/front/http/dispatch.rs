@@ -160,7 +160,7 @@ fn dispatch<'a>(
     let (route, path_param) = route_match.ok_or_else(|| Problem::no_route(path))?;
     let can_skip_header_lookups = has_only_basic_headers(headers);
     if !can_skip_header_lookups {
-        check_cluster_id(api, headers)?;
+        check_cluster_id(api, route, headers)?;
     }
     let client = admitted?;
     // A stopping node refuses only new requests. Requests in progress are completed.
@@ -229,10 +229,16 @@ fn dispatch<'a>(
 }
 
 /// Refuses a request that is meant for another cluster.
-fn check_cluster_id(api: &HttpApi, headers: &HeaderMap) -> Result<(), HttpError> {
-    let mut problem = match cluster_id::check(&api.shared.node, cluster_id::expected(headers)) {
+fn check_cluster_id(api: &HttpApi, route: &Route, headers: &HeaderMap) -> Result<(), HttpError> {
+    let node = &api.shared.node;
+    let mut problem = match cluster_id::check(node, cluster_id::expected(headers)) {
         Ok(()) => {
-            let Err(why) = cluster_id::check_store(&api.shared.node, headers) else {
+            // Other clusters wait until this node has read its log, and are judged then.
+            let is_known = match route.serves_keys_to_clients() {
+                true => cluster_id::require_store(node, headers),
+                false => Ok(()),
+            };
+            let Err(why) = cluster_id::check_store(node, headers).and(is_known) else {
                 return Ok(());
             };
             let title = "this cluster has another shard map";

@@ -500,6 +500,10 @@ impl Route {
         Route { accesses_keys: true, allowed_users: AllowedUsers::Clients, ..self }
     }
 
+    pub fn serves_keys_to_clients(&self) -> bool {
+        self.accesses_keys && !matches!(self.allowed_users, AllowedUsers::Nodes)
+    }
+
     const fn allowed_users(self, allowed_users: AllowedUsers) -> Route {
         Route { allowed_users, ..self }
     }
