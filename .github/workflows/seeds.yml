@@ -1,4 +1,4 @@
-# Simulates new seeds every night. CI runs the same seeds each time, so only this finds rarer failures.
+# Runs new seeds every night, in the simulator and on real processes. CI runs the same seeds each time, so only this finds rarer failures.
 name: Seeds
 
 on:
@@ -25,3 +25,23 @@ jobs:
         with:
           name: failed-plans
           path: target/sim
+
+  nemesis:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 100
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          # The last release is built from the history.
+          fetch-depth: 0
+      - run: .ci/rolling-upgrade --install && cargo build --bin kv --bin kv-daemon --example nemesis
+      # As root, so that it can cut the power of loop devices.
+      - run: >-
+          sudo target/debug/examples/nemesis --minutes 60 --daemon target/debug/kv-daemon --kv target/debug/kv
+          --previous ~/.cache/raft-kv/releases/dfcdcbaa/kv-daemon
+      - if: failure()
+        uses: actions/upload-artifact@v7
+        with:
+          name: failed-round
+          path: target/nemesis
