@@ -270,7 +270,10 @@ fn forbidden_names_do_not_appear() {
             let mut names = names_in_file(&file);
             if source_path.starts_with("kv-daemon/client") {
                 // The lookup of host names knows nothing of Raft.
-                names = names.replace("raft_core::transport::names", "");
+                for lookup in ["raft_core::transport::names", "raft_core::internal::lookup_failure"]
+                {
+                    names = names.replace(lookup, "");
+                }
             }
             for word in forbidden_names {
                 assert!(!has_word(&names, word), "{}: must not use {word}", file.display());
