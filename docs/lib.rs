@@ -13,6 +13,8 @@ pub mod architecture {}
 pub mod tour {}
 #[doc = include_str!("carp.md")]
 pub mod carp {}
+#[doc = include_str!("production.md")]
+pub mod production {}
 #[doc = include_str!("raft.md")]
 pub mod raft {}
 #[doc = include_str!("README.zh.md")]
@@ -51,7 +53,7 @@ pub mod damage {}
 pub mod problems {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
-#[doc = include_str!("upgrade-from-ac9c422.md")]
+#[doc = include_str!("upgrade-from-0.1.0.md")]
 pub mod upgrade_from_ac9c422 {}
 #[doc = include_str!("web.md")]
 pub mod web {}

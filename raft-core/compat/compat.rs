@@ -13,7 +13,7 @@ pub use current::*;
 /// Declares deprecated aliases of renamed types.
 macro_rules! renamed {
     ($($old:ident $(<$parameter:ident>)? = $new:ty;)*) => {$(
-        #[deprecated = "renamed in raft-kv-core; see docs/upgrade-from-ac9c422.md"]
+        #[deprecated = "renamed in raft-kv-core; see docs/upgrade-from-0.1.0.md"]
         pub type $old $(<$parameter>)? = $new;
     )*};
 }

@@ -61,7 +61,7 @@ codes! {
     Quota, "quota", Warns, "at 100 %, it refuses writes that need more space: delete keys, or raise the quota on all nodes";
     Disk, "disk", Warns, "when the disk runs out, it accepts only deletes: delete keys or other files, or enlarge the disk";
     LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";
-    OldPeer, "old-peer", Warns, "docs/upgrade-from-ac9c422.md has the steps";
+    OldPeer, "old-peer", Warns, "docs/upgrade-from-0.1.0.md has the steps";
     TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";

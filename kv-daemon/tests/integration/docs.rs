@@ -97,9 +97,9 @@ fn the_docs_are_correct() {
 
 /// With the names swapped, each key belongs once to the cluster that is asked, and once to the other.
 #[test]
-fn the_recipes_work_with_two_clusters() {
+fn the_recipe_for_several_clusters_works_with_two() {
     let page = fs::read_to_string(workspace_root().join("docs/recipes.md")).unwrap();
-    let (_, recipes) = page.split_once("```sh server\ncargo run\n```").unwrap();
+    let (_, recipes) = page.split_once("## With several clusters").unwrap();
     for (asked, other) in [("a", "b"), ("b", "a")] {
         let setup = format!(
             "```sh server\ncargo run -- --cluster-name {asked}\n```\n\
@@ -195,7 +195,7 @@ fn the_documented_limits_are_those_of_the_program() {
 fn the_documented_levels_are_those_of_the_program() {
     let newest_release = &table_rows("upgrades.md", "Releases")[0];
     assert_eq!(newest_release[0], env!("CARGO_PKG_VERSION"));
-    assert_eq!(newest_release[3], LEVEL_MAX.to_string());
+    assert_eq!(newest_release[2], LEVEL_MAX.to_string());
     let levels = table_rows("upgrades.md", "Levels").into_iter().map(|row| row[0].clone());
     assert_eq!(Vec::from_iter(levels), Vec::from_iter((0..=LEVEL_MAX).map(|it| it.to_string())));
 }
