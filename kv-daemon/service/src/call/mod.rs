@@ -682,6 +682,12 @@ impl Call {
                         None => self.wait_for_leader(now, view),
                     };
                 }
+                // This node had not applied enough to know that a request can carry its user.
+                let lacked_user = self.user != Principal::Anonymous
+                    && Refusal::of(&failure.reason) == Some(Refusal::NoToken);
+                if may_retry && lacked_user {
+                    return self.wait(now, RETRY_PAUSE, failure.reason);
+                }
                 self.fail(failure.reason, outcome)
             }
         }
