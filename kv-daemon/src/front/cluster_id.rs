@@ -9,7 +9,7 @@ use crate::node::KvNode;
 use kv_client::headers::{
     ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
 };
-use kv_service::internal::sharding::{Sender, StoreId};
+use kv_service::internal::sharding::Sender;
 
 /// Why a request is not for this node.
 pub enum Refusal {
@@ -47,24 +47,17 @@ pub fn sender(headers: &HeaderMap) -> Sender<'_> {
 }
 
 /// Refuses a request that is meant for another store. The error names both.
-pub fn check_store(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
+pub fn check_store(node: &KvNode, headers: &HeaderMap, is_for_keys: bool) -> Result<(), String> {
     static WARNING: Once = Once::new();
-    let sender = sender(headers);
-    let is_named = sender.map_name.is_some() || sender.store_id.is_some();
-    let Some(raft) = node.raft().filter(|_| is_named) else { return Ok(()) };
-    sender.check(&raft.store).inspect_err(|why| WARNING.call_once(|| log::warn!("{why}")))
-}
-
-/// A client that names a store gets keys only from a node that knows itself to be of it. One that is
-/// still reading its files would pass [`check_store`], and answer once it has read them.
-pub fn require_store(node: &KvNode, headers: &HeaderMap) -> Result<(), String> {
-    let Some(theirs) = sender(headers).store_id else { return Ok(()) };
-    match node.raft().and_then(|raft| StoreId::of(&raft.store)) {
-        Some(_) => Ok(()),
-        None => Err(format!(
-            "A request is meant for the store {theirs}, but this node knows of none yet."
-        )),
+    let (sender, store) = (sender(headers), node.raft().map(|raft| &raft.store));
+    if sender.map_name.is_none() && sender.store_id.is_none() {
+        return Ok(());
     }
+    if let Some(Err(why)) = store.map(|it| sender.check(it)) {
+        WARNING.call_once(|| log::warn!("{why}"));
+        return Err(why);
+    }
+    if is_for_keys { sender.check_client(store) } else { Ok(()) }
 }
 
 /// Names this cluster in a response. A client that did not know the id also gets the name in the

@@ -75,6 +75,17 @@ impl<'a> Sender<'a> {
         ))
     }
 
+    /// Refuses a client that names a store and asks for keys, while this node knows of no store.
+    /// A node that is still reading its files would pass [`Sender::check`], and answer once it has read them.
+    pub fn check_client(self, store: Option<&SharedStore>) -> Result<(), String> {
+        match self.store_id.filter(|_| store.and_then(StoreId::of).is_none()) {
+            Some(theirs) => Err(format!(
+                "A request is meant for the store {theirs}, but this node knows of none yet."
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Whether the verdict needs a store that has applied everything committed. A node that is still
     /// reading its log has no map either.
     pub fn needs_barrier(request: &Request, store: &SharedStore) -> bool {

@@ -234,11 +234,8 @@ fn check_cluster_id(api: &HttpApi, route: &Route, headers: &HeaderMap) -> Result
     let mut problem = match cluster_id::check(node, cluster_id::expected(headers)) {
         Ok(()) => {
             // Other clusters wait until this node has read its log, and are judged then.
-            let is_known = match route.serves_keys_to_clients() {
-                true => cluster_id::require_store(node, headers),
-                false => Ok(()),
-            };
-            let Err(why) = cluster_id::check_store(node, headers).and(is_known) else {
+            let is_for_keys = route.serves_keys_to_clients();
+            let Err(why) = cluster_id::check_store(node, headers, is_for_keys) else {
                 return Ok(());
             };
             let title = "this cluster has another shard map";

@@ -1,10 +1,11 @@
-//! Clusters that must stay out of a store, although an operator adds them, or starts them with a map file.
+//! Clusters that must stay out of a store, although an operator adds them, starts them with a map file, or
+//! a client reaches them.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use carp::{Change, ClusterName, Member, ShardMap};
-use kv_service::internal::sharding::{ClientAccess, MapFile};
+use kv_service::internal::sharding::{ClientAccess, MapFile, Sender, StoreId};
 use kv_service::request::{Condition, Request};
 use kv_service::store::command::Command;
 use kv_service::store::level::LEVEL_MAX;
@@ -26,10 +27,24 @@ impl Store {
             3 => member.urls = other.any_member().member().urls,
             _ => member.urls = self.any_member().member().urls,
         }
+        self.ask_stranger(&outsider)?;
+        self.ask_stranger(&other.any_member())?;
         let result = self.change(members(Change::Add(member))).await;
         outsider.url.take();
         result
             .map_or(Ok(()), |map| Err(format!("mistake {turn} has made the map {}", map.to_json())))
+    }
+
+    /// A client of this store finds a stranger at an address of its map. One without a map stands for a node
+    /// that is still reading its log.
+    fn ask_stranger(&self, stranger: &Cluster) -> Checked {
+        let (map, store_id) = (self.map(), StoreId::of(&self.any_member().store));
+        let client = Sender { map_name: Some(map.name()), store_id };
+        let verdict = client.check(&stranger.store).and(client.check_client(Some(&stranger.store)));
+        match verdict.is_ok() && store_id.is_some() {
+            true => Err(format!("{} serves its keys to a client of another store", stranger.name)),
+            false => Ok(()),
+        }
     }
 
     /// The cluster takes no map, and says why.
