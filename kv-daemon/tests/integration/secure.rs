@@ -295,7 +295,8 @@ fn idempotency_keys_are_per_token_and_revoking_a_token_ends_its_open_requests() 
 pub fn create_certificates() -> (TempDir, impl Fn(&str) -> String) {
     let dir = TempDir::new().unwrap();
     let path = dir.path().to_owned();
-    assert_eq!(kv(&["dev", "certs", path.to_str().unwrap()]).code, Some(0));
+    let output = kv(&["dev", "certs", path.to_str().unwrap()]);
+    assert!(output.stderr.contains("valid only for localhost, 127.0.0.1, ::1"), "{output:?}");
     (dir, move |name: &str| path.join(name).display().to_string())
 }
 

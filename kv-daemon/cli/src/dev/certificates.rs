@@ -29,14 +29,14 @@ const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     let dir = &args.dir;
     private_files::create_dir_all(dir).map_err(|error| CliError::file(dir, error))?;
-    let hosts = LOCAL_NAMES.iter().map(|name| (*name).to_owned()).chain(args.hosts.clone());
+    let hosts = [&LOCAL_NAMES.map(String::from)[..], &args.hosts].concat();
     // A node also needs `ClientAuth`, because it is the TLS client when it connects to a peer.
     let node_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     issue_certificate(
         dir,
         "node",
-        hosts.collect(),
+        hosts.clone(),
         node_usages,
         &load_or_create_ca(dir, "ca", "raft-kv nodes")?,
     )?;
@@ -63,8 +63,10 @@ pub fn create(session: &Session, args: &CertsArgs) -> Result<(), CliError> {
     write_atomically(&dir.join("node.env"), &settings.map(env_line).concat(), 0o644)?;
     session.print_note(format!(
         "{} now contains the certificates node.pem and client.pem, their CAs ca.pem and \
-         client-ca.pem, all private keys, and node.env with a node's TLS settings",
-        dir.display()
+         client-ca.pem, all private keys, and node.env with a node's TLS settings. node.pem is \
+         valid only for {}",
+        dir.display(),
+        hosts.join(", ")
     ));
     Ok(())
 }
