@@ -24,10 +24,10 @@ use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-#[test]
-fn a_change_holds_at_once_on_every_node_and_no_node_is_open_meanwhile() {
+/// Three nodes with certificates, and a fourth that can join them.
+fn start_cluster() -> Cluster {
     let mut cluster = Cluster::prepare(4, LONG_ELECTION_TIMEOUT);
-    let (flags, ports) = (peer_flags(&cluster.sandbox.path("certs")), cluster.ports());
+    let flags = peer_flags(&cluster.sandbox.path("certs"));
     let joiner = cluster.node_setup_mut(3).address();
     cluster.join_through(3, 0);
     for i in 0..4 {
@@ -35,6 +35,13 @@ fn a_change_holds_at_once_on_every_node_and_no_node_is_open_meanwhile() {
         cluster.node_setup_mut(i).peers.retain(|it| *it != joiner);
     }
     (0..3).for_each(|i| cluster.start_node(i));
+    cluster
+}
+
+#[test]
+fn a_change_holds_at_once_on_every_node() {
+    let mut cluster = start_cluster();
+    let ports = cluster.ports();
     let leader = cluster.wait_leader();
     let [lagging, other] = [1, 2].map(|it| (leader + it) % 3);
     // The request waits in the socket of a paused follower, and the change behind a large value.
@@ -76,13 +83,34 @@ fn a_change_holds_at_once_on_every_node_and_no_node_is_open_meanwhile() {
         }
     }
     check_that_waits_end(root, &pay.at(ports[lagging]));
+}
 
-    // Neither a restarted node nor a new one can learn the rights without a leader.
-    cluster.kill_all();
+#[test]
+fn a_node_that_may_have_missed_the_rights_serves_no_keys() {
+    let mut cluster = start_cluster();
+    let ports = cluster.ports();
+    let nobody = Caller::nobody(ports[cluster.wait_leader()]);
     let reads = ["GET /kv/pay/a?consistency=stale", "GET /kv?consistency=stale"];
-    for i in [0, 3] {
+    nobody.expect(201, "PUT /kv/pay/a 1");
+    // Without a leader, a node gets no further than its snapshot, which has the key and no rights.
+    for node in ports[..3].iter().map(|port| nobody.at(*port)) {
+        node.expect(200, "GET /kv/pay/a");
+        node.expect(200, "POST /cluster/snapshot");
+    }
+    let pay = nobody.enable().add_team("pay");
+    let dirs = [0, 1, 3].map(|i| cluster.node_setup_mut(i).data_dir.clone());
+    wait_until("it is recorded", || dirs[..2].iter().all(|it| it.join("RIGHTS-ON").exists()));
+    cluster.kill_all();
+    // A new node has this file until it has caught up.
+    fs::rename(dirs[1].join("RIGHTS-ON"), dirs[1].join("RIGHTS-UNKNOWN")).unwrap();
+
+    for i in [0, 1, 3] {
         cluster.start_node(i);
         cluster.daemon(i).wait_alive();
+        if i != 3 {
+            cluster.daemon(i).wait_for_log_text("restored the snapshot");
+        }
+        assert_eq!(dirs[i.min(2)].join("RIGHTS-UNKNOWN").exists(), i != 0);
         let range = r#"POST /v3/kv/range {"key":"cGF5L2E=","serializable":true}"#;
         for line in reads.into_iter().chain([range]) {
             let response = nobody.at(ports[i]).send(line, &[]);
@@ -90,9 +118,11 @@ fn a_change_holds_at_once_on_every_node_and_no_node_is_open_meanwhile() {
                 [401, 503].contains(&response.status) || response.text().contains("name is empty");
             assert!(is_refused, "{line} at {i}: {}", response.text());
         }
+        cluster.kill(i);
     }
     cluster.start_all();
-    for i in [3, 0] {
+    for i in [3, 1, 0] {
+        cluster.daemon(i).wait_alive();
         reads.iter().for_each(|line| _ = nobody.at(ports[i]).expect(401, line));
         pay.at(ports[i]).expect(200, "GET /kv/pay/a");
     }
