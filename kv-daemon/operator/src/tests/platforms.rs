@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{cluster, values_of};
 use crate::backups::cron_job;
 use crate::domain;
-use crate::manifests::{client_service, node_service, stateful_set};
+use crate::manifests::{client_service, node_service, start_config, stateful_set};
 use crate::resource::KvCluster;
 use crate::view::Start;
 
@@ -107,4 +107,12 @@ fn kv_in_the_pod_of_a_node_has_the_address_the_ca_and_a_token() {
     for text in ["https://$(KV_ID).kv-nodes.", "KV_CA", "operator-token"] {
         assert!(env.contains(text), "{env}");
     }
+}
+
+#[test]
+fn a_pod_stays_in_the_service_when_it_is_full_and_can_join_through_any_other() {
+    let [template, _] = templates(json!({}));
+    let probe = &template["spec"]["containers"][0]["readinessProbe"];
+    assert_eq!(probe["httpGet"]["path"], "/readyz?exclude=storage");
+    assert!(start_config(&cluster(3), &Start::Join, None).to_string().contains("kv-4.kv-nodes"));
 }
