@@ -96,8 +96,6 @@ pub mod decisions {
     pub mod copy_on_write_b_tree {}
     #[doc = include_str!("decisions/dependencies.md")]
     pub mod dependencies {}
-    #[doc = include_str!("decisions/docs-are-tested.md")]
-    pub mod docs_are_tested {}
     #[doc = include_str!("decisions/encryption-at-rest.md")]
     pub mod encryption_at_rest {}
     #[doc = include_str!("decisions/grpc-on-h2.md")]
