@@ -2,8 +2,8 @@
 //! the Rust code blocks in the pages. `kv-daemon/tests/integration/docs.rs` runs the shell code
 //! blocks, and `tests/pages.rs` checks the links.
 
-// Only the code blocks use these. As plain dependencies they give `cargo run` the features of the tests.
-use {::carp as _, raft_core as _};
+// Only the code blocks use this. As a plain dependency it gives `cargo run` the features of the tests.
+use raft_core as _;
 
 #[doc = include_str!("README.md")]
 pub mod reading_order {}

@@ -1,6 +1,6 @@
 //! Tests for bugs that other Raft systems had. Each test fails if our protection against the bug is
-//! removed. The numbers are those of the table in `docs/raft.md`, which also lists the tests in
-//! other files.
+//! removed. The numbers are those of the table in `docs/raft.md`. Tests in other files have them in
+//! their names too.
 //!
 //! A `Story` is a scripted test of a simulated cluster; `support/story.rs` lists its commands.
 //! `story.deliver_forged(from, to, term, body)` delivers a hand-made message. `5@2` is the entry at

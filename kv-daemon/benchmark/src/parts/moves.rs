@@ -177,7 +177,7 @@ impl Array {
         self.clusters[0].wait_for(&count(key_count, "key"), ask).await
     }
 
-    /// Draws the charts of `docs/carp.md`. For one of them, it changes the map twice more.
+    /// Draws the charts of `docs/performance.md`. For one of them, it changes the map twice more.
     async fn draw_charts(&self, run: &Run, rebalancing: &Rebalancing, dir: &Path) -> Result {
         let Rebalancing { whole_span, moving_span, halfway_map, samples, .. } = rebalancing;
         let (key_count, new_id) = (run.sizes.keys, &self.new_member.id);
