@@ -1,5 +1,6 @@
 //! The clients. Each repeats one function, which records what it sees in the history, and fails at once
-//! for an answer that no order of the requests could explain. A request that fails is no fault.
+//! for an answer that no order of the requests could explain. A request that fails is no fault, but a
+//! client that is never served is one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,8 @@ use crate::history::{ABSENT, Op, Outcome, Request, Time, Value};
 use crate::shell::run_unrecorded;
 use crate::site::{Node, Site};
 
-type Work = fn(&mut Client<'_>) -> Result;
+/// Returns whether the store has served it.
+type Work = fn(&mut Client<'_>) -> Result<bool>;
 
 pub const ALL: [(&str, Work); 10] = [
     ("library", use_key),
@@ -35,6 +37,7 @@ pub const ALL: [(&str, Work); 10] = [
 /// These are overwritten all the time. All other keys are written once, so that a loss stays visible.
 const HOT_KEYS: u64 = 6;
 const FOLDERS: u64 = 8;
+const PAIRS: u64 = 4;
 const LEASES: u64 = 12;
 
 pub struct Client<'a> {
@@ -45,7 +48,7 @@ pub struct Client<'a> {
     connection: Option<(String, kv_client::Client)>,
     /// The keys that this client has written once.
     written: Vec<String>,
-    /// When it asked for each lease that it has got.
+    /// When it last asked for each lease that lived.
     leases: BTreeMap<u64, Time>,
 }
 
@@ -92,11 +95,14 @@ impl<'a> Client<'a> {
     }
 
     fn record_list(&self, prefix: &str, items: &[Item], begin: Time) -> Result {
+        if !items.is_sorted_by(|a, b| a.key < b.key) {
+            return Err(format!("a list of {prefix} is out of order, or has a key twice").into());
+        }
         let mut found = BTreeMap::new();
         for Item { key, record } in items {
             let key = String::from_utf8_lossy(key).into_owned();
-            if !self.site.history().requests.contains_key(&key) {
-                return Err(format!("a list has {key}, which no client has written").into());
+            if !key.starts_with(prefix) || !self.site.history().requests.contains_key(&key) {
+                return Err(format!("a list of {prefix} has {key}, which is not there").into());
             }
             found.insert(key, record);
         }
@@ -139,13 +145,13 @@ fn outcome_of<T>(result: Result<T, Error>) -> Outcome {
 }
 
 /// Reads a key. Then it may write that one, or a new one.
-fn use_key(it: &mut Client<'_>) -> Result {
+fn use_key(it: &mut Client<'_>) -> Result<bool> {
     let client = it.connect(80);
     let is_hot = it.written.is_empty() || it.rng.coin();
     let mut key = if is_hot { it.hot_key() } else { it.rng.pick(&it.written).clone() };
     let begin = it.site.now();
     let Ok(record) = it.wait(client.get(key.as_bytes(), ReadLevel::Linearizable)) else {
-        return Ok(());
+        return Ok(false);
     };
     let read = it.record_read(&key, record.as_ref(), begin)?;
     let is_large = it.rng.below(4) == 0;
@@ -160,7 +166,7 @@ fn use_key(it: &mut Client<'_>) -> Result {
             it.site.history().requests.entry(key.clone()).or_default();
             it.written.push(key.clone());
         }
-        (false, ..) => return Ok(()),
+        (false, ..) => return Ok(false),
         (true, 0, _) => value = ABSENT,
         (true, 1..4, record) => {
             let revision = record.map(|it| Precondition::AtRevision(it.mod_revision));
@@ -174,13 +180,13 @@ fn use_key(it: &mut Client<'_>) -> Result {
         _ => outcome_of(it.wait(client.put(key.as_bytes(), text, condition))),
     };
     it.record(&key, Op::Write { value, expected }, outcome, begin);
-    Ok(())
+    Ok(outcome == Outcome::Done)
 }
 
 /// Writes two keys in one transaction, or reads both. They are always equal.
-fn use_pair(it: &mut Client<'_>) -> Result {
-    let Some(node) = random_node(it, 150, |_| true) else { return Ok(()) };
-    let tag = it.rng.below(4);
+fn use_pair(it: &mut Client<'_>) -> Result<bool> {
+    let Some(node) = random_node(it, 150, |_| true) else { return Ok(false) };
+    let tag = it.rng.below(PAIRS);
     let keys = ["a", "b"].map(|name| format!("pairs/{{{tag}}}/{name}"));
     let (is_write, (value, text)) = (it.rng.coin(), new_value(it.rng.log_uniform(10, 5000)));
     let operations = keys.each_ref().map(|key| match is_write {
@@ -188,7 +194,7 @@ fn use_pair(it: &mut Client<'_>) -> Result {
         false => json!({"get": {"key": key}}),
     });
     let begin = it.site.now();
-    let answer = it.site.ask(&node, post("/txn?timeout=1s", json!({"success": operations})));
+    let answer = it.site.ask(&node, post("/txn", json!({"success": operations})));
     let (op, outcome) = match (is_write, answer) {
         (false, Ok((200, body))) => {
             let [a, b] = [0, 1].map(|index| body["results"][index]["get"]["value"].as_str());
@@ -198,7 +204,7 @@ fn use_pair(it: &mut Client<'_>) -> Result {
             let read = a.map_or(Ok(ABSENT), |text| parse_value(&keys[0], text.as_bytes()))?;
             (Op::Read(read), Outcome::Done)
         }
-        (false, _) => return Ok(()),
+        (false, _) => return Ok(false),
         (true, answer) => (
             Op::Write { value, expected: None },
             match answer {
@@ -209,7 +215,7 @@ fn use_pair(it: &mut Client<'_>) -> Result {
         ),
     };
     it.record(&keys[0], op, outcome, begin);
-    Ok(())
+    Ok(outcome == Outcome::Done)
 }
 
 fn random_node(it: &mut Client<'_>, pause_ms: u64, fits: fn(&Node) -> bool) -> Option<Node> {
@@ -222,18 +228,24 @@ fn post(target: &str, body: serde_json::Value) -> HttpRequest {
     HttpRequest { body: body.to_string().into(), ..HttpRequest::new(Method::POST, target) }
 }
 
-fn list_folder(it: &mut Client<'_>) -> Result {
+fn list_folder(it: &mut Client<'_>) -> Result<bool> {
     let (client, prefix) = (it.connect(500), format!("keys/{}/", it.rng.below(FOLDERS)));
     let begin = it.site.now();
-    it.wait(list(&client, &prefix)).map_or(Ok(()), |items| it.record_list(&prefix, &items, begin))
+    let Ok(items) = it.wait(list(&client, &prefix)) else { return Ok(false) };
+    it.record_list(&prefix, &items, begin).map(|()| true)
 }
 
-/// Reads all keys through one node, which has to succeed.
-pub fn read_all(site: &Site, node: &Node) -> Result {
+/// Writes a key and reads all keys through one node, which has to succeed.
+pub fn use_all(site: &Site, node: &Node) -> Result {
     let (it, begin) = (Client::new(site, "the last read", Rng::new(0)), site.now());
     let mut settings = site.settings(std::slice::from_ref(node));
     (settings.use_shard_map, settings.timeout) = (false, Duration::from_secs(20));
     let client = kv_client::Client::new(settings);
+    site.retry(|| Ok(it.wait(client.put(b"last", "", Precondition::Always))?))?;
+    for key in (0..PAIRS).map(|tag| format!("pairs/{{{tag}}}/a")) {
+        let get = || Ok(it.wait(client.get(key.as_bytes(), ReadLevel::Linearizable))?);
+        it.record_read(&key, site.retry(get)?.as_ref(), begin)?;
+    }
     let items = site.retry(|| {
         let items = it.wait(list(&client, "keys/"));
         items.map_err(|why| format!("{} cannot list the keys: {why}", node.machine).into())
@@ -255,7 +267,7 @@ async fn list(client: &kv_client::Client, prefix: &str) -> Result<Vec<Item>> {
 }
 
 /// Follows a key for some seconds. The versions show whether a change is missing or comes twice.
-fn watch_key(it: &mut Client<'_>) -> Result {
+fn watch_key(it: &mut Client<'_>) -> Result<bool> {
     let (client, key, begin) = (it.connect(200), it.hot_key(), it.site.now());
     let range = KeyRange::of_key(key.as_bytes());
     let mut events = Vec::new();
@@ -276,60 +288,62 @@ fn watch_key(it: &mut Client<'_>) -> Result {
     let versions = Vec::from_iter(versions);
     let follows = |pair: &[u64]| pair[1] == pair[0] + 1 || pair[1] == 0 && pair[0] != 0;
     match versions.windows(2).all(follows) || it.site.history().has_loss_after(begin) {
-        true => Ok(()),
+        true => Ok(!events.is_empty()),
         false => Err(format!("a watch of {key} has returned the versions {versions:?}").into()),
     }
 }
 
 /// Asks the first cluster for a long lease, and tries to attach a key, with which it can move. As long
 /// as a lease lives, it can be renewed, and its id is not granted again.
-fn use_lease(it: &mut Client<'_>) -> Result {
-    let Some(node) = random_node(it, 200, |node| node.cluster == 1) else { return Ok(()) };
+fn use_lease(it: &mut Client<'_>) -> Result<bool> {
+    let Some(node) = random_node(it, 200, |node| node.cluster == 1) else { return Ok(false) };
     let (site, id, begin) = (it.site, 1 + it.rng.below(LEASES), it.site.now());
     let status = |request| site.ask(&node, request).map_or(0, |(status, _)| status);
     let is_granted = status(post("/leases", json!({"ttl": "1h", "id": id}))) / 100 == 2;
-    let is_missing =
-        !is_granted && status(post(&format!("/leases/{id}/keepalive"), json!({}))) == 404;
+    let renewal =
+        (!is_granted).then(|| status(post(&format!("/leases/{id}/keepalive"), json!({}))));
     let granted_at = it.leases.get(&id).filter(|at| !site.history().has_loss_after(**at));
-    if granted_at.is_some() && (is_granted || is_missing) {
+    if granted_at.is_some() && (is_granted || renewal == Some(404)) {
         let what = if is_granted { "grants it again" } else { "does not find it" };
         return Err(format!("the lease {id} lives, but {} {what}", node.machine).into());
     }
     if is_granted {
-        it.leases.insert(id, begin);
         status(HttpRequest::new(Method::PUT, format!("/kv/leases/{id}?lease={id}")));
     }
-    Ok(())
+    let lives = is_granted || renewal == Some(200);
+    it.leases.extend(lives.then_some((id, begin)));
+    Ok(lives)
 }
 
 /// A job notes its fencing number when it begins and when it ends. So in the file, they never go down.
-fn take_lock(it: &mut Client<'_>) -> Result {
+fn take_lock(it: &mut Client<'_>) -> Result<bool> {
     thread::sleep(Duration::from_millis(it.rng.below(2000)));
     let nodes = it.site.state().in_service();
     let losses = it.site.history().losses.iter().map(|loss| loss.end).max();
     let file = format!("fences.{}", losses.unwrap_or(0));
     let job = format!("echo $KV_FENCE >>{file}; sleep 0.3; echo $KV_FENCE >>{file}");
     let urls = it.site.urls(&nodes);
-    let _ = run_unrecorded(&format!(
+    let result = run_unrecorded(&format!(
         "kv -s {urls} --timeout 2s lock job --ttl 6s --wait 2s -- sh -c '{job}'"
     ));
     let text = fs::read_to_string(&file).unwrap_or_default();
     let fences = text.split_inclusive('\n').flat_map(|it| it.strip_suffix('\n')?.parse().ok());
     match Vec::<u64>::from_iter(fences).is_sorted() || losses == Some(Time::MAX) {
-        true => Ok(()),
+        true => Ok(result.is_ok()),
         false => {
             Err(format!("two jobs have held the lock, or its numbers went back: {file}").into())
         }
     }
 }
 
-/// Nobody reads without a token, with or without TLS, and the team does not while its grant is revoked.
-fn intrude(it: &mut Client<'_>) -> Result {
-    let Some(node) = random_node(it, 150, |_| true) else { return Ok(()) };
-    let Some((_, team)) = it.site.state().tokens.clone() else { return Ok(()) };
+/// Nobody gets in without a token, with or without TLS. The team only reads `keys/`, and not while its grant
+/// is revoked. A refusal counts as served.
+fn intrude(it: &mut Client<'_>) -> Result<bool> {
+    let Some(node) = random_node(it, 150, |_| true) else { return Ok(false) };
+    let Some((_, team)) = it.site.state().tokens.clone() else { return Ok(false) };
     let revoked_at = it.site.state().revoked_at;
     let mut settings = it.site.settings(std::slice::from_ref(&node));
-    settings.token = Some(team).filter(|_| revoked_at.is_some() && it.rng.coin());
+    settings.token = Some(team).filter(|_| it.rng.coin());
     if it.rng.below(5) == 0 {
         settings = Settings::new(vec![node.address().parse()?]);
     }
@@ -337,11 +351,28 @@ fn intrude(it: &mut Client<'_>) -> Result {
     settings.protocol = *it.rng.pick(&[Protocol::Http, Protocol::Grpc]);
     let has_token = settings.token.is_some();
     let (client, key) = (kv_client::Client::new(settings), it.hot_key());
-    let has_read = it.wait(client.get(key.as_bytes(), ReadLevel::Linearizable)).is_ok();
-    match has_read && (!has_token || it.site.state().revoked_at == revoked_at) {
-        true => {
-            Err(format!("{} let {key} be read (with a token: {has_token})", node.machine).into())
+    let get =
+        |key: &str| it.site.runtime.block_on(client.get(key.as_bytes(), ReadLevel::Linearizable));
+    let what =
+        *it.rng.pick(&["get", "get", "get", "get other", "put", "list", "/backup", "/auth/users"]);
+    let has_got_in = match what {
+        "get" => {
+            let is_revoked = || revoked_at.is_some() && it.site.state().revoked_at == revoked_at;
+            get(&key).is_ok() && (!has_token || is_revoked())
         }
-        false => Ok(()),
+        "get other" => get("pairs/{0}/a").is_ok(),
+        "put" => it.wait(client.put(b"keys/intruder", "", Precondition::Always)).is_ok(),
+        "list" => it.wait(list(&client, "")).is_ok(),
+        path => {
+            let request =
+                client.request_to_server(&client.settings().servers[0], HttpRequest::get(path));
+            it.wait(request).is_ok_and(|response| response.status.is_success())
+        }
+    };
+    match has_got_in {
+        true => {
+            Err(format!("{} has served `{what}` (with a token: {has_token})", node.machine).into())
+        }
+        false => Ok(true),
     }
 }

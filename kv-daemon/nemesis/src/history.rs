@@ -46,12 +46,14 @@ pub struct Request {
     pub end: Time,
 }
 
-/// Between `begin` and `end`, the operator has destroyed all copies of what was written after `since`.
-#[derive(Debug)]
+/// Between `begin` and `killed_at`, the operator has destroyed all copies of what was written after `since`.
+/// At `end`, the store is whole again.
 pub struct Loss {
     pub cause: &'static str,
+    pub has_key: Box<dyn Fn(&str) -> bool + Send>,
     pub since: Time,
     pub begin: Time,
+    pub killed_at: Time,
     pub end: Time,
 }
 
@@ -68,7 +70,8 @@ impl History {
 
     pub fn check(&self) -> Result {
         for (key, requests) in &self.requests {
-            let calls = self.calls(requests);
+            let losses = Vec::from_iter(self.losses.iter().filter(|it| (it.has_key)(key)));
+            let calls = History::calls(requests, &losses);
             let result = search(&Register, &calls, SEARCH_STEPS_MAX);
             if result.verdict != Verdict::Linearizable {
                 let last = &result.order[result.order.len().saturating_sub(3)..];
@@ -86,7 +89,7 @@ impl History {
         Ok(())
     }
 
-    fn calls(&self, requests: &[Request]) -> Vec<Call<Op>> {
+    fn calls(requests: &[Request], losses: &[&Loss]) -> Vec<Call<Op>> {
         let read_values = requests.iter().filter_map(|it| match it.op {
             Op::Read(value) => Some(value),
             _ => None,
@@ -101,24 +104,24 @@ impl History {
             }
             _ => None,
         });
-        let rewinds = self.losses.iter().map(|loss| {
-            let mut values = self.values_after(loss, requests);
+        let rewinds = losses.iter().map(|loss| {
+            let mut values = History::values_after(loss, losses, requests);
             values.retain(|value| read_values.contains(value));
-            call(Op::Rewind(values), loss.begin, Some(loss.end))
+            call(Op::Rewind(values), loss.begin, Some(loss.killed_at))
         });
         calls.chain(rewinds).collect()
     }
 
     /// What was not overwritten for good before `loss.since`. That includes later writes that were
     /// refused, because `kv recover` applies entries that were never committed.
-    fn values_after(&self, loss: &Loss, requests: &[Request]) -> Vec<Value> {
+    fn values_after(loss: &Loss, losses: &[&Loss], requests: &[Request]) -> Vec<Value> {
         let writes = requests.iter().filter_map(|it| match it.op {
-            Op::Write { value, .. } if it.begin < loss.end => Some((value, it)),
+            Op::Write { value, .. } if it.begin < loss.killed_at => Some((value, it)),
             _ => None,
         });
         let is_lasting = |write: &Request| {
-            let may_undo = |loss: &Loss| loss.since <= write.end && write.begin <= loss.end;
-            write.outcome == Outcome::Done && !self.losses.iter().any(may_undo)
+            let may_undo = |it: &&Loss| it.since <= write.end && write.begin <= it.killed_at;
+            write.outcome == Outcome::Done && !losses.iter().any(may_undo)
         };
         let lasting = writes.clone().filter(|(_, it)| it.end < loss.since && is_lasting(it));
         let overwritten_at = lasting.map(|(_, it)| it.begin).max();
@@ -132,8 +135,8 @@ impl History {
 
     pub fn text(&self) -> String {
         let mut text = String::new();
-        for Loss { cause, since, begin, end } in &self.losses {
-            let (span, since) = (span(*begin, Some(*end)), seconds(*since));
+        for Loss { cause, since, begin, killed_at, .. } in &self.losses {
+            let (span, since) = (span(*begin, Some(*killed_at)), seconds(*since));
             let _ = writeln!(text, "{span} {cause} may lose the writes since {since:.3}");
         }
         for (key, requests) in &self.requests {
@@ -190,7 +193,14 @@ mod tests {
         let write = |(value, it)| request(Op::Write { value, expected: None }, it, 10 * value);
         let requests = (1..).zip(writes.iter().copied()).map(write);
         let requests = requests.chain([request(Op::Read(read), Done, 200)]).collect();
-        let loss = loss_since.map(|since| Loss { cause: "", since, begin: 100, end: 110 });
+        let loss = loss_since.map(|since| Loss {
+            cause: "",
+            has_key: Box::new(|key| key == "key"),
+            since,
+            begin: 100,
+            killed_at: 110,
+            end: 300,
+        });
         let losses = Vec::from_iter(loss);
         History { requests: [("key".into(), requests)].into(), losses }.check().is_ok()
     }
@@ -206,5 +216,6 @@ mod tests {
         let allowed = |since| (0..6).filter(move |it| allows(&[Done; 4], Some(since), *it));
         assert_eq!(Vec::from_iter(allowed(25)), [2, 3, 4]);
         assert_eq!(Vec::from_iter(allowed(5)), [ABSENT, 1, 2, 3, 4]);
+        assert!(!allows(&[Done; 12], Some(25), 11), "the new cluster has acknowledged 12");
     }
 }

@@ -13,12 +13,12 @@ run() {
   eval "$1"
 }
 
-# Runs the command $2 in the background, $1 seconds after the start.
-at() {
-  : "${began:=$EPOCHREALTIME}"
-  sleep "$(awk "BEGIN { left = $1 + $began - $EPOCHREALTIME; print (left > 0 ? left : 0) }")"
+# Runs the command $2 in the background, until `end` waits for its number $1.
+begin() {
   run "$2" &
+  pids[$1]=$!
 }
+end() { wait "${pids[$1]}"; }
 
 # Waits until the command succeeds, for a minute at most.
 await() {

@@ -23,7 +23,7 @@ use kv_harness::internal::command::without_variables;
 
 type Result<T = (), E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
-/// How often each step has run, and each pair as `first + second`.
+/// How often each client was served, each step has run, and each pair of steps as `first + second`.
 type Counts = BTreeMap<String, u64>;
 
 /// For how long the operator begins steps in a round.
@@ -91,8 +91,11 @@ fn run_rounds(options: &Options) -> Result {
         }
         println!("== seed {seed}, {seconds_left} s left");
         let dir = options.out.join(seed.to_string());
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).map_err(|why| format!("--out: {}: {why}", dir.display()))?;
+        if dir.join("steps.sh").exists() {
+            fs::remove_dir_all(&dir)?;
+        }
+        let created = fs::create_dir_all(&options.out).and_then(|()| fs::create_dir(&dir));
+        created.map_err(|why| format!("--out: {}: {why}", dir.display()))?;
         fs::write(dir.join("steps.sh"), shell::script_header(&unshare))?;
         let mut round = without_variables("sh", &["KV_", "RUST_LOG"]);
         // The inner shell is the first process of the namespace, and reaps the servers.
@@ -110,7 +113,20 @@ fn run_rounds(options: &Options) -> Result {
         }
     }
     print_counts(&counts, began.elapsed());
-    result
+    result.and(check_counts(&counts))
+}
+
+/// Refuses a run that has tested nothing. The intruder only has work once rights are on.
+fn check_counts(counts: &Counts) -> Result {
+    if !steps::names().iter().any(|name| counts.contains_key(*name)) {
+        return Err(
+            "no step has fitted these rounds: name more with --only, or run for longer".into()
+        );
+    }
+    match clients::ALL.iter().find(|(name, _)| *name != "intruder" && !counts.contains_key(*name)) {
+        Some((name, _)) => Err(format!("the client `{name}` was never served").into()),
+        None => Ok(()),
+    }
 }
 
 /// The command that makes the namespaces of a round. They end with this process, even if it is killed.
@@ -182,4 +198,7 @@ fn print_counts(counts: &Counts, time: Duration) {
         let count = counts.get(name).unwrap_or(&0);
         println!("{name:<20} {count:>5}  {}", Vec::from_iter(others).join(", "));
     }
+    let served =
+        BTreeMap::from_iter(clients::ALL.map(|(name, _)| (name, counts.get(name).unwrap_or(&0))));
+    println!("clients were served: {served:?}");
 }

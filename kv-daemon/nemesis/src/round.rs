@@ -22,8 +22,6 @@ const COMMON_FLAGS: &str = "--host=0.0.0.0 --segment-bytes=1MiB --snapshot-bytes
 
 /// Exit codes that the manual explains, or that the operator's signals cause.
 const ORDERLY_EXITS: [&str; 11] = ["0", "1", "2", "10", "11", "12", "13", "14", "15", "137", "143"];
-/// Problems that describe the past, or the machine that runs the round.
-const LASTING_PROBLEMS: [&str; 2] = ["leader-changes", "slow-disk"];
 
 pub fn run(options: &Options, length: Duration) -> Result {
     let (site, seed) = (Site::new()?, options.seed.unwrap_or(0));
@@ -36,7 +34,10 @@ pub fn run(options: &Options, length: Duration) -> Result {
             scope.spawn(move || {
                 let mut client = clients::Client::new(site, name, Rng::stream(seed, name, number));
                 while !has_ended.load(Ordering::Relaxed) && site.failure().is_ok() {
-                    site.record(name, work(&mut client));
+                    match work(&mut client) {
+                        Ok(true) => site.count(name.into()),
+                        result => site.record(name, result.map(drop)),
+                    }
                 }
             });
         }
@@ -50,6 +51,7 @@ pub fn run(options: &Options, length: Duration) -> Result {
     }
     // A wrong answer says more than what followed from it.
     let result = check_exits().and(site.history().check()).and(site.failure());
+    fs::write("counts.json", serde_json::to_string(&site.state().counts)?)?;
     let history = site.history();
     let count: usize = history.requests.values().map(Vec::len).sum();
     println!("{:6.1} {count} requests for {} keys", site.shell.seconds(), history.requests.len());
@@ -57,7 +59,6 @@ pub fn run(options: &Options, length: Duration) -> Result {
         let seconds = (loss.begin - loss.since) as f64 / 1e9;
         println!("       excused: the writes of {seconds:.1} s, because {}", loss.cause);
     }
-    fs::write("counts.json", serde_json::to_string(&operators.counts())?)?;
     if let Err(why) = &result {
         fs::write("history.txt", history.text())?;
         fs::write("failure.txt", format!("{why}\n"))?;
@@ -118,10 +119,9 @@ fn check_end(site: &Site) -> Result {
     let neighbours = site.state().neighbours();
     site.await_ready(&nodes)?;
     for node in &nodes {
-        clients::read_all(site, node)?;
+        clients::use_all(site, node)?;
         site.retry(|| {
-            let mut problems = site.problems(node)?;
-            problems.retain(|it| LASTING_PROBLEMS.iter().all(|code| it["code"] != *code));
+            let problems = site.problems(node)?;
             let why = || format!("{} still reports {problems:?}", node.machine).into();
             problems.is_empty().then_some(()).ok_or_else(why)
         })?;

@@ -1,10 +1,11 @@
 //! Everything that the operator does is a shell command. This file runs them, and writes each to
-//! `steps.sh`, which repeats them at the same times.
+//! `steps.sh`, which repeats them in the same order, and with the same pauses.
 
 use std::fs::File;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use crate::Result;
@@ -13,13 +14,17 @@ const FUNCTIONS: &str = include_str!("machines.sh");
 
 pub struct Shell {
     began: Instant,
-    script: Mutex<File>,
+    /// With the time of its last command, or of the end of one.
+    script: Mutex<(File, Instant)>,
+    command_count: AtomicU64,
 }
 
 pub fn script_header(unshare: &str) -> String {
     format!(
         "# The operator's commands, without the clients. To repeat them, run this in an empty directory:\n\
-         #     {unshare} bash PATH/steps.sh\n{FUNCTIONS}\ntrap wait EXIT\n"
+         #     {unshare} bash PATH/steps.sh\n\
+         # It ends in a shell, from which the servers can be asked.\n\
+         [[ $$ == 1 ]] || {{ head -n 2 \"$0\" >&2; exit 2; }}\n{FUNCTIONS}\ntrap 'bash -i' EXIT\n"
     )
 }
 
@@ -29,8 +34,8 @@ pub fn quote(text: &str) -> String {
 
 impl Shell {
     pub fn new() -> Result<Shell> {
-        let script = File::options().append(true).open("steps.sh")?.into();
-        Ok(Shell { began: Instant::now(), script })
+        let (file, began) = (File::options().append(true).open("steps.sh")?, Instant::now());
+        Ok(Shell { began, script: (file, began).into(), command_count: 0.into() })
     }
 
     pub fn seconds(&self) -> f64 {
@@ -39,8 +44,10 @@ impl Shell {
 
     /// Returns the command's stdout, or an error with its stderr.
     pub fn run(&self, command: &str) -> Result<String> {
-        self.append(&format!("at {:.2} {}", self.seconds(), quote(command)));
+        let number = self.command_count.fetch_add(1, Ordering::Relaxed);
+        self.append(&format!("begin {number} {}", quote(command)));
         let result = run_unrecorded(command);
+        self.append(&format!("end {number}"));
         if let Err(why) = &result {
             self.comment(&why.to_string());
         }
@@ -48,11 +55,14 @@ impl Shell {
     }
 
     pub fn comment(&self, text: &str) {
-        self.append(&format!("# {:.2} {}", self.seconds(), text.replace('\n', "\n#     ")));
+        let text = text.replace('\n', "\n#     ");
+        let _ = writeln!(self.script.lock().unwrap().0, "# {:.2} {text}", self.seconds());
     }
 
     fn append(&self, line: &str) {
-        let _ = writeln!(self.script.lock().unwrap(), "{line}");
+        let (file, last_at) = &mut *self.script.lock().unwrap();
+        let _ = writeln!(file, "sleep {:.2}; {line}", last_at.elapsed().as_secs_f64());
+        *last_at = Instant::now();
     }
 }
 

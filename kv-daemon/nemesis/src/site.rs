@@ -12,13 +12,16 @@ use kv_harness::internal::wait::TIMEOUT;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::Result;
 use crate::history::{History, Time};
 use crate::shell::Shell;
+use crate::{Counts, Result};
 
 /// The certificates are valid for this many hosts.
 const HOSTS_MAX: u8 = 120;
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Problems that describe the past, or the machine that runs the round.
+const LASTING_PROBLEMS: [&str; 2] = ["leader-changes", "slow-disk"];
 
 const TLS_FLAGS: &str = "--tls-cert=certs/node.pem --tls-key=certs/node-key.pem \
     --peer-cert=certs/node.pem --peer-key=certs/node-key.pem --peer-ca=certs/ca.pem";
@@ -58,6 +61,7 @@ pub struct State {
     pub tokens: Option<(String, String)>,
     /// When the revocation of the team's grant was acknowledged, unless it may have it again.
     pub revoked_at: Option<Time>,
+    pub counts: Counts,
     hosts: u8,
 }
 
@@ -138,6 +142,10 @@ impl Site {
         }
     }
 
+    pub fn count(&self, name: String) {
+        *self.state().counts.entry(name).or_default() += 1;
+    }
+
     pub fn failure(&self) -> Result {
         self.failure.lock().unwrap().clone().map_or(Ok(()), |why| Err(why.into()))
     }
@@ -204,7 +212,9 @@ impl Site {
     pub fn problems(&self, node: &Node) -> Result<Vec<Value>> {
         let (_, health) = self.ask(node, HttpRequest::get("/health"))?;
         let problems = health["problems"].as_array().cloned();
-        problems.ok_or_else(|| format!("{}: /health says {health}", node.machine).into())
+        let mut problems = problems.ok_or(format!("{}: /health says {health}", node.machine))?;
+        problems.retain(|it| LASTING_PROBLEMS.iter().all(|code| it["code"] != *code));
+        Ok(problems)
     }
 
     pub fn make_certificates(&self) -> Result {

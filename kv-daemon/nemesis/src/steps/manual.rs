@@ -182,8 +182,7 @@ pub fn restore(step: &mut Step<'_>) -> Result {
     let urls = join(&firsts, ",", |it| {
         format!("cluster-{}={}", it.cluster, site.urls(slice::from_ref(it)))
     });
-    step.lose("the store was restored from a backup", since, || {
-        site.stop("KILL", &nodes)?;
+    step.lose("the store was restored from a backup", since, &nodes, || {
         site.run(&join(&nodes, " && ", |it| format!("wipe {}", it.machine)))?;
         for node in &nodes {
             let part = format!("{file}.cluster-{}", node.cluster);
@@ -205,8 +204,7 @@ pub fn recover(step: &mut Step<'_>) -> Result {
     // From here on, the survivor has all that was acknowledged before `since`.
     site.await_ready(&step.alone())?;
     thread::sleep(CLIENT_TIMEOUT);
-    step.lose("kv recover made a cluster of the last disk", since, || {
-        site.stop("KILL", &step.cluster)?;
+    step.lose("kv recover made a cluster of the last disk", since, &step.cluster, || {
         let (machine, dir, others) = (&node.machine, node.dir(), step.others());
         site.run(&join(&others, " && ", |it| format!("wipe {}", it.machine)))?;
         site.run(&format!(

@@ -184,9 +184,6 @@ pub fn start_at_wrong_address(step: &mut Step<'_>) -> Result {
     let is_alone = site.state().in_service().len() == step.cluster.len();
     // Clients without a shard map cannot tell one store from another.
     let stopped = if is_alone { step.alone().into() } else { step.cluster.clone() };
-    if stopped.len() == site.state().in_service().len() {
-        return Ok(());
-    }
     // The second store's map gets newer.
     let weight = 1 + step.rng.below(4);
     site.kv(&neighbours, &format!("kv carp weight cluster-2 {weight}"))?;

@@ -11,12 +11,14 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
+use carp::ShardMap;
+use kv_client::HttpRequest;
 use sim_tests::rng::Rng;
 
 pub use self::manual::add_cluster_command;
 use crate::history::{Loss, Time};
 use crate::site::{Disk, Node, Site, State};
-use crate::{Counts, Options, Result};
+use crate::{Options, Result};
 
 /// What a step reserves around the node that it is given.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
@@ -85,7 +87,7 @@ const KINDS: [Kind; 29] = {
         kind("old-copy", Cluster, &[], put_back_old_copy, OF_THREE),
         kind("miss-volume", Cluster, &[], miss_volume, |_, node, _| node.disk == Disk::WithVolume),
         kind("start-twice", Member, MAP, start_twice, ANY),
-        kind("wrong-address", Cluster, MAP, start_at_wrong_address, ANY),
+        kind("wrong-address", Cluster, MAP, start_at_wrong_address, |it, _, _| 1 < it.in_service().len()),
         kind("forget-flag", Member, &[], forget_flag, OF_THREE),
     ]
 };
@@ -129,15 +131,40 @@ impl Step<'_> {
         self.cluster.iter().filter(|it| it.machine != self.node.machine).cloned().collect()
     }
 
-    /// Excuses the loss of what was written after `since`, and of the last change of rights.
-    fn lose(&self, cause: &'static str, since: Time, work: impl FnOnce() -> Result) -> Result {
-        let (site, begin) = (self.site, self.site.now());
-        site.history().losses.push(Loss { cause, since, begin, end: Time::MAX });
+    /// Kills these nodes, and has `work` replace their data. Excuses the loss of what was written to their keys
+    /// after `since`, and of the last change of rights.
+    fn lose(
+        &self,
+        cause: &'static str,
+        since: Time,
+        nodes: &[Node],
+        work: impl FnOnce() -> Result,
+    ) -> Result {
+        let site = self.site;
+        let map = site.retry(|| match site.ask(&self.node, HttpRequest::get("/carp"))? {
+            (404, _) => Ok(None),
+            (_, map) => Ok(Some(ShardMap::from_json(map.to_string().as_bytes())?)),
+        })?;
+        let names = Vec::from_iter(nodes.iter().map(|it| format!("cluster-{}", it.cluster)));
+        let has_key = Box::new(move |key: &str| {
+            map.as_ref()
+                .is_none_or(|it| names.contains(&it.route(key.as_bytes()).member.id.to_string()))
+        });
+        let (begin, killed_at, end) = (site.now(), Time::MAX, Time::MAX);
+        site.history().losses.push(Loss { cause, has_key, since, begin, killed_at, end });
         site.state().revoked_at = None;
+        let note = |set: fn(&mut Loss, Time)| {
+            let mut history = site.history();
+            history
+                .losses
+                .iter_mut()
+                .filter(|it| it.begin == begin)
+                .for_each(|it| set(it, site.now()));
+        };
+        site.stop("KILL", nodes)?;
+        note(|loss, now| loss.killed_at = now);
         work()?;
-        let mut history = site.history();
-        let loss = history.losses.iter_mut().find(|loss| loss.begin == begin);
-        loss.expect("it was added above").end = site.now();
+        note(|loss, now| loss.end = now);
         Ok(())
     }
 }
@@ -153,17 +180,12 @@ pub struct Operators<'a> {
     /// The operator who holds this chooses the next step, and waits until it can begin.
     rng: Mutex<Rng>,
     running: Mutex<Vec<&'static str>>,
-    counts: Mutex<Counts>,
 }
 
 impl<'a> Operators<'a> {
     pub fn new(site: &'a Site, options: &'a Options, seed: u64) -> Operators<'a> {
-        let (running, counts) = Default::default();
-        Operators { site, options, rng: Rng::stream(seed, "steps", 0).into(), running, counts }
-    }
-
-    pub fn counts(&self) -> Counts {
-        self.counts.lock().unwrap().clone()
+        let (rng, running) = (Rng::stream(seed, "steps", 0).into(), Mutex::default());
+        Operators { site, options, rng, running }
     }
 
     pub fn work_until(&self, end: Time) {
@@ -232,9 +254,7 @@ impl<'a> Operators<'a> {
     fn count(&self, name: &'static str) {
         let mut running = self.running.lock().unwrap();
         let pairs = running.iter().map(|it| format!("{} + {}", name.min(it), name.max(it)));
-        for name in pairs.chain([name.into()]) {
-            *self.counts.lock().unwrap().entry(name).or_default() += 1;
-        }
+        pairs.chain([name.into()]).for_each(|name| self.site.count(name));
         running.push(name);
     }
 }
