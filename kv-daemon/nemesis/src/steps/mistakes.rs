@@ -154,15 +154,15 @@ pub fn miss_volume(step: &mut Step<'_>) -> Result {
     site.restart(&nodes)
 }
 
-/// A second process starts on a node's directory, which is refused. Or the operator takes a paused node
+/// A second process starts on a node's directory, which is refused. Then the operator takes a paused node
 /// for dead, and starts its successor on a copy at the same path.
 pub fn start_twice(step: &mut Step<'_>) -> Result {
     let (site, first) = (step.site, step.node.clone());
     let second = [Node { host: site.new_host()?, ..first.clone() }];
-    if step.cluster.len() < 3 || step.rng.coin() {
-        site.start(&second)?;
-        let why = || "two processes run on one directory".into();
-        return site.retry(|| second[0].exit_code().map(drop).ok_or_else(why));
+    site.start(&second)?;
+    site.retry(|| Ok(second[0].exit_code().ok_or("two processes run on one directory")?))?;
+    if step.cluster.len() < 3 {
+        return Ok(());
     }
     let (machine, dir, host) = (&first.machine, first.dir(), first.host);
     site.run(&format!("signal STOP {host} && sleep 0.3 && cp -a {dir} disks/{machine}.old"))?;

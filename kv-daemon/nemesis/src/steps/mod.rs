@@ -7,6 +7,7 @@
 mod manual;
 mod mistakes;
 
+use std::cmp::min_by_key;
 use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
@@ -211,15 +212,18 @@ impl<'a> Operators<'a> {
             let state = site.state();
             let is_upgrading =
                 state.claims.contains("upgrade") || state.nodes.iter().any(|node| node.is_old);
-            drop(state);
-            let kind = match is_upgrading {
-                true if rng.coin() => &KINDS[0],
-                true => rng.pick(&KINDS[..KINDS_DURING_UPGRADE]),
-                false => rng.pick(&KINDS),
+            // The rarer of two, because a round has time for only half of all steps.
+            let kinds = if is_upgrading { &KINDS[..KINDS_DURING_UPGRADE] } else { &KINDS };
+            let kind = match is_upgrading && rng.coin() {
+                true => &KINDS[0],
+                false => {
+                    min_by_key(rng.pick(kinds), rng.pick(kinds), |it| state.counts.get(it.name))
+                }
             };
+            drop(state);
             let (seed, is_wanted) = (rng.bits(), only.iter().any(|it| it == kind.name));
             // A step that reserves much would never begin if it did not wait for that.
-            let attempts = if Scope::Cluster <= kind.scope { 40 * kind.scope as u32 } else { 1 };
+            let attempts = if Scope::Member <= kind.scope { 40 * kind.scope as u32 } else { 1 };
             for _ in (0..attempts).filter(|_| only.is_empty() || is_wanted) {
                 match self.reserve(kind, seed) {
                     Ok((step, claims)) => return Some((kind, step, claims)),
