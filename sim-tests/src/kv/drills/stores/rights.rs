@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::internal::rights::{
-    Announcement, Change, Principal, Refusal, RightsCommand, awaits_rights, renew_rights,
+    Announcement, Change, Modes, Principal, Refusal, RightsCommand, awaits_rights, renew_rights,
     with_rights,
 };
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Condition, ReadLevel, Request};
+use kv_service::request::{Condition, LeaseAction, ListQuery, ListShape, ReadLevel, Request};
+use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
@@ -37,7 +38,15 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     store.change_everywhere(vec![Change::EnsureRoot, Change::Enable([1; 32])]).await?;
     store.restore_one(&before_rights, &Principal::Anonymous).await?;
     for number in 0..USER_COUNT {
-        let (grant, user, revocations) = life_of_user(number, KeyRange::with_prefix(b"key-"));
+        let (mut grant, user, revocations) = life_of_user(number, KeyRange::with_prefix(b"key-"));
+        // Merged, these end just before the key `other`.
+        grant.extend([("m", "o"), ("n", "other")].map(|(start, end)| Change::Grant {
+            role: format!("user-{number}"),
+            range: KeyRange { start: start.into(), end: end.into() },
+            modes: Modes::BOTH,
+            replaces: false,
+        }));
+        store.change_wrongly().await?;
         store.change_everywhere(grant).await?;
         store.check_clients(&user, true).await?;
         let (before, revocation) =
@@ -176,21 +185,67 @@ impl Store {
 
     async fn check_clients(&self, who: &Principal, is_allowed: bool) -> Checked {
         for _ in 0..8 {
-            let (via, key) = (self.any_member(), key(self.world.below(KEY_COUNT)));
-            let request = match self.world.below(2) {
-                0 => Request::Get { key, revision: None, level: ReadLevel::Linearizable },
-                _ => Request::Put { key, value: Bytes::new(), condition: Condition::default() },
-            };
+            let (via, is_own) = (self.any_member(), self.world.below(4) != 0);
+            let key = if is_own { key(self.world.below(KEY_COUNT)) } else { "other".into() };
+            let request = self.any_request(key, is_own);
             // A cluster that has no map yet is no part of the store.
             if via.store.ownership().is_some() {
                 let result = via.serve(who.enclose(&request, &via.store).into_owned(), 0).await;
-                if result.is_ok() != is_allowed {
+                if result.is_ok() != (is_allowed && is_own) {
                     return Err(format!("{request:?} of {who:?} at {} gets {result:?}", via.name));
                 }
             }
             self.world.sleep(Duration::from_millis(self.world.below(60))).await;
         }
         Ok(())
+    }
+
+    /// A request for this key. Unless `is_own`, it may also be one that no team may send.
+    fn any_request(&self, key: Bytes, is_own: bool) -> Request {
+        let (level, condition) = (ReadLevel::Linearizable, Condition::default());
+        let (range, shape) = (KeyRange::of_key(&key), ListShape::Keys);
+        let query = ListQuery { range, reverse: false, after: None, limit: 1, shape };
+        let of = |operation| Command { otherwise: vec![operation], ..Command::default() };
+        let put = Operation::PutKeepingExpiry { key: key.clone(), value: Some(Bytes::new()) };
+        match self.world.below(if is_own { 7 } else { 10 }) {
+            0 => Request::Get { key, revision: None, level },
+            1 => Request::Put { key, value: Bytes::new(), condition },
+            2 => Request::Delete { key, condition },
+            3 => Request::List { query, revision: None, level },
+            4 => of(Operation::Get(key)).into_request(),
+            5 => of(Operation::Transaction(of(put).into())).into_request(),
+            6 => Request::Transaction {
+                command: of(Operation::Delete(KeyOrRange::One(key))).encode(),
+                only_reads: false,
+                idempotency_key: Some(self.world.below(u64::MAX).to_string().into()),
+            },
+            7 => of(Operation::List(query.into())).into_request(),
+            8 => Request::Compact { revision: 1 },
+            _ => {
+                let action = LeaseAction::List { after: 0 };
+                Request::Lease { action, key: None, idempotency_key: None }
+            }
+        }
+    }
+
+    /// A change that would lock the administrator out, or makes no sense, is refused with all its parts.
+    async fn change_wrongly(&self) -> Checked {
+        let (root, modes) = (|| "root".to_owned(), Modes::default());
+        let mistake = self.world.pick(&[
+            Change::DeleteUser(root()),
+            Change::DeleteRole(root()),
+            Change::AddUser(root()),
+            Change::GrantRole { user: root(), role: "unknown".into() },
+            Change::Grant { role: root(), range: KeyRange::default(), modes, replaces: true },
+        ]);
+        let changes = [Change::Enable([3; 32]), Change::AddRole("part".into())];
+        let changes = Vec::from_iter(changes.into_iter().chain(mistake));
+        let result = self.change_rights(&self.any_member(), changes.clone()).await;
+        let has_part = |it: &Rc<Cluster>| with_rights(&it.store, |it| it.grants("part").is_ok());
+        match result.is_ok() || self.members().iter().any(has_part) {
+            true => Err(format!("{changes:?} has taken effect")),
+            false => Ok(()),
+        }
     }
 
     async fn await_same_rights(&self) -> Checked {
