@@ -90,10 +90,19 @@ impl Fixture {
     }
 
     fn wait_until_ready(&mut self) {
-        for node in &mut self.nodes {
-            node.wait_ready();
-            call(node, &Request::get("/readyz?sync"));
+        self.nodes.iter_mut().for_each(Daemon::wait_ready);
+        for node in &self.nodes {
+            self.call(node, &Request::get("/readyz?sync"));
         }
+    }
+
+    /// Like [`call`], with the fixture's token unless the request has its own.
+    fn call(&self, node: &Daemon, request: &Request<'_>) -> Response {
+        let has_token = request.headers.iter().any(|it| it.starts_with("Authorization:"));
+        let token = self.expected["token"].as_str().filter(|_| !has_token);
+        let header = token.map(|token| format!("Authorization: Bearer {token}"));
+        let headers = [request.headers, header.as_deref().as_slice()].concat();
+        call(node, &Request { headers: &headers, ..*request })
     }
 
     fn file(&self, field: &str) -> Option<String> {
@@ -102,12 +111,13 @@ impl Fixture {
 
     fn run_kv(&self, args: &[&str]) {
         let port = self.expected["nodes"][0]["port"].to_string();
-        let output = kv(&[&["-p", &port], args].concat());
+        let token = self.expected["token"].as_str().map_or(Vec::new(), |it| vec!["--token", it]);
+        let output = kv(&[&["-p", &port], &token[..], args].concat());
         assert_eq!(output.code, Some(0), "kv {args:?}: {output:?}");
     }
 
     fn take_snapshot(&self, node: &Daemon) {
-        let response = call(node, &Request::post("/cluster/snapshot", b""));
+        let response = self.call(node, &Request::post("/cluster/snapshot", b""));
         assert_eq!(response.status, 200, "{response:?}");
     }
 
@@ -135,7 +145,7 @@ impl Fixture {
     /// A node that takes its files for damaged gets the keys from the others, under a new id.
     fn check_identities(&self) {
         for (node, expected) in self.nodes.iter().zip(list(&self.expected["nodes"])) {
-            let status = call(node, &Request::get("/cluster/status")).json();
+            let status = self.call(node, &Request::get("/cluster/status")).json();
             let expected = &expected["status"];
             assert!(
                 expected.is_null() || contains(&status, expected),
@@ -148,7 +158,8 @@ impl Fixture {
         let scatter = if self.expected["has_shard_map"] == true { "&scatter" } else { "" };
         let (mut keys, mut cursor) = (BTreeMap::new(), String::new());
         loop {
-            let response = call(node, &Request::get(&format!("/kv?limit=1000{scatter}{cursor}")));
+            let response =
+                self.call(node, &Request::get(&format!("/kv?limit=1000{scatter}{cursor}")));
             assert_eq!(response.status, 200, "{}", response.text());
             let page = response.json();
             for (key, state) in list(&page["items"]).iter().map(key_state) {
@@ -173,7 +184,7 @@ impl Fixture {
     fn check_reads(&self) {
         for ((key, state), node) in self.keys.iter().zip(self.nodes.iter().cycle()) {
             let target = format!("/kv/{}", percent_encoded(key));
-            let response = call(node, &Request::get(&target));
+            let response = self.call(node, &Request::get(&target));
             let found = (response.status, sha256(&response.body));
             assert_eq!(found, (200, state.value_sha256.clone()), "{target}");
         }
@@ -188,13 +199,15 @@ impl Fixture {
             let (method, target) = (text(&expected["method"]), text(&expected["path"]));
             let body = expected["body"].as_str().unwrap_or_default().as_bytes();
             let request = Request { method, target, headers: &headers, body };
-            let response = call(&self.nodes[0], &request);
+            let response = self.call(&self.nodes[0], &request);
             let has_body = expected.get("json").is_none_or(|it| contains(&response.json(), it));
             assert!(expected["status"] == response.status && has_body, "{expected}: {response:?}");
             // Only the cluster that owns a key sends all headers.
             for name in list(&expected["has_headers"]).iter().map(|it| text(it).to_lowercase()) {
                 wait_until(&format!("{target} has the header {name}"), || {
-                    self.nodes.iter().any(|node| !call(node, &request).header(&name).is_empty())
+                    self.nodes
+                        .iter()
+                        .any(|node| !self.call(node, &request).header(&name).is_empty())
                 });
             }
         }
@@ -202,19 +215,21 @@ impl Fixture {
 
     fn finish_move(&self) {
         let node = &self.nodes[0];
-        let slots_left = || call(node, &Request::get("/carp/moves")).json()["slots_left"].as_u64();
+        let slots_left =
+            || self.call(node, &Request::get("/carp/moves")).json()["slots_left"].as_u64();
         assert!(Some(0) < slots_left(), "the move is gone");
         wait_until("the limit is lifted", || {
-            call(node, &Request::put("/carp/limit", br#"{"bytes_per_s":0}"#)).status < 300
+            self.call(node, &Request::put("/carp/limit", br#"{"bytes_per_s":0}"#)).status < 300
         });
         wait_until("all slots have moved", || slots_left() == Some(0));
     }
 
     fn write_new_key(&mut self) {
         let (node, target) = (&self.nodes[0], "/kv/written-after-the-upgrade");
-        node.put(target, b"new");
+        let response = self.call(node, &Request::put(target, b"new"));
+        assert!(matches!(response.status, 200 | 201), "{response:?}");
         let read = Request::get(target).with_headers(&["Accept: application/json"]);
-        let (key, state) = key_state(&call(node, &read).json());
+        let (key, state) = key_state(&self.call(node, &read).json());
         // Each cluster counts its own revisions.
         let is_newest = self.keys.values().all(|old| old.revision < state.revision);
         assert!(is_newest || self.expected["has_shard_map"] == true, "{state:?}");

@@ -60,3 +60,8 @@ fn the_data_of_77395765_opens_whole() {
 fn the_data_of_dfcdcbaa_opens_whole() {
     check_release("dfcdcbaa");
 }
+
+#[test]
+fn the_data_of_543f868e_opens_whole() {
+    check_release("543f868e");
+}
