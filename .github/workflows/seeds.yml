@@ -1,4 +1,5 @@
 # Runs new seeds every night, in the simulator and on real processes. CI runs the same seeds each time, so only this finds rarer failures.
+# It also upgrades clusters of every release, where CI takes only the last one.
 name: Seeds
 
 on:
@@ -39,9 +40,23 @@ jobs:
       # As root, so that it can cut the power of loop devices.
       - run: >-
           sudo target/debug/examples/nemesis --minutes 60 --daemon target/debug/kv-daemon --kv target/debug/kv
-          --previous ~/.cache/raft-kv/releases/dfcdcbaa/kv-daemon
+          --previous ~/.cache/raft-kv/releases/543f868e/kv-daemon
+      # The files belong to root and some are private, and an artifact allows only some characters in names.
+      - if: failure()
+        run: sudo tar -czf failed-round.tar.gz -C target nemesis && sudo chown "$USER" failed-round.tar.gz
       - if: failure()
         uses: actions/upload-artifact@v7
         with:
           name: failed-round
-          path: target/nemesis
+          path: failed-round.tar.gz
+
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          # The releases are built from the history.
+          fetch-depth: 0
+      - run: .ci/rolling-upgrade all
