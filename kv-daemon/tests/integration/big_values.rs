@@ -65,7 +65,6 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     // The value survives a restart of all nodes.
     cluster.kill_all();
     cluster.start_all();
-    cluster.wait_leader();
     let mut connection = Connection::to_port(ports[upload_node]);
     let response = connection.call(&Request::get("/kv/large")).expect("a response");
     assert!(

@@ -147,7 +147,7 @@ fn a_cluster_with_a_map_file_takes_keys_only_by_that_map() {
 
     // The empty cluster waits for the other one, which takes calls but does not answer.
     let silent = std::net::TcpListener::bind(("127.0.0.1", store.port(0))).unwrap();
-    store.clusters[1].start_node(0);
+    store.clusters[1].spawn_node(0);
     let foreign = keys().into_iter().find(|it| map.route(it.as_bytes()).member.id.as_str() == "a");
     let target = format!("/kv/{}?timeout=100ms", foreign.unwrap());
     store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
@@ -170,7 +170,7 @@ fn a_call_that_is_meant_for_another_address_changes_nothing() {
     for node_count in [1, 3] {
         let (mut other, last) = (Cluster::prepare(node_count, &[]), node_count - 1);
         other.node_setup_mut(last).name = "node3".to_owned();
-        other.start_node(last);
+        other.spawn_node(last);
         other.daemon(last).wait_alive();
         if node_count == 1 {
             other.put(0, "/kv/a", b"1");

@@ -649,7 +649,6 @@ fn the_map_can_be_read_in_several_formats() {
 fn followers_forward_requests_and_accept_maps() {
     let mut cluster_a = cluster::Cluster::prepare(3, &["--cluster-name", "a"]);
     cluster_a.start_all();
-    cluster_a.wait_leader();
     let sandbox_b = Sandbox::new();
     let mut setup = Setup::new(sandbox_b.root(), "node-b", sandbox_b.reserve_port());
     setup.flags = vec!["--cluster-name".into(), "b".into()];

@@ -149,7 +149,6 @@ fn the_map_follows_a_node_that_moves_but_not_a_copy_of_its_directory() {
         Command::new("cp").arg("-r").args([&setup.data_dir, &twin_setup.data_dir]).status();
     assert!(copied.unwrap().success());
     clusters.clusters[1].start_node(0);
-    clusters.clusters[1].daemon(0).wait_ready();
     let mut twin = twin_setup.start();
     twin.wait_ready();
     check_is_only_a_copy(&twin, &clusters, [&keys[1], &keys[0]]);

@@ -169,7 +169,7 @@ fn move_and_kill(
     let time_to_finish = killed_at.elapsed();
     let final_map = sharded.shard_map();
     assert!(map.slot_bits().all_slots().all(|slot| final_map.owner(slot) == map.target(slot)));
-    sharded.clusters[cluster].start_node(node);
+    sharded.clusters[cluster].spawn_node(node);
     should_kill.then_some(KillReport {
         step: reached_step,
         source_states,

@@ -154,14 +154,13 @@ fn a_replaced_node_keeps_its_folders_on_their_volumes() {
     let script = "mkdir node3 wal values && ln -s ../wal ../values node3";
     shell(cluster.sandbox.root(), script);
     cluster.start_all();
-    cluster.wait_leader();
     cluster.put(2, "/kv/a", &value(1, 5000));
     cluster.get(2, "/kv/a");
     cluster.take_snapshot(2);
     cluster.kill(2);
     fs::remove_file(dir.join("META")).unwrap();
     for _ in ["replaced", "restarted"] {
-        cluster.start_node(2);
+        cluster.spawn_node(2);
         wait_until("the node is back", || {
             cluster.health(2).is_some_and(|it| it.http_status == 200)
         });
@@ -176,7 +175,7 @@ fn a_replaced_node_keeps_its_folders_on_their_volumes() {
 fn the_quota_follows_the_limit_of_the_cgroup() {
     let limit = MemoryLimit::new(1 << 30);
     let mut cluster = Cluster::prepare(1, &[]);
-    cluster.start_node_with_wrapper(0, limit.wrapper());
+    cluster.spawn_node_with_wrapper(0, limit.wrapper());
     cluster.daemon(0).wait_ready();
     for mib in [400, 800] {
         if limit.change(mib << 20) {

@@ -73,7 +73,7 @@ fn a_removed_node_tells_its_clients_that_it_was_removed() {
     for is_restarted in [false, true] {
         if is_restarted {
             cluster.kill(removed_node);
-            cluster.start_node(removed_node);
+            cluster.spawn_node(removed_node);
         }
         cluster.wait_health(removed_node, "knows that it was removed", |health| {
             health.status.contains("removed from its cluster")

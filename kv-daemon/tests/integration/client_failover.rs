@@ -195,7 +195,7 @@ fn clients_stay_with_their_cluster_if_another_takes_one_of_its_addresses() {
     watch.wait_for_log_text("another cluster answers at");
     stranger.stop(0);
     stranger.node_setup_mut(0).port = ports[0];
-    stranger.start_node(0);
+    stranger.spawn_node(0);
     stranger.daemon(0).wait_alive();
     stranger.put(0, "/kv/k", b"strange");
     cluster.put(1, "/kv/k", b"after");

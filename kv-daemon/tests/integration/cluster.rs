@@ -17,7 +17,7 @@ fn three_nodes_form_in_any_order_and_serve_at_every_node() {
     let mut cluster = Cluster::prepare(3, &[]);
     let started_at = Instant::now();
     for i in [2, 0, 1] {
-        cluster.start_node(i);
+        cluster.spawn_node(i);
         // Imitate a person who starts the nodes by hand: wait for each node before the next.
         cluster.daemon(i).wait_alive();
     }
@@ -76,8 +76,7 @@ fn a_restarted_cluster_keeps_its_data() {
         cluster.stop(i);
     }
     // A majority is enough for a restart. Only the first start needs all nodes.
-    cluster.start_node(2);
-    cluster.start_node(1);
+    cluster.start_nodes([2, 1]);
     cluster.wait_leader();
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
     cluster.start_node(0);
@@ -103,7 +102,6 @@ fn spelling_and_order_of_peers_do_not_matter() {
     cluster.node_setup_mut(1).peers =
         all_addresses.chain([format!("localhost:{}", ports[0])]).collect();
     cluster.start_all();
-    cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }
@@ -111,8 +109,8 @@ fn spelling_and_order_of_peers_do_not_matter() {
 #[test]
 fn a_first_start_names_the_missing_node() {
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.start_node(0);
-    cluster.start_node(1);
+    cluster.spawn_node(0);
+    cluster.spawn_node(1);
     let missing_address = format!("127.0.0.1:{}", cluster.ports()[2]);
     for i in [0, 1] {
         cluster.daemon(i).wait_alive();
@@ -134,7 +132,7 @@ fn different_peer_lists_are_reported_with_the_flag_to_correct() {
     let mut cluster = Cluster::prepare(3, &[]);
     // The third node is missing from the first node's `--peers`, but not from the second node's.
     cluster.node_setup_mut(0).peers.pop();
-    cluster.start_all();
+    cluster.spawn_all();
     let ports = cluster.ports();
     let (first_address, third_address) =
         (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[2]));
@@ -159,7 +157,6 @@ fn different_peer_lists_are_reported_with_the_flag_to_correct() {
     let third_address = format!("127.0.0.1:{}", ports[2]);
     cluster.node_setup_mut(0).peers.push(third_address);
     cluster.start_all();
-    cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
 }
 
@@ -233,7 +230,7 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
     cluster.kill(2);
     std::fs::remove_dir_all(cluster.node_setup_mut(2).data_dir.clone())
         .expect("the data of a stopped node");
-    cluster.start_node(2);
+    cluster.spawn_node(2);
     let health = cluster.wait_health(2, "names a member of the existing cluster", |health| {
         health.status.contains("node1")
     });
@@ -249,7 +246,7 @@ fn pitfall_15_a_fresh_node_at_a_members_address_does_not_vote() {
 
     // Once a majority of the old members is running again, their leader adds the fresh node in
     // place of the lost node.
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     cluster.daemon(2).wait_ready();
     assert_eq!(cluster.get(2, "/kv/color"), b"blue");
 }

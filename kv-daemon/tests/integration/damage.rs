@@ -230,9 +230,8 @@ fn a_damaged_node_is_replaced_automatically() {
     damage_meta(&mut cluster, 2);
     let data_dir = cluster.node_setup_mut(2).data_dir.clone();
     let files_before = files_by_relative_path(&data_dir);
-    cluster.start_all();
     // The replacement node is ready only once it is a voter.
-    cluster.daemon(2).wait_ready();
+    cluster.start_all();
     let log = cluster.daemon(2).stderr();
     for part in ["is damaged at byte", "asks the cluster to accept it in place", "is kept in"] {
         assert!(log.contains(part), "{part:?} is missing: {log}");
@@ -251,7 +250,7 @@ fn a_damaged_node_is_replaced_automatically() {
     for seed in 1..=3 {
         assert_eq!(cluster.get(2, &format!("/kv/{seed}")), value(seed));
     }
-    cluster.start_node(0);
+    cluster.spawn_node(0);
 
     // The replacement ends with two renames: the damaged directory is moved aside, and the new
     // directory takes its place. Simulate a crash before each rename.
@@ -262,7 +261,6 @@ fn a_damaged_node_is_replaced_automatically() {
             fs::rename(&damaged_dirs[0], &data_dir).expect("the node is stopped");
         }
         cluster.start_node(2);
-        cluster.daemon(2).wait_ready();
         assert_eq!(cluster.get(2, "/kv/2"), value(2));
         assert!(!replacement_dir(&data_dir).exists());
     }
@@ -277,7 +275,6 @@ fn a_damaged_node_without_peers_is_found_by_its_cluster() {
     cluster.node_setup_mut(0).peers.clear();
     cluster.node_setup_mut(0).flags = vec!["--form-after".to_owned(), "60s".to_owned()];
     cluster.start_all();
-    cluster.daemon(0).wait_ready();
     assert_eq!(cluster.get(0, "/kv/2"), value(2));
 }
 
@@ -299,14 +296,14 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
             assert!(health.status.contains("is damaged"), "{health:?}");
         }
     };
-    cluster.start_node(0);
-    cluster.start_node(1);
+    cluster.spawn_node(0);
+    cluster.spawn_node(1);
     wait_for_reason(&cluster, "no member that has its data answers");
     cluster.daemon(0).wait_for_log_text("kv recover");
-    cluster.start_node(2);
+    cluster.spawn_node(2);
     wait_for_reason(&cluster, "not added yet");
     cluster.kill(0);
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     wait_for_reason(&cluster, "not added yet");
     assert!(
         data_dirs.clone().map(|data| files_by_relative_path(&data)) == files_before,
@@ -321,8 +318,7 @@ fn two_damaged_nodes_do_not_form_an_empty_cluster() {
     // replaced.
     cluster.kill(0);
     flipped_bit.flip_bit();
-    cluster.start_node(0);
-    (0..3).for_each(|i| cluster.daemon(i).wait_ready());
+    cluster.start_all();
     assert_eq!(cluster.get(1, "/kv/2"), value(2));
     assert!(
         kept_damaged_dirs(&data_dirs[0]).is_empty() && kept_damaged_dirs(&data_dirs[1]).len() == 1

@@ -15,7 +15,6 @@ fn the_level_debug_shows_the_decisions_of_raft() {
         cluster.node_setup_mut(i).log_filter = Some(filter.to_owned());
     }
     cluster.start_all();
-    cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
 
     let sandbox = Sandbox::new();

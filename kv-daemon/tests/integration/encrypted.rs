@@ -122,7 +122,6 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     let key_path = write_key_file(&cluster.sandbox, "key", 7);
     (0..3).for_each(|i| cluster.node_setup_mut(i).flags = encryption_flags(&key_path));
     cluster.start_all();
-    cluster.wait_leader();
     let value = PLAINTEXT.repeat(1000);
     for key in 0..10 {
         cluster.put(0, &format!("/kv/{key}"), value.as_bytes());
@@ -133,7 +132,6 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     let data_dir = cluster.node_setup_mut(2).data_dir.clone();
     FilePosition { file: data_dir.join("META"), offset: 4100 }.flip_bit();
     cluster.start_all();
-    cluster.daemon(2).wait_ready();
     cluster.daemon(2).wait_for_log_text("is kept in");
     cluster.kill(0);
     cluster.wait_leader();

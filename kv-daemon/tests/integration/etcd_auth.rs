@@ -198,7 +198,6 @@ fn etcdctl_manages_users_and_a_snapshot_brings_them_along() {
     etcdctl(etcd.port, &format!("--user=root:x snapshot save {file}"));
     restored.node_setup_mut(0).flags.push(format!("--restore={file}"));
     restored.start_node(0);
-    restored.daemon(0).wait_ready();
     assert_eq!(run(restored.ports()[0], &uses), expected[1]);
     let nobody = Caller::nobody(restored.ports()[0]);
     nobody.expect(401, "GET /kv/shared/a");

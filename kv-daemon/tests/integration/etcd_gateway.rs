@@ -74,7 +74,6 @@ fn a_restore_or_a_recovery_can_keep_revisions_short() {
     let revision_after = |cluster: &mut Cluster, dir: &str| {
         cluster.node_setup_mut(0).data_dir = cluster.sandbox.path(dir);
         cluster.start_node(0);
-        cluster.daemon(0).wait_ready();
         let range = post_json(port, "kv/range", json!({ "key": base64("a") }));
         cluster.kill_all();
         range["kvs"][0]["mod_revision"].as_str().unwrap().parse::<u64>().unwrap()

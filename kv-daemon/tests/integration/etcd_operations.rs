@@ -14,8 +14,7 @@ use crate::support::one_node::OneNode;
 use crate::support::{wait_for, wait_until};
 
 fn start_and_choose_follower(cluster: &mut Cluster) -> u16 {
-    (0..3).for_each(|i| cluster.start_node(i));
-    (0..3).for_each(|i| cluster.daemon(i).wait_ready());
+    cluster.start_nodes(0..3);
     cluster.ports()[(cluster.wait_leader() + 1) % 3]
 }
 
@@ -160,7 +159,6 @@ fn a_member_is_added_before_it_starts() {
     for i in [3, 4] {
         cluster.join_through(i, 0);
         cluster.start_node(i);
-        cluster.daemon(i).wait_ready();
     }
     let [learner, voter] = urls.each_ref().map(|urls| find(port, urls).unwrap());
     assert_eq!((&voter["name"], &voter["isLearner"]), (&json!(cluster.name(4)), &Value::Null));

@@ -26,7 +26,6 @@ fn prepare_from(etcd: &Etcd, login: &str) -> Cluster {
 fn start(cluster: &mut Cluster, flag: &str) -> u16 {
     cluster.node_setup_mut(0).flags.push(flag.to_owned());
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
     cluster.ports()[0]
 }
 

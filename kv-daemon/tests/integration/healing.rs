@@ -223,7 +223,7 @@ fn without_a_good_copy_nothing_is_served_and_recover_saves_the_rest() {
     let dirs = [0, 1, 2].map(|i| dir_of(&mut cluster, i));
     dirs.iter().for_each(|dir| flip(dir, "wal", 35));
     let files = read_all(&dirs[0]);
-    cluster.start_all();
+    cluster.spawn_all();
     for i in 0..3 {
         assert!(
             reported(&mut cluster, i, "status", "no good copy of entry").contains("kv recover")
@@ -297,7 +297,6 @@ fn a_damaged_value_is_taken_from_the_log() {
     let (output, lost) = recover(&mut cluster, "whole");
     assert!(output.code == Some(0) && lost.is_empty(), "{output:?} {lost:?}");
     cluster.start_all();
-    cluster.daemon(0).wait_ready();
     assert!(cluster.daemon(0).get("/kv/3").unwrap().body == value(3));
     assert!(cluster.get(0, "/kv/chunked") == chunked);
 }
@@ -354,16 +353,16 @@ fn an_old_copy_of_a_directory_is_replaced() {
         }
         fs::remove_dir_all(&dir).unwrap();
         fs::rename(&copy, &dir).unwrap();
-        cluster.start_node(old);
+        cluster.spawn_node(old);
         if stops_all {
             // With the vote of the old copy, these two would be a majority.
-            cluster.start_node(others[0]);
+            cluster.spawn_node(others[0]);
             reported(&mut cluster, old, "damage", "it is an old copy");
             cluster.kill(old);
-            cluster.start_node(old);
+            cluster.spawn_node(old);
             reported(&mut cluster, old, "status", "must not vote again");
             assert_eq!(cluster.health(others[0]).unwrap().leader, None);
-            cluster.start_node(others[1]);
+            cluster.spawn_node(others[1]);
         }
         reported(&mut cluster, old, "damage", "it is an old copy");
         assert_all_have(&mut cluster, 5);
@@ -398,7 +397,7 @@ fn a_replica_that_differs_from_the_majority_is_named_and_replaced() {
     assert_eq!(metric(&cluster, 0, "kv_comparison_differences_total"), 0);
     cluster.kill(2);
     forge(&dir_of(&mut cluster, 2), 15);
-    cluster.start_node(2);
+    cluster.spawn_node(2);
     let text = reported(&mut cluster, 2, "damage", "a new node takes its place");
     assert!(text.contains("node3 differs") && text.contains(r#"from "15" to "15""#), "{text}");
     assert_all_have(&mut cluster, 20);
@@ -411,7 +410,7 @@ fn replicas_that_differ_without_a_majority_stay_a_problem() {
     wait_until("the replicas are compared", || 0 < metric(&cluster, 0, "kv_comparisons_total"));
     cluster.kill(1);
     forge(&dir_of(&mut cluster, 1), 15);
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     cluster.daemon(0).wait_problem("replicas-differ", r#"from "15" to "15""#);
 }
 
@@ -447,7 +446,7 @@ fn with_tokens_health_does_not_name_the_keys_that_differ() {
     );
     flags.extend([format!("--auth-file={file}"), "--compare-interval=1s".to_owned()]);
     (0..3).for_each(|i| cluster.node_setup_mut(i).flags.extend(flags.clone()));
-    cluster.start_all();
+    cluster.spawn_all();
     let text = wait_for("a difference", || {
         let health =
             cluster.daemon(2).call(&Request::get("/health").with_headers(&[&header])).ok()?;

@@ -213,7 +213,6 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
             .expect("the directory can be moved");
     }
     cluster.start_all();
-    cluster.wait_leader();
     let new_cluster_id = cluster.health(0).expect("the node runs").cluster.expect("a cluster id");
     assert_ne!(
         old_cluster_id, new_cluster_id,
@@ -226,7 +225,7 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     cluster.node_setup_mut(0).data_dir = old_cluster_dir.join("node1");
     let leader = cluster.wait_leader();
     let health_before = cluster.health(leader).expect("the node runs");
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     let mentions_both_ids =
         |text: &str| text.contains(&old_cluster_id) && text.contains(&new_cluster_id);
@@ -256,6 +255,5 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
         cluster.node_setup_mut(i).data_dir = old_cluster_dir.join(name);
     }
     cluster.start_all();
-    cluster.wait_leader();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }

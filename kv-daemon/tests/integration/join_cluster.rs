@@ -14,7 +14,6 @@ fn start_each_alone(node_count: usize) -> Cluster {
     let mut cluster = Cluster::prepare(node_count, &[]);
     (0..node_count).for_each(|i| cluster.node_setup_mut(i).peers.clear());
     cluster.start_all();
-    (0..node_count).for_each(|i| cluster.daemon(i).wait_ready());
     cluster
 }
 
@@ -78,15 +77,14 @@ fn a_write_that_ends_after_the_first_check_is_not_lost() {
 #[test]
 fn nobody_reads_through_a_fenced_node() {
     let mut cluster = Cluster::start_only_first(4);
-    (1..3).for_each(|i| cluster.start_node(i));
+    cluster.start_nodes(1..3);
     cluster.wait_voters(&[0, 1, 2]);
     cluster.kill_all();
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).unwrap();
     for i in [0, 3] {
         cluster.start_node(i);
-        cluster.daemon(i).wait_ready();
     }
-    cluster.start_all();
+    cluster.spawn_all();
     cluster.wait_health(0, "is fenced", |it| it.status.contains("expects a member"));
     let servers = [0, 1, 2].map(|i| format!("http://127.0.0.1:{}", cluster.ports()[i])).join(",");
     wait_until("clients pass it by", || kv(&["-s", &servers, "put", "a", "1"]).code == Some(0));

@@ -31,8 +31,7 @@ fn two_nodes_join_a_single_node_that_has_data() {
             let have_joined = &have_joined;
             scope.spawn(move || write_until(have_joined, port, &format!("/kv/client/{client}")));
         }
-        cluster.start_node(1);
-        cluster.start_node(2);
+        cluster.start_nodes([1, 2]);
         cluster.wait_voters(&[0, 1, 2]);
     });
     for i in [1, 2] {

@@ -27,7 +27,7 @@ impl Stage {
         let flag = flags_of_node(cluster.node_setup_mut(0).address());
         cluster.node_setup_mut(1).flags =
             vec![flag, format!("--advertise={}", gate.local_addr().unwrap())];
-        cluster.start_node(1);
+        cluster.spawn_node(1);
         cluster.daemon(1).wait_alive();
         Stage { cluster, gate }
     }
@@ -149,7 +149,7 @@ fn a_node_that_is_reserved_as_a_learner_while_it_asks_to_join_gets_no_vote() {
 #[test]
 fn a_learner_that_will_vote_is_not_confirmed_as_a_read_replica() {
     let mut cluster = Cluster::start_only_first(2);
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     wait_until("the node is added", || cluster.members(0).len() == 2);
     let request =
         Request { body: br#"{"voter":false}"#, ..Request::new("PATCH", "/cluster/nodes/node2") };

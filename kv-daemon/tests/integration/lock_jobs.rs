@@ -77,7 +77,7 @@ fn the_whole_job_stops_however_the_lock_ends() {
     wait_until("the job has ended", || cut_off.process_count() == 0);
     cluster.kill(0);
     std::fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).unwrap();
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cut_off.assert_ends(6, "could not be renewed");
     wiped.assert_ends(6, "lost the lock `d`: another cluster answers");
 }

@@ -35,7 +35,7 @@ fn a_majority_serves_while_an_old_value_has_its_last_copy_on_a_node_that_is_down
     cluster.kill(1);
     lose(&mut cluster, 0, &old);
 
-    [0, 2].into_iter().for_each(|i| cluster.start_node(i));
+    [0, 2].into_iter().for_each(|i| cluster.spawn_node(i));
     wait_until("a write succeeds", || {
         cluster.health(0).is_some()
             && cluster.call(0, &Request::put("/kv/other", b"v")).status < 300
@@ -45,7 +45,7 @@ fn a_majority_serves_while_an_old_value_has_its_last_copy_on_a_node_that_is_down
     assert_eq!(cluster.call(2, &Request::get(&old_target)).problem_kind(), "value-damaged");
     assert_eq!(cluster.call(2, &Request::get("/backup")).status, 200);
 
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     for i in [0, 2] {
         wait_until("the value is back", || cluster.call(i, &Request::get(&old_target)).body == old);
     }

@@ -35,7 +35,7 @@ fn check_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
 fn a_cluster_of_one_grows_to_three() {
     let mut cluster = Cluster::start_only_first(3);
     put_numbered_keys(&cluster, 0, 50);
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     // The first new node becomes a voter only when a second one has joined. The cluster must report
     // this reason, because the node would otherwise look stuck.
     let waiting_reason = "node2 has caught up and waits for one more node";
@@ -71,8 +71,7 @@ fn a_cluster_of_one_grows_to_three() {
 #[test]
 fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
     let mut cluster = Cluster::start_only_first(3);
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_nodes([1, 2]);
     cluster.wait_voters(&[0, 1, 2]);
     put_numbered_keys(&cluster, 0, 50);
     // Node 0 is a special case: its command line names no other node.
@@ -105,7 +104,6 @@ fn all_disks_are_replaced_one_after_the_other() {
         fs::remove_dir_all(cluster.node_setup_mut(wiped_node).data_dir.clone())
             .expect("the data of a stopped node");
         cluster.start_node(wiped_node);
-        cluster.daemon(wiped_node).wait_ready();
     }
     check_numbered_keys(&cluster, 0, 50);
 }
@@ -116,17 +114,15 @@ fn all_disks_are_replaced_one_after_the_other() {
 #[test]
 fn a_node_that_started_alone_by_mistake_is_not_ready() {
     let mut cluster = Cluster::start_only_first(3);
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_nodes([1, 2]);
     cluster.wait_voters(&[0, 1, 2]);
     (0..3).for_each(|i| cluster.kill(i));
     fs::remove_dir_all(cluster.node_setup_mut(0).data_dir.clone())
         .expect("the data of a stopped node");
     cluster.node_setup_mut(0).flags.clear();
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.spawn_node(1);
+    cluster.spawn_node(2);
     cluster.wait_health(0, "says that it should be in another cluster", |health| {
         health.http_status == 503 && health.status.contains("expects a member at this address")
     });
@@ -148,8 +144,7 @@ fn two_lost_disks_do_not_make_a_second_cluster() {
         setup.flags = vec!["--form-after".to_owned(), "1500ms".to_owned()];
         fs::remove_dir_all(setup.data_dir.clone()).expect("the data of a stopped node");
     }
-    cluster.start_node(0);
-    cluster.start_node(1);
+    cluster.start_nodes([0, 1]);
     cluster.wait_voters(&[0, 1, 2, 3, 4]);
     check_numbered_keys(&cluster, 0, 10);
 }
@@ -176,7 +171,7 @@ fn a_removed_member_does_not_disturb_the_cluster() {
     // Restarting the removed node with its old data causes no election.
     let term = cluster.health(others[0]).expect("the node runs").term;
     cluster.kill(leader);
-    cluster.start_node(leader);
+    cluster.spawn_node(leader);
     cluster.wait_health(leader, "learns that it was removed", |health| {
         health.status.contains("removed from its cluster")
     });
@@ -215,7 +210,7 @@ fn a_removed_node_is_added_again_with_its_data() {
         put_numbered_keys(&cluster, other, 20);
         if is_restarted {
             cluster.kill(removed);
-            cluster.start_node(removed);
+            cluster.spawn_node(removed);
         }
         cluster.wait_health(removed, "says how to add it again", |health| {
             health.status.contains(&format!("kv member add {name} {address}"))
@@ -236,7 +231,7 @@ fn the_command_line_changes_the_members() {
     let ports = cluster.ports();
     for i in 0..3 {
         cluster.node_setup_mut(i).peers.retain(|peer| !peer.ends_with(&format!(":{}", ports[3])));
-        cluster.start_node(i);
+        cluster.spawn_node(i);
     }
     cluster.wait_leader();
     let (port, address) = (ports[0].to_string(), format!("127.0.0.1:{}", ports[3]));
@@ -248,7 +243,7 @@ fn the_command_line_changes_the_members() {
     );
 
     // The fourth node lists the members in `--peers`, but the members do not know that node yet.
-    cluster.start_node(3);
+    cluster.spawn_node(3);
     cluster.wait_health(3, "says how to add it", |it| it.status.contains("kv member add node4"));
     let add_output = run_kv(&["member", "add", "node4", &address, "--learner"]);
     assert!(
@@ -279,7 +274,7 @@ fn members_find_each_other_at_new_addresses() {
     cluster.stop(2);
     let port = cluster.sandbox.reserve_port();
     cluster.node_setup_mut(2).port = port;
-    cluster.start_node(2);
+    cluster.spawn_node(2);
     let address = format!("127.0.0.1:{port}");
     wait_until("the new address is known", || {
         cluster.members(0).iter().any(|member| member["address"] == address.as_str())
@@ -294,7 +289,7 @@ fn members_find_each_other_at_new_addresses() {
         let peers = others.map(|(_, port)| format!("127.0.0.1:{port}")).collect();
         cluster.node_setup_mut(i).port = ports[i];
         cluster.node_setup_mut(i).peers = peers;
-        cluster.start_node(i);
+        cluster.spawn_node(i);
     }
     cluster.wait_leader();
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
@@ -318,10 +313,9 @@ fn a_member_that_has_moved_is_found_while_its_vote_is_missing() {
     cluster.put(leader, "/kv/color", b"blue");
     cluster.kill(lost);
     cluster.kill(leader);
-    cluster.start_node(leader);
+    cluster.spawn_node(leader);
     cluster.node_setup_mut(moving).port = cluster.sandbox.reserve_port();
     cluster.start_node(moving);
-    cluster.daemon(moving).wait_ready();
     assert_eq!(cluster.get(moving, "/kv/color"), b"blue");
 }
 
@@ -343,7 +337,7 @@ fn a_member_that_was_removed_before_it_had_data_reports_its_removal() {
     let mut cluster = Cluster::start_only_first(2);
     put_numbered_keys(&cluster, 0, 20);
     let Identity { name, address, .. } = prepare_new_member(&mut cluster, 1);
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     cluster.wait_health(1, "says how to add it again", |health| {
         health.status.contains(&format!("kv member add {name} {address}"))
     });
@@ -406,17 +400,15 @@ fn a_cluster_of_one_moves_to_another_machine() {
 #[test]
 fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     let mut cluster = Cluster::start_only_first(3);
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_nodes([1, 2]);
     cluster.wait_voters(&[0, 1, 2]);
     cluster.put(0, "/kv/color", b"blue");
     (0..3).for_each(|i| cluster.stop(i));
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");
     cluster.node_setup_mut(0).flags = Vec::new();
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.spawn_node(1);
+    cluster.spawn_node(2);
     wait_until("the seed refuses writes", || {
         let answer = cluster.call(0, &Request::put("/kv/color", b"red"));
         answer.json()["type"] == "urn:kv:expected-elsewhere"
@@ -427,10 +419,10 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     let mark = cluster.node_setup_mut(0).data_dir.join("ALONE");
     wait_until("the fence is stored", || fs::read(&mark).is_ok_and(|it| !it.is_empty()));
     cluster.kill_all();
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.wait_health(0, "is still fenced", |it| it.status.contains("expects a member"));
     assert_eq!(cluster.call(0, &Request::put("/kv/color", b"red")).status, 503);
-    cluster.start_all();
+    cluster.spawn_all();
     // Follow the advice of `/health`: delete the data directory and restart with `--join`.
     cluster.stop(0);
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");
@@ -467,7 +459,6 @@ fn the_only_voter_writes_its_deleted_data_directory_again() {
     cluster.daemon(0).wait_for_log_text("healed: no damaged file is needed any more");
     cluster.kill(0);
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
 }
 
@@ -475,15 +466,14 @@ fn the_only_voter_writes_its_deleted_data_directory_again() {
 #[test]
 fn a_wrong_address_changes_no_other_member() {
     let mut cluster = Cluster::start_only_first(5);
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_nodes([1, 2]);
     cluster.wait_voters(&[0, 1, 2]);
     cluster.node_setup_mut(3).flags.push("--learner".to_owned());
     cluster.start_node(3);
     cluster.wait_caught_up(3);
     let advertised = cluster.node_setup_mut(3).address();
     cluster.node_setup_mut(4).flags.extend(["--advertise".to_owned(), advertised]);
-    cluster.start_node(4);
+    cluster.spawn_node(4);
     cluster.wait_health(4, "names the member at that address", |it| it.status.contains("is node4"));
     let voters = cluster.members(0).iter().filter(|member| member["voter"] == true).count();
     assert_eq!(voters, 3);
@@ -494,7 +484,7 @@ fn a_read_replica_is_promoted_by_a_post_to_any_member() {
     let mut cluster = Cluster::start_only_first(3);
     cluster.node_setup_mut(2).flags.push("--learner".to_owned());
     for i in [1, 2] {
-        cluster.start_node(i);
+        cluster.spawn_node(i);
     }
     cluster.daemon(2).wait_ready();
     let member_path = format!("/cluster/nodes/{}", cluster.name(2));

@@ -15,8 +15,7 @@ use crate::support::random::Random;
 #[test]
 fn members_are_replaced_under_load() {
     let mut cluster = Cluster::start_only_first(4);
-    cluster.start_node(1);
-    cluster.start_node(2);
+    cluster.start_nodes([1, 2]);
     cluster.wait_voters(&[0, 1, 2]);
     let load = Load::start(&cluster.ports());
     let mut random = Random::new(1);
@@ -36,7 +35,7 @@ fn members_are_replaced_under_load() {
         let killed_node = (round % 3 == 0).then(|| members[random.below(members.len())]);
         if let Some(killed) = killed_node {
             cluster.kill(killed);
-            cluster.start_node(killed);
+            cluster.spawn_node(killed);
         }
         cluster.wait_voters(&[0, 1, 2, 3]);
         let leader = cluster.wait_leader();
@@ -69,7 +68,7 @@ fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
     let mut members = vec![0];
     for size in [3, 5, 7, 3, 1] {
         for i in members.len()..size {
-            cluster.start_node(i);
+            cluster.spawn_node(i);
             members.push(i);
         }
         cluster.wait_voters(&members);
@@ -116,13 +115,13 @@ fn join_with_an_empty_directory(cluster: &mut Cluster, i: usize, via_member: usi
         fs::remove_dir_all(data).expect("the stopped node's data can be deleted");
     }
     cluster.join_through(i, via_member);
-    cluster.start_node(i);
+    cluster.spawn_node(i);
 }
 
 /// Restarts the removed node `i`, checks that it starts no election, and adds it to the cluster
 /// again through `via_member`.
 fn add_again_with_its_data(cluster: &mut Cluster, i: usize, via_member: usize) {
-    cluster.start_node(i);
+    cluster.spawn_node(i);
     cluster.daemon(i).wait_alive();
     cluster.wait_health(i, "learns that it was removed", |health| {
         health.status.contains("removed from its cluster")

@@ -126,7 +126,7 @@ fn saved_answers_stay_within_their_share() {
 fn while_snapshots_fail_the_log_keeps_its_share_and_deletes_work() {
     let limits = [(); 3].map(|()| MemoryLimit::new(512 * MIB));
     let mut cluster = Cluster::prepare(3, &[LONG_ELECTION_TIMEOUT, &["--quota=128MiB"]].concat());
-    (0..3).for_each(|i| cluster.start_node_with_wrapper(i, limits[i].wrapper()));
+    (0..3).for_each(|i| cluster.spawn_node_with_wrapper(i, limits[i].wrapper()));
     let leader = cluster.wait_leader();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     // No folder can be made where a file has its name.

@@ -91,7 +91,6 @@ fn replace(cluster: &mut Cluster, flags: &[&str]) {
     fs::remove_dir_all(&setup.data_dir).unwrap();
     setup.flags.extend(flags.iter().map(|flag| flag.to_string()));
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
 }
 
 fn numbered_keys(count: usize, value: usize) -> String {

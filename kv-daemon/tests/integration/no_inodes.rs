@@ -38,7 +38,6 @@ fn start(is_encrypted: bool) -> Option<(SmallDisk, Cluster, PathBuf)> {
             .push(format!("--encryption-key-file={}", key_file.display()));
     }
     cluster.start_all();
-    cluster.wait_leader();
     cluster.put(0, "/kv/color", b"blue");
     Some((disk, cluster, other))
 }
@@ -82,7 +81,7 @@ fn problems(cluster: &Cluster) -> String {
 }
 
 fn read_and_crash(cluster: &mut Cluster, written: &[u64], bytes: usize) {
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
     for number in written.iter().rev().take(20) {
@@ -92,7 +91,7 @@ fn read_and_crash(cluster: &mut Cluster, written: &[u64], bytes: usize) {
 }
 
 fn free_inodes_and_write(cluster: &mut Cluster, other: &Path) {
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     wait_until("the cause is named", || problems(cluster).contains(CAUSE));
     fs::remove_dir_all(other).unwrap();

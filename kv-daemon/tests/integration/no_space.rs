@@ -35,7 +35,6 @@ fn start_on_disks(sizes: &[u32]) -> Option<(Vec<SmallDisk>, Cluster)> {
     let flags = &mut cluster.node_setup_mut(sizes.len() - 1).flags;
     flags.push(format!("--encryption-key-file={}", key_file.display()));
     cluster.start_all();
-    cluster.wait_leader();
     Some((disks, cluster))
 }
 
@@ -87,7 +86,7 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
     });
     cluster.kill(0);
     disks[0].fill();
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
     let put = |number| cluster.call(0, &Request::put(&format!("/kv/big/{number}"), &value(number)));

@@ -24,7 +24,6 @@ fn grown_cluster(is_copied_while_stopped: bool) -> Cluster {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.node_setup_mut(0).peers.clear();
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
     if is_copied_while_stopped {
         cluster.stop(0);
         copy_first_node(&mut cluster);
@@ -58,7 +57,7 @@ fn start_on_copy(cluster: &mut Cluster) {
     // How long a node without peers waits for the cluster that replaces it.
     let setup = cluster.node_setup_mut(0);
     setup.flags.extend(setup.peers.is_empty().then(|| "--form-after=2m".to_owned()));
-    cluster.start_node(0);
+    cluster.spawn_node(0);
 }
 
 /// The others are down, and the copy has taken this many writes.
@@ -103,9 +102,8 @@ fn a_copy_whose_entries_have_the_positions_of_real_ones_is_replaced() {
             cluster.call(0, &Request::post("/cluster/snapshot", b""));
             cluster.kill(0);
             cluster.start_node(0);
-            cluster.daemon(0).wait_ready();
         }
-        cluster.start_all();
+        cluster.spawn_all();
         assert_only_the_copy_is_replaced(&mut cluster);
     }
 }
@@ -117,11 +115,11 @@ fn a_repair_takes_no_entry_from_an_old_copy() {
         cluster.kill(0);
         is_marked.then(|| distrust(&dir_of(&mut cluster, 0)));
         flip(&dir_of(&mut cluster, 1), "wal", 20);
-        cluster.start_node(0);
+        cluster.spawn_node(0);
         reported(&mut cluster, 0, "status", if is_marked { "must not vote" } else { "ok" });
-        cluster.start_node(1);
+        cluster.spawn_node(1);
         reported(&mut cluster, 1, "status", "Start the members that do not answer");
-        cluster.start_node(2);
+        cluster.spawn_node(2);
         assert_only_the_copy_is_replaced(&mut cluster);
     }
 }
@@ -171,13 +169,12 @@ fn a_witness_that_is_under_repair_reveals_the_copy() {
     wait_for_evidence(&mut cluster, 0);
     cluster.kill_all();
     copy_first_node(&mut cluster);
-    [0, 1].into_iter().for_each(|i| cluster.start_node(i));
-    cluster.wait_leader();
+    cluster.start_nodes([0, 1]);
     (10..20).for_each(|key| cluster.put(0, &format!("/kv/{key}"), &value(key)));
     wait_for_evidence(&mut cluster, 1);
     cluster.kill_all();
     flip(&dir_of(&mut cluster, 1), "wal", 15);
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     reported(&mut cluster, 1, "status", "no good copy of entry");
     start_on_copy(&mut cluster);
     reported(&mut cluster, 0, "damage", "it is an old copy");

@@ -26,7 +26,7 @@ fn start_with_tokens() -> (Cluster, Vec<String>, String) {
         let setup = cluster.node_setup_mut(i);
         (setup.peers, setup.flags) =
             (addresses.clone(), [&flags[..], &[format!("--auth-file={file}")]].concat());
-        cluster.start_node(i);
+        cluster.spawn_node(i);
     }
     (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     let setup = cluster.node_setup_mut(3);
@@ -47,7 +47,7 @@ fn a_new_node_without_tokens_serves_nothing_until_it_is_allowed_to() {
         Request::new("DELETE", "/cluster/nodes/node1"),
     ];
     for _ in ["new", "restarted"] {
-        cluster.start_node(3);
+        cluster.spawn_node(3);
         wait_until("the node has joined", || {
             let statuses = requests
                 .iter()
@@ -73,7 +73,7 @@ fn a_new_node_without_tokens_serves_nothing_until_it_is_allowed_to() {
 #[test]
 fn tokens_can_be_dropped_one_node_at_a_time() {
     let (mut cluster, flags, _) = start_with_tokens();
-    cluster.start_node(3);
+    cluster.spawn_node(3);
     cluster.daemon(3).wait_problem("no-tokens", "neither --auth-file");
     cluster.stop(1);
     cluster.node_setup_mut(1).flags = flags;

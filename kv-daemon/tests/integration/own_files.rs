@@ -24,7 +24,6 @@ fn start_on_volumes(node_count: usize, folder: &str) -> Option<(Cluster, Mounts)
         cluster.node_setup_mut(i).data_dir = mounts.root.join(format!("n{i}"));
     }
     cluster.start_all();
-    cluster.wait_leader();
     write_and_snapshot(&cluster, 0..6, node_count);
     Some((cluster, mounts))
 }
@@ -92,7 +91,6 @@ fn nodes_whose_volumes_are_late_write_nothing_and_lose_nothing() {
             ));
         }
         cluster.start_all();
-        cluster.wait_leader();
         (0..node_count).for_each(|i| assert_has(&cluster, i, 0..6));
     }
 }

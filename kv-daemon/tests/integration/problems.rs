@@ -52,7 +52,7 @@ fn a_task_that_keeps_failing_shows_everywhere_until_it_works() {
 #[test]
 fn a_cluster_that_forms_and_falls_apart_says_so() {
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_problem("not-serving", "forming");
     assert!(doctor(&cluster).contains("not-serving: forming"));
     cluster.start_all();
@@ -82,10 +82,10 @@ fn a_node_that_cannot_take_what_the_others_have_is_behind() {
     }
     // Now node3 needs a snapshot, and has no place for its values.
     cluster.kill_all();
-    cluster.start_node(2);
+    cluster.spawn_node(2);
     cluster.daemon(2).wait_problem("no-leader", "");
     fs::write(cluster.node_setup_mut(2).data_dir.join("values"), "no folder").unwrap();
-    cluster.start_all();
+    cluster.spawn_all();
     cluster.daemon(2).wait_problem("task-failing", "value files");
     cluster.daemon(2).wait_problem("behind", "");
 }
@@ -110,7 +110,6 @@ fn a_certificate_is_a_problem_before_its_end_and_after_it() {
     let flags = peer_flags(&dir);
     (0..3).for_each(|i| cluster.node_setup_mut(i).flags.clone_from(&flags));
     cluster.start_all();
-    cluster.wait_leader();
     issue_for_node(&dir, 20 * 24 * 3600 + 3600);
     cluster.daemon(0).wait_problem("certificate", "node.pem expires in 20 days");
     issue_for_node(&dir, -3 * 3600);
@@ -140,6 +139,6 @@ fn a_move_that_cannot_finish_is_a_problem_in_its_source() {
     sharded.start_change(MapChange::Members(Change::Add(sharded.member(1))));
     sharded.clusters[1].kill(0);
     sharded.clusters[0].daemon(0).wait_problem("move-stuck", "cluster b");
-    sharded.clusters[1].start_node(0);
+    sharded.clusters[1].spawn_node(0);
     sharded.clusters[0].daemon(0).wait_no_problem("move-stuck");
 }

@@ -89,7 +89,7 @@ fn idle_and_slow_clients_do_not_disturb_others() {
     let (idle_count, slow_count) =
         (number_from_env("IDLE_CLIENTS", 1500), number_from_env("SLOW_CLIENTS", 90));
     let mut cluster = Cluster::prepare(3, LONG_ELECTION_TIMEOUT);
-    (0..3).for_each(|i| cluster.start_node_with_wrapper(i, shell_with_ulimit("-Sn 1024")));
+    (0..3).for_each(|i| cluster.spawn_node_with_wrapper(i, shell_with_ulimit("-Sn 1024")));
     let leader = cluster.wait_leader();
     let port = cluster.ports()[leader];
     cluster.put(leader, "/kv/large", &vec![7; 8 << 20]);

@@ -105,7 +105,7 @@ fn only_the_own_page_may_post_through_nginx() {
 #[test]
 fn an_event_source_is_told_to_come_back_while_the_node_starts() {
     let mut cluster = Cluster::prepare(2, &[]);
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     let as_browser = |target| {
         cluster.call(0, &Request::get(target).with_headers(&["Accept: text/event-stream"]))

@@ -89,7 +89,6 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     let setup = cluster.node_setup_mut(0);
     (setup.data_dir, setup.peers) = (new_dir, Vec::new());
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
     assert_serves_numbered_keys(&cluster, 0);
     assert_eq!(revision_of_key(ports[0], "49"), revision_before + REVISION_OFFSET);
     let condition = format!("If-Match: \"{revision_before}\"");
@@ -105,7 +104,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
         let setup = cluster.node_setup_mut(i);
         (setup.peers, setup.flags) =
             (Vec::new(), vec!["--join".to_owned(), format!("127.0.0.1:{}", ports[0])]);
-        cluster.start_node(i);
+        cluster.spawn_node(i);
     }
     let voter_count = |cluster: &Cluster, asked_node| {
         let nodes = cluster.call(asked_node, &Request::get("/cluster/nodes")).json();
@@ -163,7 +162,6 @@ fn a_recovery_in_place_keeps_the_old_directory_beside_the_new_one() {
     );
     cluster.node_setup_mut(1).peers.clear();
     cluster.start_node(1);
-    cluster.daemon(1).wait_ready();
     assert_eq!(cluster.get(1, "/kv/a"), b"1");
 }
 
@@ -194,7 +192,6 @@ fn recovery_chooses_the_directory_with_the_newest_log() {
     let setup = cluster.node_setup_mut(0);
     (setup.data_dir, setup.peers) = (new_dir, Vec::new());
     cluster.start_node(0);
-    cluster.daemon(0).wait_ready();
     assert_eq!(cluster.get(0, "/kv/color"), b"green");
 }
 

@@ -34,7 +34,7 @@ fn start_cluster() -> Cluster {
         cluster.node_setup_mut(i).flags.extend(flags.clone());
         cluster.node_setup_mut(i).peers.retain(|it| *it != joiner);
     }
-    (0..3).for_each(|i| cluster.start_node(i));
+    cluster.start_nodes(0..3);
     cluster
 }
 
@@ -105,7 +105,7 @@ fn a_node_that_may_have_missed_the_rights_serves_no_keys() {
     fs::rename(dirs[1].join("RIGHTS-ON"), dirs[1].join("RIGHTS-UNKNOWN")).unwrap();
 
     for i in [0, 1, 3] {
-        cluster.start_node(i);
+        cluster.spawn_node(i);
         cluster.daemon(i).wait_alive();
         if i != 3 {
             cluster.daemon(i).wait_for_log_text("restored the snapshot");
@@ -120,7 +120,7 @@ fn a_node_that_may_have_missed_the_rights_serves_no_keys() {
         }
         cluster.kill(i);
     }
-    cluster.start_all();
+    cluster.spawn_all();
     for i in [3, 1, 0] {
         cluster.daemon(i).wait_alive();
         reads.iter().for_each(|line| _ = nobody.at(ports[i]).expect(401, line));
@@ -260,7 +260,7 @@ fn a_single_node_has_no_peers_however_its_rights_have_arrived() {
                 assert_eq!(output.code, Some(0), "{output:?}");
                 (setup.data_dir, setup.flags) = (new_dir, Vec::new());
             }
-            cluster.start_node(0);
+            cluster.spawn_node(0);
             cluster.daemon(0).wait_alive();
         }
         // Until it has read its backup, a node is a new one without data.

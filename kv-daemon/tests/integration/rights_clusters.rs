@@ -14,7 +14,7 @@ use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 use crate::support::wait_until;
 
 fn start(cluster: &mut Cluster) {
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
 }
 

@@ -335,7 +335,7 @@ fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
         *flag =
             flag.replace("/node.pem", "/client.pem").replace("/node-key.pem", "/client-key.pem");
     }
-    cluster.start_node(leader);
+    cluster.spawn_node(leader);
     cluster.daemon(new_leader).wait_for_log_text("a valid certificate from the same authority");
     assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "no leader is found");
     cluster.node_setup_mut(leader).flags = good_flags;

@@ -51,7 +51,7 @@ fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
         }
         let revision = cluster.daemon(leader).health().unwrap()["revision"].clone();
         cluster.kill_all();
-        cluster.start_all();
+        cluster.spawn_all();
         wait_until("all nodes are ready", || {
             let health_reports = (0..node_count).filter_map(|i| cluster.daemon(i).health());
             let ready_reports = health_reports.filter(|health| health["status"] == "ok");
@@ -82,7 +82,7 @@ fn a_node_serves_and_stops_while_nobody_reads_its_log() {
 #[test]
 fn a_node_that_is_waiting_for_its_peers_stops() {
     let mut cluster = Cluster::prepare(3, &[]);
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
     cluster.stop(0);
 }
@@ -140,7 +140,7 @@ fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
             assert_eq!(cluster.get(new_leader, "/kv/color"), b"blue");
             return;
         }
-        cluster.start_node(leader);
+        cluster.spawn_node(leader);
     }
     panic!("no leader handed over and completed its requests in time");
 }

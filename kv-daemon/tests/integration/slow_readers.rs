@@ -26,7 +26,7 @@ impl LimitedCluster {
         let limits = Vec::from_iter((0..node_count).map(|_| MemoryLimit::new(256 * MIB)));
         let mut cluster = Cluster::prepare(node_count, &[flags, &["--quota=128MiB"]].concat());
         for (i, limit) in limits.iter().enumerate() {
-            cluster.start_node_with_wrapper(i, limit.wrapper());
+            cluster.spawn_node_with_wrapper(i, limit.wrapper());
         }
         (0..node_count).for_each(|i| cluster.daemon(i).wait_ready());
         LimitedCluster { cluster, _limits: limits }

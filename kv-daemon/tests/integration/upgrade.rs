@@ -60,7 +60,6 @@ fn restart_with(cluster: &mut Cluster, i: usize, choose_program: Program) {
     cluster.stop(i);
     choose_program(cluster.node_setup_mut(i));
     cluster.start_node(i);
-    cluster.daemon(i).wait_ready();
 }
 
 fn kv_at(cluster: &Cluster, i: usize, args: &[&str]) -> KvOutput {
@@ -104,8 +103,6 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     let mut cluster = Cluster::prepare(3, &["--snapshot-entries", "200"]);
     (0..3).for_each(|i| use_old_program(cluster.node_setup_mut(i)));
     cluster.start_all();
-    cluster.wait_leader();
-    (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     let load = Load::start(&cluster.ports());
     let (new, old): (Program, Program) = (use_new_program, use_old_program);
     for (i, program) in [(0, new), (1, new), (1, old), (1, new)] {
@@ -215,7 +212,6 @@ fn a_new_cluster_is_at_the_highest_level_when_it_is_ready() {
         let mut cluster = Cluster::prepare(node_count, &[]);
         cluster.start_all();
         for i in 0..node_count {
-            cluster.daemon(i).wait_ready();
             wait_until("the level has risen", || status(&cluster, i)["level"] == LEVEL_MAX);
             assert_eq!(prepared_level(cluster.node_setup_mut(i)), LEVEL_MAX);
         }
@@ -227,7 +223,6 @@ fn old_and_new_nodes_form_a_cluster_that_stays_at_the_old_level() {
     let mut cluster = Cluster::prepare(3, &[]);
     use_old_program(cluster.node_setup_mut(2));
     cluster.start_all();
-    (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     wait_until("the leader knows all programs", || {
         kv_at(&cluster, 0, &["leader", "transfer", "node1"]);
         let members = status(&cluster, 0)["members"].clone();
@@ -254,14 +249,13 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
         cluster.node_setup_mut(0).peers.clear();
         use_old_program(cluster.node_setup_mut(0));
         cluster.start_node(0);
-        cluster.daemon(0).wait_ready();
         cluster.put(0, "/kv/color", b"blue");
         use_new_program(cluster.node_setup_mut(0));
         restart_with(&mut cluster, 0, leader);
         for i in [1, 2] {
             cluster.join_through(i, 0);
             others(cluster.node_setup_mut(i));
-            cluster.start_node(i);
+            cluster.spawn_node(i);
         }
         cluster.wait_voters(&[0, 1, 2]);
 
@@ -273,7 +267,7 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
         cluster.stop(2);
         cluster.node_setup_mut(2).port = cluster.ports()[3];
         let address = cluster.node_setup_mut(2).address();
-        cluster.start_node(2);
+        cluster.spawn_node(2);
         wait_until("the address is recorded", || cluster.members(0)[2]["address"] == *address);
         cluster.wait_voters(&[0, 1, 2]);
         (0..3).for_each(|i| assert_eq!(cluster.get(i, "/kv/color"), b"blue"));
@@ -288,7 +282,7 @@ fn a_node_that_is_too_old_is_not_admitted() {
     if !has_new_level() {
         cluster.node_setup_mut(1).flags.push(STAND_IN.to_owned());
     }
-    cluster.start_node(1);
+    cluster.spawn_node(1);
     cluster.wait_health(1, "says why it cannot join", |health| {
         health.status.contains(&format!("this cluster needs level {LEVEL_MAX}"))
     });

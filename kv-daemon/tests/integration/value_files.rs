@@ -45,7 +45,6 @@ pub fn snapshot_and_kill(cluster: &mut Cluster, i: usize) {
 
 pub fn restart(cluster: &mut Cluster, i: usize) {
     cluster.start_node(i);
-    cluster.daemon(i).wait_ready();
 }
 
 pub fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
@@ -60,7 +59,7 @@ pub fn damage(cluster: &mut Cluster, i: usize, value: &[u8]) {
 #[test]
 fn a_large_write_that_waits_for_a_new_cluster_is_split_like_any_other() {
     let (mut cluster, value) = (Cluster::prepare(1, &[]), value(1, 1 << 20));
-    cluster.start_node(0);
+    cluster.spawn_node(0);
     let (port, put) = (cluster.ports()[0], Request::put("/kv/k?timeout=60s", &value));
     wait_until("the write succeeds", || send_once(port, &put).is_ok_and(|it| it.status == 201));
     cluster.kill(0);

@@ -32,7 +32,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     let fourth_address = cluster.node_setup_mut(3).address();
     for node in 0..3 {
         cluster.node_setup_mut(node).peers.retain(|peer| *peer != fourth_address);
-        cluster.start_node(node);
+        cluster.spawn_node(node);
     }
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
@@ -53,7 +53,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     // Give the new node a peer that never answers, so that it neither forms a cluster nor joins one
     // by itself.
     cluster.node_setup_mut(3).peers = vec![format!("127.0.0.1:{}", cluster.sandbox.reserve_port())];
-    cluster.start_node(3);
+    cluster.spawn_node(3);
     confirm_dialog(&tab);
     tab.wait_text(".member.learner", "a read replica");
     tab.check_width_and_screenshot("cluster");
@@ -75,7 +75,7 @@ fn each_member_shows_its_leader_priority() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.node_setup_mut(2).flags.push("--leader-priority=7".to_owned());
-    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.start_nodes(0..3);
     wait_until("the preferred node leads", || cluster.wait_leader() == 2);
     let tab = browser.open_panel(cluster.ports()[0], "cluster");
     let priorities = "[...document.querySelectorAll('.member dt')]
@@ -173,7 +173,7 @@ fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     tab.check_width_and_screenshot("no-majority-phone");
     assert_eq!(cluster.call(survivor, &Request::get("/kv/ui/test?stale")).status, 404);
 
-    cluster.start_node(others[0]);
+    cluster.spawn_node(others[0]);
     tab.wait_text(".bar", "The test write was confirmed");
     tab.wait_count(".why", 0);
     assert!(!cluster.get(others[0], "/kv/ui/test").is_empty());
@@ -196,7 +196,6 @@ fn the_page_can_do_only_what_its_token_allows() {
     );
     let mut cluster = Cluster::prepare(3, &flags.split(' ').collect::<Vec<_>>());
     cluster.start_all();
-    (0..3).for_each(|node| cluster.daemon(node).wait_ready());
     let bearer = format!("Authorization: Bearer {admin_token}");
     let call_as_admin = |request: Request<'_>| cluster.call(0, &request.with_headers(&[&bearer]));
     for target in ["/kv/app/color", "/kv/secret"] {

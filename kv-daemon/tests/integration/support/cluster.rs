@@ -71,15 +71,30 @@ impl Cluster {
         cluster
     }
 
-    /// Starts every node that is not running.
+    /// Starts every node that is not running, and waits until all serve requests.
     pub fn start_all(&mut self) {
-        for i in 0..self.nodes.len() {
-            self.start_node(i);
-        }
+        self.start_nodes(0..self.nodes.len());
     }
 
-    /// Starts a node, unless it is running.
+    /// Starts a node, unless it is running, and waits until it serves requests.
     pub fn start_node(&mut self, i: usize) {
+        self.start_nodes([i]);
+    }
+
+    /// Like [`Cluster::start_node`], for nodes that need each other to serve.
+    pub fn start_nodes(&mut self, nodes: impl IntoIterator<Item = usize> + Clone) {
+        nodes.clone().into_iter().for_each(|i| self.spawn_node(i));
+        nodes.into_iter().for_each(|i| self.daemon(i).wait_ready());
+    }
+
+    /// Like [`Cluster::spawn_node`], for every node.
+    pub fn spawn_all(&mut self) {
+        (0..self.nodes.len()).for_each(|i| self.spawn_node(i));
+    }
+
+    /// Starts a node, unless it is running, and waits for nothing. This is for a node that cannot
+    /// serve yet, and for a test of what happens before it does.
+    pub fn spawn_node(&mut self, i: usize) {
         let node = &mut self.nodes[i];
         if node.daemon.is_none() {
             node.daemon = Some(node.setup.start());
@@ -87,8 +102,8 @@ impl Cluster {
         }
     }
 
-    /// Starts a node through a wrapper program, such as `sh`.
-    pub fn start_node_with_wrapper(&mut self, i: usize, program: Command) {
+    /// Like [`Cluster::spawn_node`], through a wrapper program, such as `sh`.
+    pub fn spawn_node_with_wrapper(&mut self, i: usize, program: Command) {
         let node = &mut self.nodes[i];
         assert!(node.daemon.is_none(), "the node is already running");
         node.daemon = Some(node.setup.start_with_wrapper(program));

@@ -19,7 +19,6 @@ impl Cluster {
         first.peers.clear();
         first.flags = vec!["--form-after".to_owned(), "1500ms".to_owned()];
         cluster.start_node(0);
-        cluster.daemon(0).wait_ready();
         cluster
     }
 

@@ -71,7 +71,7 @@ impl ShardedClusters {
                 }
                 adjust(setup);
             }
-            cluster.start_all();
+            cluster.spawn_all();
         }
         for cluster in &mut sharded.clusters {
             cluster.wait_leader();
