@@ -5,10 +5,14 @@
 //! - Every block names its language. The blocks of a page run in order, in the same empty
 //!   directory. As in one terminal, a variable that a command exports holds for all later ones.
 //! - A ```` ```sh server ```` block has one command, which keeps running until the end of the page.
-//!   The test waits until that command has printed its URL or has exited.
+//!   The test waits until that command has printed its URL or has exited. Before the next `sh`
+//!   block, it waits until each node has printed that it serves.
 //! - In ```` ```sh ```` each command must succeed. A comment after a command is its expected
 //!   output, where `...` stands for any text. Without a comment, any output is accepted. A command
 //!   may have several lines, joined by a backslash or inside quotes.
+//! - A command runs once. One that has to wait for something, and changes nothing, is repeated
+//!   until it succeeds if the line before the block names its beginning:
+//!   ``<!-- repeated by the tests: `kv get`, until the copy has arrived -->``.
 //! - `cargo run --` and `cargo run --bin kv --` are replaced by the built programs, and
 //!   `cargo build` does nothing. `kv` is in the `PATH`. Ports 8001 to 8009 are replaced by free
 //!   ports, which are the same for the whole page.
@@ -26,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_daemon::config::HttpLimits;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -39,7 +43,7 @@ use crate::support::etcd::{has_etcd_and_etcdctl, is_installed};
 use crate::support::log::Log;
 use crate::support::process::{Exit, Process};
 use crate::support::sandbox::Sandbox;
-use crate::support::{TIMEOUT, wait_until};
+use crate::support::{poll, wait_until};
 use crate::transcript;
 
 const PAGES_AT_ONCE: usize = 3;
@@ -209,6 +213,25 @@ fn exported_variables_hold_until_the_end_of_the_page() {
     run_page(&sandbox.path("page.md"));
 }
 
+/// Runs a command that succeeds at its second attempt.
+fn run_late_command(preceding_line: &str) {
+    let sandbox = Sandbox::new();
+    let page = format!("{preceding_line}\n```sh\ntrue\nprintf x >> runs; cat runs  # xx\n```");
+    fs::write(sandbox.path("page.md"), page).unwrap();
+    run_page(&sandbox.path("page.md"));
+}
+
+#[test]
+fn a_marked_command_is_repeated() {
+    run_late_command("<!-- repeated by the tests: `printf` -->");
+}
+
+#[test]
+#[should_panic(expected = "printed  x\n")]
+fn any_other_command_runs_once() {
+    run_late_command("<!-- repeated by the tests: `true` -->");
+}
+
 #[test]
 fn three_dots_match_any_text() {
     assert!(matches_pattern("world", "world"));
@@ -337,6 +360,12 @@ fn parse_commands(body: &str) -> Vec<(String, Option<String>)> {
     commands
 }
 
+/// The beginnings of the commands that a block marks as repeated.
+fn repeated_commands(block: &Block) -> Vec<&str> {
+    let mark = block.preceding_line.trim().strip_prefix("<!-- repeated by the tests:");
+    mark.unwrap_or_default().split('`').skip(1).step_by(2).collect()
+}
+
 /// Whether `text` matches `pattern`, in which `...` stands for any text.
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split("...");
@@ -357,7 +386,8 @@ pub fn matches_pattern(pattern: &str, text: &str) -> bool {
 /// The state of a documentation page while its commands run. The servers that the page has started
 /// are killed on drop.
 struct PageRunner {
-    servers: Vec<Process>,
+    /// Each with its standard output.
+    servers: Vec<(Process, Log)>,
     /// For each port that the page may mention, the free port that replaces it.
     real_ports: BTreeMap<u16, u16>,
     /// The exported variables, as the last command left them.
@@ -456,34 +486,52 @@ impl PageRunner {
             }
             stdout.text().contains("://")
         });
-        self.servers.push(server);
+        self.servers.push((server, stdout));
+    }
+
+    /// A node prints where it listens, and a command to try once it serves. `kv dev up` prints its
+    /// URLs only when its nodes serve.
+    fn wait_until_nodes_serve(&mut self, location: &str) {
+        for (server, stdout) in &mut self.servers {
+            wait_until(&format!("{location}: this node serves: {}", stdout.text()), || {
+                let printed = stdout.text();
+                let is_starting = printed.contains(" listens on ") && !printed.contains("try: ");
+                !is_starting || server.exit_status().is_some()
+            });
+        }
     }
 
     fn run_block(&mut self, block: &Block, location: &str) {
-        let environment_file = self.sandbox.path(".environment");
-        for (command, expected) in parse_commands(&block.body) {
-            let script = format!("trap 'env -0 > \"$ENVIRONMENT_FILE\"' EXIT\n{command}");
-            // Retry for a while, so that a page does not have to wait for a leader election itself.
-            let start = Instant::now();
-            loop {
-                let mut bash = self.bash_command(&script);
-                let output = bash.env("ENVIRONMENT_FILE", &environment_file).output().unwrap();
-                let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-                let output_matches = expected.as_ref().is_none_or(|expected| {
-                    matches_pattern(&self.with_real_ports(expected), &printed)
-                });
-                if output.status.success() && output_matches {
-                    self.environment = parse_environment(&fs::read(&environment_file).unwrap());
-                    break;
-                }
-                let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-                assert!(
-                    start.elapsed() < TIMEOUT,
-                    "{location}: {command}\nprinted  {printed}\nexpected {expected:?}\n{errors}"
-                );
-                thread::sleep(Duration::from_millis(100));
-            }
+        self.wait_until_nodes_serve(location);
+        let (commands, repeated) = (parse_commands(&block.body), repeated_commands(block));
+        for beginning in &repeated {
+            let count = commands.iter().filter(|it| it.0.starts_with(beginning)).count();
+            assert_eq!(count, 1, "{location}: one command must begin with `{beginning}`");
         }
+        for (command, expected) in commands {
+            let is_repeated = repeated.iter().any(|beginning| command.starts_with(beginning));
+            let mut result = Ok(());
+            poll(|| {
+                result = self.run_command(&command, expected.as_deref());
+                (result.is_ok() || !is_repeated).then_some(())
+            });
+            result.unwrap_or_else(|why| panic!("{location}: {command}\n{why}"));
+        }
+    }
+
+    fn run_command(&mut self, command: &str, expected: Option<&str>) -> Result<(), String> {
+        let environment_file = self.sandbox.path(".environment");
+        let script = format!("trap 'env -0 > \"$ENVIRONMENT_FILE\"' EXIT\n{command}");
+        let mut bash = self.bash_command(&script);
+        let output = bash.env("ENVIRONMENT_FILE", &environment_file).output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
+        let matches = |expected| matches_pattern(&self.with_real_ports(expected), &printed);
+        if !output.status.success() || !expected.is_none_or(matches) {
+            let (status, errors) = (output.status, String::from_utf8_lossy(&output.stderr));
+            return Err(format!("printed  {printed}\nexpected {expected:?}\n{status}\n{errors}"));
+        }
+        self.environment = parse_environment(&fs::read(&environment_file).unwrap());
+        Ok(())
     }
 
     /// Replaces the ports of the page by the real ones.
