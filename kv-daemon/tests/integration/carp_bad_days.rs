@@ -69,7 +69,7 @@ fn a_cluster_that_restarts_empty_is_a_problem_of_the_store() {
         let setup = store.clusters[1].node_setup_mut(0);
         fs::remove_dir_all(&setup.data_dir).unwrap();
         setup.flags.truncate(if keeps_file { 4 } else { 2 });
-        store.clusters[1].start_node(0);
+        store.clusters[1].spawn_node(0);
         for cluster in &mut store.clusters {
             cluster.daemon(0).wait_problem("shard-map", "kv carp forget b");
         }

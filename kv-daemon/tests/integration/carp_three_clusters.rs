@@ -31,10 +31,8 @@ const WORKER_COUNT: usize = 12;
 /// cluster owns, through the nodes of the same or another cluster. Of the 3 x 3 possible routes,
 /// the test uses 7, with two writers on each.
 const WRITER_COUNT: usize = 14;
-/// How long the load runs before a leader is killed.
-const LOAD_BEFORE_KILL: Duration = Duration::from_secs(1);
-/// How long the load continues after a leader was killed.
-const LOAD_AFTER_KILL: Duration = Duration::from_secs(3);
+/// How many writes of each writer succeed before a leader is killed, and again after the election.
+const WRITES_PER_PHASE: usize = 30;
 /// The pause of a writer between two writes.
 const WRITE_PAUSE: Duration = Duration::from_millis(3);
 
@@ -405,6 +403,7 @@ impl Writer {
         map: &ShardMap,
         ports: [u16; 3],
         stop: &AtomicBool,
+        success_count: &AtomicUsize,
     ) -> Vec<WriteRecord> {
         let mut connections = ConnectionPool::new(TIMEOUT);
         let (mut writes, mut node) = (Vec::new(), self.number);
@@ -421,6 +420,8 @@ impl Writer {
             let outcome = parse_put_response(connections.call(ports[node % 3], &put));
             if outcome.is_err() {
                 node += 1;
+            } else {
+                success_count.fetch_add(1, Ordering::Relaxed);
             }
             writes.push(WriteRecord { key, outcome, started_at });
             std::thread::sleep(WRITE_PAUSE);
@@ -479,16 +480,25 @@ fn kill_a_leader() -> EffectOnOtherClusters {
         })
         .collect();
     let stop = AtomicBool::new(false);
+    let success_counts = [0; WRITER_COUNT].map(AtomicUsize::new);
+    let wait_for_writes = || {
+        let counts = || success_counts.each_ref().map(|it| it.load(Ordering::Relaxed));
+        let goals = counts().map(|count| count + WRITES_PER_PHASE);
+        wait_until("every writer has written", || {
+            goals.into_iter().zip(counts()).all(|(goal, count)| goal <= count)
+        });
+    };
     let (writes_by_writer, killed_at) = std::thread::scope(|scope| {
         let spawn_writer = |writer: &Writer| {
             let (writer, map, stop) = (*writer, &map, &stop);
+            let count = &success_counts[writer.number];
             scope.spawn(move || {
-                (writer, writer.write_until_stopped(map, ports(writer.entry_cluster), stop))
+                (writer, writer.write_until_stopped(map, ports(writer.entry_cluster), stop, count))
             })
         };
         let threads: Vec<_> = writers.iter().map(spawn_writer).collect();
         let stop_guard = SetOnDrop(&stop);
-        std::thread::sleep(LOAD_BEFORE_KILL);
+        wait_for_writes();
         let killed_at = Instant::now();
         clusters.dev_dir.kill_process(&initial_leaders[victim].1);
         wait_for("the cluster has a new leader", || {
@@ -500,7 +510,7 @@ fn kill_a_leader() -> EffectOnOtherClusters {
             initial_leaders[victim].1,
             killed_at.elapsed()
         );
-        std::thread::sleep(LOAD_AFTER_KILL);
+        wait_for_writes();
         drop(stop_guard);
         let writes_by_writer: Vec<_> =
             threads.into_iter().map(|thread| thread.join().unwrap()).collect();

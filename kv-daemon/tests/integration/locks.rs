@@ -5,8 +5,6 @@
 
 use std::fs;
 use std::process::{Child, Stdio};
-use std::thread;
-use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -27,27 +25,36 @@ fn one_holder_at_a_time_while_leaders_are_killed() {
     let servers = cluster.ports().into_iter().map(|port| format!("http://127.0.0.1:{port}"));
     let servers = servers.collect::<Vec<_>>().join(",");
     let (shell_count, kill_count) = (number_from_env("LOCKS", 6), number_from_env("KILLS", 2));
-    let rounds_per_shell = 20 * kill_count;
+    // The shells go on while `running` exists, and add a line to `rounds` for each lock they got.
+    let [running, rounds] = ["running", "rounds"].map(|name| dir.path().join(name));
+    [&running, &rounds].into_iter().for_each(|path| fs::write(path, "").unwrap());
+    let round_count = || fs::read_to_string(&rounds).unwrap().lines().count();
+    let wait_for_rounds = || {
+        let goal = round_count() + 40;
+        wait_until("the lock has changed hands", || goal <= round_count());
+    };
     let spawn_shell = |number: usize| {
         let file_path = file.display().to_string();
         let script = format!(
-            "for i in $(seq {rounds_per_shell}); do \"$KV\" --timeout 60s -s {servers} lock --ttl 60s jobs -- sh -c '{HOLDER_SCRIPT}' - {file_path} || exit 1; done"
+            "while [ -e running ]; do \"$KV\" --timeout 60s -s {servers} lock --ttl 60s jobs -- sh -c '{HOLDER_SCRIPT}' - {file_path} || exit 1; echo >> rounds; done"
         );
         let mut shell = std::process::Command::new("sh");
         let kv_program = kv_command(&[]).get_program().to_owned();
-        shell.args(["-c", &script]).env("KV", kv_program);
+        shell.args(["-c", &script]).env("KV", kv_program).current_dir(dir.path());
         let child: Child = shell.stdin(Stdio::null()).spawn().expect("a shell");
         (number, child)
     };
     let mut children: Vec<_> = (0..shell_count).map(spawn_shell).collect();
     for _ in 0..kill_count {
-        thread::sleep(Duration::from_millis(700));
+        wait_for_rounds();
         let leader = cluster.wait_leader();
         cluster.kill(leader);
         cluster.wait_leader();
         cluster.start_node(leader);
         cluster.wait_caught_up(leader);
     }
+    wait_for_rounds();
+    fs::remove_file(&running).unwrap();
     for (number, child) in &mut children {
         assert!(child.wait().unwrap().success(), "shell {number}");
     }
@@ -57,7 +64,7 @@ fn one_holder_at_a_time_while_leaders_are_killed() {
         .map(|line| line.split_once(' ').map(|(fence, event)| (fence.parse().unwrap(), event)))
         .collect::<Option<_>>()
         .unwrap();
-    assert_eq!(lines.len(), 2 * shell_count * rounds_per_shell);
+    assert_eq!(lines.len(), 2 * round_count());
     let mut last_fence = 0;
     for pair in lines.chunks(2) {
         let [(begin_fence, "begin"), (end_fence, "end")] = pair else {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::trust::load_acknowledged;
-use raft_core::types::NodeId;
+use raft_core::types::{Index, NodeId, Term};
 
 use crate::healing::{assert_all_have, dir_of, flip, recover_from, reported, value, write};
 use crate::support::cluster::Cluster;
@@ -40,12 +40,30 @@ fn grown_cluster(is_copied_while_stopped: bool) -> Cluster {
     cluster
 }
 
+fn node_id(cluster: &mut Cluster, i: usize) -> NodeId {
+    NodeId(u64::from_str_radix(&reported(cluster, i, "node_id", ""), 16).unwrap())
+}
+
 fn wait_for_evidence(cluster: &mut Cluster, witness: usize) {
-    let id = NodeId(u64::from_str_radix(&reported(cluster, 0, "node_id", ""), 16).unwrap());
+    let id = node_id(cluster, 0);
     let index = cluster.health(0).unwrap().commit_index;
     let disk = FileDisk::read_only(dir_of(cluster, witness));
     wait_until("the witness has the evidence", || {
         load_acknowledged(&disk).unwrap().is_some_and(|it| index <= it.of(id).0.0)
+    });
+}
+
+/// Waits until the running nodes have stored that both have acknowledged everything. From then on,
+/// their leader has no news to send.
+fn wait_for_final_table(cluster: &mut Cluster, running: [usize; 2]) {
+    let ids = running.map(|i| node_id(cluster, i));
+    let disks = running.map(|i| FileDisk::read_only(dir_of(cluster, i)));
+    wait_until("the table no longer changes", || {
+        let leader = cluster.wait_leader();
+        let health = cluster.health(leader).unwrap();
+        let last = (Index(health.commit_index), Term(health.term));
+        let mut tables = disks.iter().map(|it| load_acknowledged(it).unwrap().unwrap_or_default());
+        tables.all(|table| ids.iter().all(|id| table.of(*id) == last))
     });
 }
 
@@ -87,9 +105,7 @@ fn distrust(dir: &Path) {
 fn a_copy_that_leads_alone_ends_at_the_first_contact_of_an_idle_cluster() {
     let mut cluster = grown_cluster(false);
     cluster.kill(0);
-    cluster.wait_leader();
-    // The table no longer changes.
-    std::thread::sleep(std::time::Duration::from_secs(4));
+    wait_for_final_table(&mut cluster, [1, 2]);
     start_on_copy(&mut cluster);
     assert_only_the_copy_is_replaced(&mut cluster);
 }

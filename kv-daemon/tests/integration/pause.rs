@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request, Response};
 use crate::support::load::Load;
-use crate::support::wait_for;
+use crate::support::{wait_for, wait_until};
 
 /// The request timeout of the clients. The timeout is short, so that the clients soon switch away
 /// from a paused node.
@@ -73,18 +73,28 @@ fn pitfall_56_a_leader_that_was_paused_serves_no_stale_reads() {
 
 #[test]
 fn a_paused_follower_causes_no_election_and_catches_up() {
-    // Use a long election timeout, so that a busy test machine does not cause an election.
-    let mut cluster = Cluster::start(3, &["--election-timeout", "1500ms"]);
-    let leader = cluster.wait_leader();
-    let health_before = cluster.wait_health(leader, "leads", |health| health.role == "leader");
+    // The other nodes never time out, so only this follower could cause an election.
+    let (mut cluster, leader, follower) = (Cluster::prepare(3, &[]), 0, 2);
+    for i in cluster.others(follower) {
+        cluster.node_setup_mut(i).flags.push("--election-timeout=10m".to_owned());
+    }
+    cluster.start_all();
+    wait_until("node1 leads", || {
+        cluster.call(leader, &Request::post("/cluster/leader", br#"{"id":"node1"}"#));
+        cluster.wait_leader() == leader
+    });
+    let health_before = cluster.health(leader).expect("the leader runs");
     let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
-    let follower = cluster.others(leader)[0];
     cluster.pause(follower);
-    // Sleep longer than the longest randomized election timeout, so that the follower's timer has
-    // expired when it resumes.
-    thread::sleep(Duration::from_millis(3_500));
     load.wait_for_acknowledged_write();
+    // However long the pause was, a message of the leader could restart the follower's timer.
+    cluster.pause(leader);
+    let pre_vote_count =
+        |it: &mut Cluster| it.daemon(follower).stderr().matches("-> pre-vote?").count();
+    let count_before = pre_vote_count(&mut cluster);
     cluster.resume(follower);
+    wait_until("the follower asks for pre-votes", || count_before < pre_vote_count(&mut cluster));
+    cluster.resume(leader);
     cluster.wait_caught_up(follower);
     let health_after =
         cluster.wait_health(leader, "is healthy", |health| health.http_status == 200);

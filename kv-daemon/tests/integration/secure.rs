@@ -6,12 +6,17 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Stdio;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
 
+use kv_client::stream::Stream;
+use kv_client::tls::{ALPN_HTTP, ClientTls, TlsFiles};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
@@ -19,7 +24,7 @@ use crate::support::http::Request;
 use crate::support::kv::{kv, kv_command, kv_output, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
+use crate::support::{SetOnDrop, wait_until};
 
 /// The method, target (path and query) and required role of each endpoint.
 ///
@@ -218,9 +223,14 @@ fn every_endpoint_enforces_its_required_role() {
     let late_token = create_token("late", &["--role", "write", "--prefix", "late/"]);
     wait_until("the new token is known", || status_of("PUT", "/kv/late/a", &late_token) == 201);
     assert_eq!(status_of("PUT", "/kv/late", &late_token), 403);
-    // Give the node time to read an invalid token file, which it must ignore.
-    fs::write(&token_file, "nonsense").unwrap();
-    thread::sleep(Duration::from_millis(1500));
+    // The node must ignore an invalid token file.
+    // It is renamed into place, so that the node cannot read it while it is empty.
+    fs::write(dir.path().join("invalid"), "nonsense").unwrap();
+    fs::rename(dir.path().join("invalid"), &token_file).unwrap();
+    wait_until("the node has read the file", || {
+        let health = node.request("GET", "/health", &[&bearer(&admin)], b"");
+        health.text().contains("cannot reload the tokens")
+    });
     assert_eq!(status_of("PUT", "/kv/late/a", &late_token), 200, "the old tokens stay");
 
     // `kv` is refused without a token, and can take a lock with a writer's token.
@@ -442,6 +452,16 @@ fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
     );
 }
 
+/// The certificate that a node presents to a new connection.
+fn presented_certificate(address: &str, ca: &str) -> CertificateDer<'static> {
+    let files = TlsFiles { authorities: Some(ca.into()), client_certificate: None };
+    let tls = ClientTls::read(files, ALPN_HTTP, true).unwrap();
+    let connect = async { tls.encrypt(address, TcpStream::connect(address).await.unwrap()).await };
+    let runtime = Runtime::new().unwrap();
+    let Stream::Tls(stream) = runtime.block_on(connect).unwrap() else { panic!("no TLS") };
+    stream.get_ref().1.peer_certificates().unwrap()[0].clone()
+}
+
 #[test]
 fn certificates_are_renewed_under_load() {
     let (dir, path_of) = create_certificates();
@@ -474,35 +494,33 @@ fn certificates_are_renewed_under_load() {
         plain_http_response.text()
     );
 
-    let is_done = AtomicBool::new(false);
+    let (is_done, put_counts) = (AtomicBool::new(false), [0; 3].map(AtomicUsize::new));
     thread::scope(|scope| {
-        let clients: Vec<_> = (0..3)
-            .map(|client| {
-                let (tls_args, is_done) = (&tls_args, &is_done);
-                scope.spawn(move || {
-                    let mut requests = 0;
-                    while !is_done.load(Ordering::Relaxed) {
-                        // Each run of `kv` opens a new connection.
-                        let client_key = format!("client/{client}");
-                        let put = kv(&[&tls_args[..], &["put", &client_key, "1"]].concat());
-                        if put.code != Some(0) {
-                            return Err(put);
-                        }
-                        requests += 1;
-                    }
-                    Ok(requests)
-                })
-            })
-            .collect();
-        for _ in 0..3 {
-            let old_certificate = fs::read(dir.path().join("node.pem")).unwrap();
-            assert_eq!(kv(&["dev", "certs", dir.path().to_str().unwrap()]).code, Some(0));
-            assert_ne!(fs::read(dir.path().join("node.pem")).unwrap(), old_certificate);
-            thread::sleep(Duration::from_millis(1300));
+        let _stop = SetOnDrop(&is_done);
+        for (client, put_count) in put_counts.iter().enumerate() {
+            let (tls_args, is_done) = (&tls_args, &is_done);
+            scope.spawn(move || {
+                while !is_done.load(Ordering::Relaxed) {
+                    // Each run of `kv` opens a new connection.
+                    let client_key = format!("client/{client}");
+                    let put = kv(&[&tls_args[..], &["put", &client_key, "1"]].concat());
+                    assert_eq!(put.code, Some(0), "{put:?}");
+                    put_count.fetch_add(1, Ordering::Relaxed);
+                }
+            });
         }
-        is_done.store(true, Ordering::Relaxed);
-        for client in clients {
-            assert!(0 < client.join().unwrap().expect("no request fails"));
+        let in_use = || presented_certificate(&setup.address(), &ca);
+        for _ in 0..3 {
+            let old_certificate = in_use();
+            assert_eq!(kv(&["dev", "certs", dir.path().to_str().unwrap()]).code, Some(0));
+            let new_certificate = CertificateDer::from_pem_file(path_of("node.pem")).unwrap();
+            assert_ne!(new_certificate, old_certificate);
+            wait_until("the new certificate is in use", || in_use() == new_certificate);
+            for put_count in &put_counts {
+                // The put that is under way may have connected earlier.
+                let goal = put_count.load(Ordering::Relaxed) + 2;
+                wait_until("a client has used it", || goal <= put_count.load(Ordering::Relaxed));
+            }
         }
     });
     // Replace the authorities too: `kv dev certs` creates new ones if their key files are missing.
