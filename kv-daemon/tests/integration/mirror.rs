@@ -32,7 +32,7 @@ impl Mirror {
         mirrors
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         self.0.log()
     }
 

@@ -3,6 +3,8 @@
 
 use std::sync::{Condvar, Mutex};
 
+use super::poll;
+
 const RUNNING_MAX: usize = 2;
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
@@ -24,4 +26,11 @@ impl Drop for HeavyTest {
         *RUNNING.lock().unwrap() -= 1;
         ENDED.notify_one();
     }
+}
+
+/// Like `wait_until`, but five times as long. This is for work that takes one thread many seconds
+/// even on an idle machine, and shows no progress meanwhile.
+pub fn wait_for_heavy_work(description: &str, mut is_done: impl FnMut() -> bool) {
+    let has_ended = (0..5).any(|_| poll(|| is_done().then_some(())).is_some());
+    assert!(has_ended, "timed out waiting until {description}");
 }
