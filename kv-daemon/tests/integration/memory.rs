@@ -1,6 +1,7 @@
 //! Each part of a node stays within its share of the memory. With a small quota, the limit is
 //! 512 MiB.
 
+use std::process::Command;
 use std::{fs, thread};
 
 use crate::support::cgroup::MemoryLimit;
@@ -79,7 +80,7 @@ fn a_stalled_upload_holds_up_no_other() {
 fn stalled_readers_of_overwritten_values_are_cancelled_unless_those_are_in_files() {
     for (level, cancelled_count) in [("--max-level=2", 3), ("--max-level=3", 0)] {
         let mut cluster = Cluster::start(1, &["--quota=21MiB", level]);
-        cluster.daemon(0).wait_ready();
+        cluster.restart_without_write_timeout(|_| Command::new("env"));
         let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
         let write = |byte| {
             cluster.put(0, "/kv/a?timeout=1m", &vec![byte; 20 * MIB]);

@@ -18,7 +18,7 @@ const GET_AND_PUT: &[u8] = br#"{"success":[{"get":{"key":"a"}},{"put":{"key":"n"
 /// The share for responses is 16 MiB in the cgroup, and 32 MiB without one.
 struct LimitedCluster {
     cluster: Cluster,
-    _limits: Vec<MemoryLimit>,
+    limits: Vec<MemoryLimit>,
 }
 
 impl LimitedCluster {
@@ -29,7 +29,12 @@ impl LimitedCluster {
             cluster.spawn_node_with_wrapper(i, limit.wrapper());
         }
         (0..node_count).for_each(|i| cluster.daemon(i).wait_ready());
-        LimitedCluster { cluster, _limits: limits }
+        LimitedCluster { cluster, limits }
+    }
+
+    fn without_write_timeout(mut self) -> LimitedCluster {
+        self.cluster.restart_without_write_timeout(|i| self.limits[i].wrapper());
+        self
     }
 }
 
@@ -52,7 +57,7 @@ fn used_bytes(cluster: &Cluster, i: usize, part: &str) -> u64 {
 #[test]
 fn unread_answers_of_writes_hold_no_values_from_files() {
     let _heavy = HeavyTest::begin();
-    let LimitedCluster { cluster, .. } = &mut LimitedCluster::start(2, &[]);
+    let LimitedCluster { cluster, .. } = &mut LimitedCluster::start(2, &[]).without_write_timeout();
     let value = vec![0xfe; 6 * MIB];
     let keep_value = json!({ "key": base64("a"), "prev_kv": true, "ignore_value": true });
     let etcd_txn = json!({ "success": [{ "request_put": keep_value }] }).to_string();
@@ -91,7 +96,8 @@ fn unread_answers_of_writes_hold_no_values_from_files() {
 #[cfg(target_os = "linux")]
 fn unread_answers_of_writes_stay_within_the_memory_limit() {
     let _heavy = HeavyTest::begin();
-    let LimitedCluster { cluster, .. } = &LimitedCluster::start(1, &["--max-level=2"]);
+    let LimitedCluster { cluster, .. } =
+        &LimitedCluster::start(1, &["--max-level=2"]).without_write_timeout();
     cluster.put(0, "/kv/a", &vec![b'x'; 11 * MIB]);
     let write = || Request::post("/txn?timeout=1m", GET_AND_PUT);
     let (mut unread, mut answers) =

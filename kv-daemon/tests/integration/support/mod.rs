@@ -5,6 +5,7 @@
 //! | `http` | an HTTP client that gives a test full control over the request |
 //! | `one_node` | a node in the test process |
 //! | `daemon`, `cluster` | a `kv-daemon` process, and a cluster of such processes |
+//! | `no_write_timeout` | such a cluster for clients that do not read |
 //! | `members` | adding and removing the members of such a cluster |
 //! | `load` | clients that read and write while nodes fail or slots move, and a check of the answers they get |
 //! | `sharded_clusters` | clusters that share a shard map |
@@ -16,7 +17,7 @@
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
-//! | `heavy` | a limit on the tests that keep the processor busy |
+//! | `heavy` | a limit on the tests that keep the processor busy, and a longer wait for them |
 //! | `cgroup`, `small_disk` | a limit on the memory of a process; a small file system |
 //! | `certificates`, `problems` | certificates that end soon; the list in `/health` |
 //! | `files`, `random` | damaged files, random numbers |
@@ -44,6 +45,7 @@ pub mod members;
 pub mod mounts;
 #[cfg(target_os = "linux")]
 pub mod name_server;
+pub mod no_write_timeout;
 pub mod one_node;
 pub mod peers;
 pub mod problems;
