@@ -4,6 +4,9 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]
 
+// Tests start in the order of their names. These are long, because they wait for each other's ports.
+#[path = "releases/mod.rs"]
+mod all_releases;
 mod backup;
 mod backup_periodic;
 mod backup_sets;
@@ -103,7 +106,6 @@ mod process_limits;
 mod proxy;
 mod recover;
 mod release_ac9c422;
-mod releases;
 mod rights;
 mod rights_cli;
 mod rights_clusters;
