@@ -1,7 +1,7 @@
 //! Pins the encoded bytes of every kind of message and payload. Changing the encoding would break
 //! running clusters.
 //!
-//! `UPDATE=1 cargo test -p raft-kv-core --test integration codec_golden` rewrites the expected
+//! `UPDATE=1 cargo test -p raft-core-tests --test integration codec_golden` rewrites the expected
 //! bytes in `tests/data/codec.txt`; review the change with `git diff`.
 
 use std::fmt::Write;
@@ -124,7 +124,7 @@ fn golden_text() -> String {
 
 #[test]
 fn the_bytes_of_messages_and_payloads_never_change() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/codec.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("data/codec.txt");
     if std::env::var_os("UPDATE").is_some() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, golden_text()).unwrap();

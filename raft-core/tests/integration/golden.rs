@@ -66,7 +66,7 @@ fn diff_shows_the_old_and_the_new_line() {
 }
 
 fn story_files() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stories");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("stories");
     let entries = fs::read_dir(folder).expect("the folder of stories");
     let mut files: Vec<PathBuf> = entries
         .map(|entry| entry.expect("a folder entry").path())

@@ -1,6 +1,6 @@
 //! All tests that use only the public interface of raft-core. They form one binary, so that their
 //! shared code is compiled and linked once. To run the tests of one file, such as `golden.rs`:
-//! `cargo test -p raft-kv-core --test integration golden::`.
+//! `cargo test -p raft-core-tests --test integration golden::`.
 
 mod awaiting;
 mod bad_snapshots;

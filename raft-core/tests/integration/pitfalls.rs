@@ -833,8 +833,8 @@ fn pitfall_58_a_stalled_disk_does_not_block_the_pipeline() {
 /// every pitfall test in this file.
 #[test]
 fn the_table_of_pitfalls_names_the_tests() {
-    let package_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = fs::read_to_string(package_dir.join("../docs/raft.md")).expect("the page");
+    let library_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let page = fs::read_to_string(library_dir.join("../docs/raft.md")).expect("the page");
     let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| ")).collect();
     for row in 1..=58 {
         assert!(rows.iter().any(|line| line.starts_with(&format!("| {row} |"))), "no row {row}");
@@ -845,7 +845,7 @@ fn the_table_of_pitfalls_names_the_tests() {
         for code_span in row.split('`').skip(1).step_by(2) {
             if code_span.ends_with(".rs") {
                 let folder = if code_span.starts_with("src/") { "" } else { "tests/integration/" };
-                test_source = fs::read_to_string(package_dir.join(folder).join(code_span))
+                test_source = fs::read_to_string(library_dir.join(folder).join(code_span))
                     .unwrap_or_default();
             } else if code_span.starts_with("pitfall_") && !test_source.is_empty() {
                 assert!(

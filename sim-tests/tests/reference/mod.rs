@@ -18,7 +18,7 @@ use super::*;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_failure_persistence(
-        FileFailurePersistence::Direct("tests/reference/regressions.txt"),
+        FileFailurePersistence::Direct("../tests/reference/regressions.txt"),
     ))]
 
     /// The store gives the same replies, revisions, records, counters and lists as the model.
