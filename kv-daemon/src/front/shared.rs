@@ -12,6 +12,7 @@ use raft_core::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
+use super::access::Role;
 use super::token_file::Tokens;
 use crate::admin::backup;
 use crate::admin::passwords::Passwords;
@@ -108,12 +109,16 @@ impl Shared {
     /// of chunks.
     pub async fn backup(
         &self,
+        client: &Client,
         set: Option<u64>,
         deadline: Instant,
     ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Fault> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.view(deadline, ReadLevel::Linearizable).await?;
+        // The wait may have brought new rights.
+        let access = self.access_of(client).map_err(Reason::from)?;
+        access.map_or(Ok(()), |it| it.check_role(Role::Admin)).map_err(Reason::from)?;
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
         // Damage that is known gets its own error, instead of a connection that breaks off.
         if raft.store.values().stats().damaged != 0 {

@@ -109,6 +109,7 @@ mod release_ac9c422;
 mod rights;
 mod rights_cli;
 mod rights_clusters;
+mod rights_lagging;
 mod rights_table;
 mod secure;
 mod shutdown;

@@ -154,7 +154,8 @@ async fn checksum(view: Pinned<Store>, revision: u64, reader: ValueReader) -> Re
 /// Sends a backup of the store, which etcd calls a snapshot. It is the same file as `GET /backup`
 /// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
-    let backup = call.context.shared.backup(None, Instant::now() + REQUEST_TIMEOUT).await;
+    let (context, deadline) = (&call.context, Instant::now() + REQUEST_TIMEOUT);
+    let backup = context.shared.backup(&context.client, None, deadline).await;
     let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     // The size of the file is unknown, so `remaining_bytes` counts what is encoded already. One piece is

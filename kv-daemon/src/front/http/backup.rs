@@ -16,7 +16,8 @@ static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/
 pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let set = context.headers.get(&BACKUP_SET).and_then(|it| it.to_str().ok()?.parse().ok());
-    let (revision, paused_at, pieces) = context.api.shared.backup(set, context.deadline).await?;
+    let (revision, paused_at, pieces) =
+        context.api.shared.backup(&context.client, set, context.deadline).await?;
     let mut response = warp::reply::stream(pieces).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, BACKUP_CONTENT_TYPE.clone());

@@ -1,10 +1,15 @@
-//! Clients with a token, for the tests of users and roles.
+//! Clients with a token, and a store that can turn rights on, for the tests of users and roles.
+
+use std::ops::{Deref, DerefMut};
 
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
+use super::certificates::peer_flags;
 use super::etcd::GrpcClient;
 use super::http::{Connection, Request, Response, send_once};
-use super::wait_for;
+use super::sharded_clusters::{ShardedClusters, ShardingLayout};
+use super::{wait_for, wait_until};
 
 /// A client of one node. It writes a request as one line: the method, the target and perhaps a body.
 #[derive(Clone, Debug)]
@@ -111,5 +116,73 @@ impl Caller {
     /// Without `Bearer`, which etcd does not take.
     fn authorization(&self) -> Option<String> {
         (!self.token.is_empty()).then(|| format!("Authorization: {}", self.token))
+    }
+}
+
+/// The coordinator `a` and the cluster `b`, of three nodes with certificates each. Rights are still off.
+pub struct SecuredStore {
+    sharded: ShardedClusters,
+    /// For TLS between nodes.
+    pub flags: Vec<String>,
+    _certificates: TempDir,
+}
+
+impl SecuredStore {
+    pub fn start() -> SecuredStore {
+        SecuredStore::with_nodes(3)
+    }
+
+    pub fn with_nodes(nodes_per_cluster: usize) -> SecuredStore {
+        let dir = TempDir::new().unwrap();
+        let flags = peer_flags(dir.path());
+        let layout =
+            ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster, slot_bits: 4 };
+        let sharded = ShardedClusters::start_with(layout, |it| it.flags.extend(flags.clone()));
+        wait_until("the clusters are ready for rights", || {
+            let line = r#"PATCH /auth/roles/first {"grant":[{"keys":{"key":"a"},"read":true}]}"#;
+            Caller::nobody(sharded.port(1)).send(line, &[]).status == 200
+        });
+        SecuredStore { sharded, flags, _certificates: dir }
+    }
+
+    /// The first node of `b` is down during `change`, which gets a client of `a`. It then returns with what it
+    /// had, and finds the two others paused.
+    pub fn miss<T>(&mut self, change: impl FnOnce(Caller) -> T) -> T {
+        self.miss_as(&Caller::nobody(0), change)
+    }
+
+    pub fn miss_as<T>(&mut self, admin: &Caller, change: impl FnOnce(Caller) -> T) -> T {
+        let (a, b) = (admin.at(self.port(0)), admin.at(self.port(1)));
+        let cluster = &mut self.sharded.clusters[1];
+        b.expect(200, "GET /kv?count");
+        b.expect(200, "POST /cluster/snapshot");
+        let dir = &cluster.node_setup_mut(0).data_dir;
+        let is_new = || ["RIGHTS-UNKNOWN", "TOKENS-UNKNOWN"].iter().any(|it| dir.join(it).exists());
+        wait_until("the node is no longer new", || !is_new());
+        cluster.stop(0);
+        b.at(cluster.ports()[1]).expect(200, "GET /kv?count");
+        let result = change(a);
+        [1, 2].into_iter().for_each(|i| cluster.pause(i));
+        cluster.start_node(0);
+        cluster.daemon(0).wait_for_log_text("restored the snapshot");
+        result
+    }
+
+    pub fn resume(&mut self) {
+        [1, 2].into_iter().for_each(|i| self.sharded.clusters[1].resume(i));
+    }
+}
+
+impl Deref for SecuredStore {
+    type Target = ShardedClusters;
+
+    fn deref(&self) -> &ShardedClusters {
+        &self.sharded
+    }
+}
+
+impl DerefMut for SecuredStore {
+    fn deref_mut(&mut self) -> &mut ShardedClusters {
+        &mut self.sharded
     }
 }
