@@ -30,7 +30,8 @@ impl Admin<'_> {
     ) -> Result<Option<NodeAnswer>, AdminError> {
         match self.relay(method, target, body).await? {
             Some(it) if !it.status.is_success() => Err(AdminError::AtLeader(problem_in(it))),
-            answer => Ok(answer),
+            Some(answer) => Ok(Some(answer)),
+            None => Ok(self.confirm().await.map(|()| None)?),
         }
     }
 
@@ -84,7 +85,7 @@ impl Admin<'_> {
         let target = format!("{path}?timeout={ms}ms{query}");
         let mut headers = HeaderMap::from_iter([(FORWARDED.clone(), 1.into())]);
         headers.extend(self.token.map(|token| (AUTHORIZATION, token.clone())));
-        self.client.inspect(|it| it.add_header(&mut headers));
+        self.client.add_header(&mut headers);
         let tls = self.node.tls.between_nodes.as_deref();
         send_request(address, tls, method, &target, body, headers, time_left + FORWARD_GRACE).await
     }

@@ -2,7 +2,6 @@
 //! (groups of keys) then move in the background ([`crate::tasks::import`]).
 
 use std::ops::ControlFlow;
-use std::time::Instant;
 
 use carp::{ClusterName, Member, ShardMap};
 use kv_client::json::map_changes::MapChanged;
@@ -13,6 +12,7 @@ use kv_service::request::{Failure, Outcome};
 use kv_service::sharding::own_urls::Standing;
 use raft_core::node::random_bits;
 
+use super::Admin;
 use super::map_steps::carry_out;
 use crate::node::{KvNode, RunningRaft, clusters};
 use crate::spawn;
@@ -32,12 +32,9 @@ pub fn first_map(node: &KvNode, raft: &RunningRaft) -> Result<ShardMap, Failure>
 }
 
 /// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
-pub async fn change_map(
-    node: &KvNode,
-    raft: &RunningRaft,
-    intent: Intent,
-    deadline: Instant,
-) -> Result<MapChanged, Failure> {
+pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, Failure> {
+    let Admin { node, raft, deadline, .. } = admin;
+    admin.confirm().await?;
     node.check_may_have_peers()?;
     // Its own rights may let anybody do this. These two changes can end the wait.
     let is_remedy = matches!(intent, Intent::Change(MapChange::Forget(_) | MapChange::Attach));
@@ -58,7 +55,8 @@ pub async fn change_map(
         None => first_map(node, raft).map(|map| (map.coordinator().id.clone(), map))?,
     };
     let (access, clients_use_tls) = (node.client_access(), node.tls.is_used_by_clients);
-    let requester = Requester { cluster: cluster.clone(), is_copy, access, clients_use_tls };
+    let user = admin.client.principal().clone();
+    let requester = Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
     drop(store);

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member};
 use futures_util::future::join_all;
 use kv_client::ServerUrl;
 use kv_service::internal::sharding::{ClientAccess, Finding, Input, Step};
-use kv_service::request::{Failure, Request};
+use kv_service::request::Request;
 
 use super::own_urls::locate;
 use super::settings::fetch_settings;
+use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft, clusters};
 
 /// `own` is the name of this cluster, which the node may not know before its first map.
@@ -20,9 +20,21 @@ pub async fn carry_out(node: &KvNode, raft: &RunningRaft, own: &ClusterName, ste
             let surveys = members.iter().map(|it| survey(node, it, known_epoch, timeout));
             Input::Surveyed(join_all(Vec::from_iter(surveys)).await)
         }
-        Step::Send { members, map_json, timeout } => {
+        Step::Send { members, map_json, user, timeout } => {
             let deadline = Instant::now() + timeout;
-            let sends = members.iter().map(|it| send(node, own, it, map_json.clone(), deadline));
+            let sends = members.iter().map(async |member| {
+                let request =
+                    Request::SetMap { cluster: member.id.clone(), map_json: map_json.clone() };
+                if member.id != *own {
+                    let request = user.enclose(&request, &raft.store).into_owned();
+                    return clusters::send_request(node, member, request, deadline).await.map(drop);
+                }
+                let origin = RequestOrigin {
+                    client: Client::new(user.clone(), None),
+                    ..RequestOrigin::default()
+                };
+                Ok(node.serve_request(request, deadline, origin).await.map(drop)?)
+            });
             Input::Sent(join_all(Vec::from_iter(sends)).await)
         }
         Step::Locate(own) => Input::Located(locate(node, raft, &own).await),
@@ -59,19 +71,4 @@ pub async fn survey(
         }
     }
     finding
-}
-
-async fn send(
-    node: &KvNode,
-    own: &ClusterName,
-    member: &Member,
-    map_json: Bytes,
-    deadline: Instant,
-) -> Result<(), Failure> {
-    let request = Request::SetMap { cluster: member.id.clone(), map_json };
-    match member.id == *own {
-        true => drop(node.serve_request(request, deadline, RequestOrigin::default()).await?),
-        false => drop(clusters::send_request(node, member, request, deadline).await?),
-    }
-    Ok(())
 }

@@ -20,6 +20,8 @@ use std::time::Instant;
 
 use hyper::header::HeaderValue;
 use kv_service::admin::AdminError;
+use kv_service::internal::rights::{Principal, Role};
+use kv_service::request::{Failure, Outcome, Reason};
 
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
@@ -33,18 +35,37 @@ pub struct Admin<'a> {
     pub deadline: Instant,
     /// The client's token, which goes with the call to the leader.
     pub token: Option<&'a HeaderValue>,
-    /// Who that is, so that the leader can check again. `None` for this node itself.
-    pub client: Option<&'a Client>,
+    /// Who that is, so that the leader can check again.
+    pub client: &'a Client,
     /// Whether the call comes from a follower. It is then not forwarded again.
     pub is_forwarded: bool,
 }
 
 impl<'a> Admin<'a> {
     /// Begins a call without a token. Fails if the node is not serving.
-    pub fn new(node: &'a KvNode, deadline: Instant) -> Result<Admin<'a>, AdminError> {
-        let raft = node.require_serving().map_err(AdminError::not_applied)?;
-        Ok(Admin { node, raft, deadline, token: None, client: None, is_forwarded: false })
+    pub fn new(
+        node: &'a KvNode,
+        client: &'a Client,
+        deadline: Instant,
+    ) -> Result<Admin<'a>, Failure> {
+        let raft = node.require_serving().map_err(not_applied)?;
+        Ok(Admin { node, raft, deadline, token: None, client, is_forwarded: false })
     }
+
+    /// Checks the client by all acknowledged rights. Every change does so after its other waits.
+    async fn confirm(self) -> Result<(), Failure> {
+        let who = self.client.principal();
+        let is_of_store = matches!(who, Principal::Anonymous | Principal::User(_));
+        if is_of_store && !self.node.catch_up(true).await {
+            return Err(not_applied(Reason::NoLeader));
+        }
+        let access = self.node.access_of(who).map_err(not_applied)?;
+        access.map_or(Ok(()), |it| it.check_role(Role::Admin)).map_err(not_applied)
+    }
+}
+
+fn not_applied(reason: impl Into<Reason>) -> Failure {
+    Failure { reason: reason.into(), outcome: Some(Outcome::NotApplied) }
 }
 
 /// Runs a slow computation on a thread for blocking work.

@@ -28,11 +28,12 @@ use crate::sharding::acceptance::check_with_other_clusters;
 
 /// Returns once the change is in the map, without waiting for the slots to move.
 pub async fn change(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, AdminError> {
-    change_map(admin.node, admin.raft, intent, admin.deadline).await.map_err(explain)
+    change_map(admin, intent).await.map_err(explain)
 }
 
 /// Adopts the map in `file` as the first one, or changes the current map to it.
 pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError> {
+    admin.confirm().await?;
     let has_map = admin.raft.store.ownership().is_some();
     let (cluster, json, map) = read_map(admin, file).await?;
     if has_map {
@@ -52,7 +53,8 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
         .map_err(|why| explain(map_refused_failure(why)))?;
     let slots_left = Some(map.slots_to_move());
     let request = Request::SetMap { cluster, map_json: map.to_json().into() };
-    match admin.node.serve_request(request, admin.deadline, RequestOrigin::default()).await {
+    let origin = RequestOrigin { client: admin.client.clone(), ..RequestOrigin::default() };
+    match admin.node.serve_request(request, admin.deadline, origin).await {
         Ok(Answer::MapSet { epoch, changed }) => Ok(MapChanged { epoch, changed, slots_left }),
         Ok(_) => Err(AdminError::bug()),
         Err(fault) => Err(explain(fault.into())),

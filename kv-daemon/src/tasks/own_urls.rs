@@ -11,9 +11,11 @@ use kv_service::internal::sharding::Intent;
 use kv_service::request::Failure;
 use kv_service::sharding::own_urls::{Standing, Target};
 
+use crate::admin::Admin;
 use crate::admin::map_change::{change_map, fetch_newest_map};
 use crate::admin::own_urls::{find_targets, node_addresses};
 use crate::node::KvNode;
+use crate::node::client::Client;
 use crate::sharding::identity::COPY_ADVICE;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,9 +73,8 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         let mut failure = None;
         let can_follow = is_leader && standing == Standing::Original && !own.urls.is_empty();
         if can_follow && addresses != followed_addresses {
-            let deadline = Instant::now() + CHANGE_TIMEOUT;
-            match change_map(&node, raft, Intent::Change(MapChange::FollowNodes), deadline).await {
-                Ok(_) => followed_addresses = addresses,
+            match follow_nodes(&node).await {
+                Ok(()) => followed_addresses = addresses,
                 Err(Failure { reason, .. }) => {
                     (failure, is_settled) = (Some(format!("{reason:?}")), false)
                 }
@@ -82,4 +83,10 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         node.note_attempt("list the new nodes in the shard map", failure);
         retry_at = (!is_settled).then(|| Instant::now() + RETRY_INTERVAL);
     }
+}
+
+async fn follow_nodes(node: &KvNode) -> Result<(), Failure> {
+    let client = Client::trusted();
+    let admin = Admin::new(node, &client, Instant::now() + CHANGE_TIMEOUT)?;
+    change_map(admin, Intent::Change(MapChange::FollowNodes)).await.map(drop)
 }

@@ -23,3 +23,40 @@ fn a_returning_node_gives_no_backup_by_the_rights_that_it_had() {
     let refusal = nobody.etcd("maintenance/snapshot", json!({})).to_string();
     assert!(refusal.contains("user name is empty"), "{refusal}");
 }
+
+/// The node used to send the new map to the coordinator in its own name.
+#[test]
+fn a_returning_node_changes_no_map_by_the_rights_that_it_had() {
+    let mut store = SecuredStore::start();
+    let (nobody, root) = (Caller::nobody(store.port(1)), store.miss(|a| a.enable()));
+    let line = r#"PATCH /carp/members/b {"weight":7}"#;
+    assert_eq!(nobody.send(line, &[]).status, 503);
+    store.resume();
+    nobody.expect(401, line);
+    assert_eq!(root.expect(200, "GET /carp").json()["members"][1]["weight"], 1);
+    root.at(nobody.port).expect(200, line);
+    assert_eq!(root.expect(200, "GET /carp").json()["members"][1]["weight"], 7);
+}
+
+/// A client without a token used to be checked only before its body.
+#[test]
+fn a_change_whose_body_arrives_after_the_rights_is_refused() {
+    let store = SecuredStore::with_nodes(1);
+    let nobody = Caller::nobody(store.port(0));
+    let requests = [
+        ("PATCH /carp/members/b", r#"{"weight":7}"#),
+        ("POST /cluster/leader", r#"{"id":"node1"}"#),
+        ("PATCH /cluster/nodes/node1", r#"{"voter":true}"#),
+    ];
+    let connections = requests.map(|(line, body)| {
+        let length = format!("Content-Length: {}", body.len());
+        let mut connection = nobody.begin(line, &[&length, "Expect: 100-continue"]);
+        assert!(connection.read_head().unwrap().0.contains("100"));
+        connection
+    });
+    nobody.enable();
+    for ((line, body), mut connection) in requests.into_iter().zip(connections) {
+        connection.send(body.as_bytes()).unwrap();
+        assert_eq!(connection.receive("POST").unwrap().status, 401, "{line}");
+    }
+}

@@ -21,6 +21,7 @@ use super::map_change::{
 };
 use crate::call::LEADER_WAIT_MAX;
 use crate::request::{Failure, Outcome, Reason};
+use crate::rights::{Principal, Refusal};
 use crate::sharding::Report;
 use crate::sharding::gate::{check_access, check_new_map, check_rights};
 use crate::sharding::own_urls::{Target, after_change};
@@ -53,6 +54,8 @@ pub enum Intent {
 pub struct Requester {
     /// The name of its cluster.
     pub cluster: ClusterName,
+    /// For whom it acts. The cluster that orders the change checks that user again.
+    pub user: Principal,
     /// Whether that is only a copy of the member with this name.
     pub is_copy: bool,
     /// Whom it serves.
@@ -198,20 +201,25 @@ impl MapChanger {
         if self.is_first {
             let keeps_id = |it: &Finding| u64::from(STORE_ID_LEVEL) <= it.level;
             self.first_id.take_if(|_| !self.attempt.findings.values().all(keeps_id));
-            self.send_to(now, store, current.coordinator(), &current)??;
+            self.order(now, store, current.coordinator(), &current)??;
             self.is_first = false;
         }
         joining.iter().try_for_each(|member| self.admit(now, store, member, &next))?;
         leaving.iter().try_for_each(|member| self.check_removal(now, store, member))?;
         let coordinator = self.coordinator_for(&next)?;
-        self.send_to(now, store, &coordinator, &next)?.map_err(refused)?;
+        self.order(now, store, &coordinator, &next)?.map_err(refused)?;
         // A member that has lost its data would serve its slots without their keys.
         let has_lost_map = |it: &Member| {
             matches!(self.attempt.findings.get(&it.id), Some(Finding { report: Ok(None), .. }))
                 && current.member(&it.id).is_some()
         };
         let others = next.members().iter().chain(&leaving).filter(|it| !has_lost_map(it));
-        self.send(store, Vec::from_iter(others.cloned()), &next, ANNOUNCE_TIMEOUT)?;
+        self.send(
+            store,
+            Vec::from_iter(others.cloned()),
+            (&next, Principal::Trusted),
+            ANNOUNCE_TIMEOUT,
+        )?;
         Ok(Changed { is_new: next != current, map: ShardMap::clone(&next) })
     }
 
@@ -410,8 +418,9 @@ impl MapChanger {
                 || report.shard_map().as_ref() == Some(next)
         });
         if !has_map && !self.admitted.contains(&member.id) {
-            self.send_to(now, store, member, &Arc::clone(&self.current))?.map_err(|failure| {
-                match failure.reason {
+            let current = Arc::clone(&self.current);
+            self.send_to(now, store, member, (&current, Principal::Trusted))?.map_err(
+                |failure| match failure.reason {
                     Reason::MapRefused { why }
                         if self.attempt.findings[&member.id].with_map().is_none() =>
                     {
@@ -419,8 +428,8 @@ impl MapChanger {
                     }
                     Reason::MapRefused { why } => Stop::Refused(refuse_new_member(member, &why)),
                     reason => Stop::Failed(Failure { reason, outcome: Some(Outcome::NotApplied) }),
-                }
-            })?;
+                },
+            )?;
             self.admitted.insert(member.id.clone());
         }
         Ok(())
@@ -438,7 +447,8 @@ impl MapChanger {
         // With an older map, it might still begin an import.
         let is_behind = matches!(&report, Ok(Some(it)) if it.epoch < current.epoch());
         if is_behind && !is_lost && now < self.deadline {
-            self.send(store, vec![member.clone()], &current, self.deadline.since(now))?;
+            let map = (&*current, Principal::Trusted);
+            self.send(store, vec![member.clone()], map, self.deadline.since(now))?;
             return Err(self.ask_again(|id, _| *id == member.id));
         }
         Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch(), is_lost)?)
@@ -516,7 +526,7 @@ impl MapChanger {
         &mut self,
         store: &Store,
         mut members: Vec<Member>,
-        map: &ShardMap,
+        (map, user): (&ShardMap, Principal),
         timeout: Duration,
     ) -> Progress {
         members.retain(|it| !self.attempt.sent.contains_key(&(it.id.clone(), map.epoch())));
@@ -525,7 +535,24 @@ impl MapChanger {
         }
         self.attempt.awaited = (members.clone(), map.epoch());
         let map_json = map_json(map, store.id_to_send_with(map).or(self.first_id));
-        Err(Stop::Needs(Step::Send { members, map_json, timeout }))
+        Err(Stop::Needs(Step::Send { members, map_json, user, timeout }))
+    }
+
+    /// Sends the map to the cluster whose log decides about it, in the name of the operator.
+    fn order(
+        &mut self,
+        now: Time,
+        store: &Store,
+        member: &Member,
+        map: &ShardMap,
+    ) -> Progress<Result<(), Failure>> {
+        // A cluster that has heard nothing of rights yet would send the map as its own.
+        let has_rights = self.attempt.findings.get(&member.id).is_some_and(|it| it.has_rights);
+        if has_rights && !store.carries_users() {
+            let (reason, outcome) = (Refusal::Awaited.into(), Some(Outcome::NotApplied));
+            return Err(Stop::GaveUp(Failure { reason, outcome }));
+        }
+        self.send_to(now, store, member, (map, self.requester.user.clone()))
     }
 
     fn send_to(
@@ -533,7 +560,7 @@ impl MapChanger {
         now: Time,
         store: &Store,
         member: &Member,
-        map: &ShardMap,
+        (map, user): (&ShardMap, Principal),
     ) -> Progress<Result<(), Failure>> {
         let timeout = self.deadline.since(now);
         let key = (member.id.clone(), map.epoch());
@@ -543,7 +570,7 @@ impl MapChanger {
                 outcome: Some(Outcome::NotApplied),
             }));
         }
-        self.send(store, vec![member.clone()], map, timeout)?;
+        self.send(store, vec![member.clone()], (map, user), timeout)?;
         Ok(self.attempt.sent[&key].clone())
     }
 }

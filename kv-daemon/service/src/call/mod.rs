@@ -106,7 +106,7 @@ const MOVE_PAUSES_MAX: u8 = 50;
 pub struct Call {
     request: Request,
     user: Principal,
-    /// Whether a write that was about to be refused has passed a read barrier.
+    /// Whether a write has passed a read barrier.
     has_caught_up: bool,
     deadline: Time,
     hops: u8,
@@ -621,7 +621,10 @@ impl Call {
             {
                 return self.attempt(now, view);
             }
-            Ok(_) if self.request.is_write() => return self.attempt(now, view),
+            Ok(_) if self.request.is_write() => {
+                self.has_caught_up = true;
+                return self.attempt(now, view);
+            }
             Ok(_) => {
                 self.stage = Stage::Reading;
                 return Step::Read;

@@ -4,9 +4,10 @@
 //! - A read is checked by the node that reads, after its barrier. So a stale read goes by that node's copy.
 //! - A write is checked when it is applied. The leader checks it before, to keep it out of the log, but may
 //!   not have applied a grant yet. So it refuses only after a barrier.
+//! - The shard map of a client passes a barrier on each node. Below level 8, only the leader checks it, and a node
+//!   that lags might forward it without its user.
 
 use std::borrow::Cow;
-use std::mem;
 
 use raft_core::types::Time;
 
@@ -60,6 +61,11 @@ impl Admission<'_> {
             Step::Forward { .. } | Step::ForwardToCluster { .. } => false,
             _ => return step,
         };
+        let is_map = matches!(call.request, Request::SetMap { .. });
+        if is_map && call.user != Principal::Trusted && !call.has_caught_up {
+            call.stage = Stage::AtBarrier;
+            return Step::ReadBarrier;
+        }
         let verdict = check_level(&call.request, self.store).and_then(|()| match is_served_here {
             true => self.store.with_store(|store| self.judge(call, store)),
             false => Ok(false),
@@ -70,9 +76,7 @@ impl Admission<'_> {
             }
             (Ok(_), step) => step,
             (Err(Refusal::Awaited), _) => call.wait(now, RETRY_PAUSE, Refusal::Awaited.into()),
-            (Err(_), _)
-                if call.request.is_write() && !mem::replace(&mut call.has_caught_up, true) =>
-            {
+            (Err(_), _) if call.request.is_write() && !call.has_caught_up => {
                 call.stage = Stage::AtBarrier;
                 Step::ReadBarrier
             }
@@ -84,6 +88,11 @@ impl Admission<'_> {
     fn judge(&self, Call { user, request, .. }: &Call, store: &Store) -> Result<bool, Refusal> {
         if request.is_between_nodes() {
             return Ok(false);
+        }
+        // A map can end the wait for the rights.
+        if let Request::SetMap { .. } = request {
+            store.check_request(user, request)?;
+            return Ok(*user != Principal::Trusted && store.knows_rights());
         }
         // A new cluster begins to wait only at the level that it is about to reach.
         let is_new_member = self.is_raising_level && store.ownership().is_some();

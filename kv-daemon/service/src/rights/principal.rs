@@ -2,7 +2,8 @@
 //!
 //! A *guard* is the byte 17, a [`Principal`] in bincode, and the rest. In the log, the rest is a command.
 //! Between nodes it is an encoded request, and the guard takes the place of a transaction's command, so that
-//! every transport carries it. What has no guard comes from [`Principal::Anonymous`].
+//! every transport carries it. What has no guard comes from [`Principal::Anonymous`], except a shard map: nodes
+//! pass those on by themselves, so the map of a client always has a guard.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -110,7 +111,10 @@ impl Principal {
 
     /// An allowed request, as it is sent to another node.
     pub fn enclose<'a>(&self, request: &'a Request, store: &SharedStore) -> Cow<'a, Request> {
-        if *self == Principal::Anonymous || request.is_between_nodes() || !store.carries_users() {
+        if *self == Principal::implied_by(request)
+            || request.is_between_nodes()
+            || !store.carries_users()
+        {
             return Cow::Borrowed(request);
         }
         let encoded = encode_request(request);
@@ -129,7 +133,15 @@ impl Principal {
             Request::Transaction { command, .. } if command.first() == Some(&GUARD_TAG) => {
                 open(command).unwrap_or((Principal::Anonymous, request))
             }
-            _ => (Principal::Anonymous, request),
+            _ => (Principal::implied_by(&request), request),
+        }
+    }
+
+    /// The sender of a request without a guard.
+    fn implied_by(request: &Request) -> Principal {
+        match request {
+            Request::SetMap { .. } => Principal::Trusted,
+            _ => Principal::Anonymous,
         }
     }
 }
@@ -138,7 +150,7 @@ impl Request {
     /// Whether only nodes make such a request, and it neither reads nor changes a key for a client.
     pub(crate) fn is_between_nodes(&self) -> bool {
         match self {
-            Request::SetMap { .. } | Request::Shard(_) => true,
+            Request::Shard(_) => true,
             Request::Transaction { command, .. } => {
                 RightsCommand::is_spreading(command) || FileCommand::is_staging(command)
             }

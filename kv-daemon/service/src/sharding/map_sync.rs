@@ -24,6 +24,7 @@ use super::steps::{
     ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
 };
 use crate::request::{Failure, Reason};
+use crate::rights::Principal;
 use crate::store::Store;
 use crate::store::level::STORE_ID_LEVEL;
 use crate::store::store_id::{StoreId, map_json};
@@ -370,7 +371,7 @@ impl MapSync {
         }
         self.stage = Stage::Announcing(members.clone(), map.epoch());
         let map_json = map_json(map, store.id_to_send_with(map));
-        Some(Step::Send { members, map_json, timeout: ANNOUNCE_TIMEOUT })
+        Some(Step::Send { members, map_json, user: Principal::Trusted, timeout: ANNOUNCE_TIMEOUT })
     }
 
     /// The id is proposed with the present map, so it has no effect once the members have changed.
@@ -467,7 +468,7 @@ impl MapSync {
         let members = vec![Member::new(proposal.cluster.clone(), Vec::new())];
         let map_json = map_json(&proposal.map, proposal.id);
         self.stage = Stage::Proposing(Box::new(proposal));
-        Step::Send { members, map_json, timeout: PROPOSAL_TIMEOUT }
+        Step::Send { members, map_json, user: Principal::Trusted, timeout: PROPOSAL_TIMEOUT }
     }
 
     fn on_proposed(&mut self, store: &Store, proposal: Proposal, result: Result<(), Failure>) {

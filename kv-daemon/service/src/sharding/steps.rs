@@ -9,6 +9,7 @@ use carp::{Epoch, Member};
 use super::Report;
 use super::own_urls::Target;
 use crate::request::Failure;
+use crate::rights::Principal;
 use crate::store::store_id::StoreId;
 
 /// How long a node may take for a report.
@@ -35,6 +36,8 @@ pub enum Step {
         members: Vec<Member>,
         /// For [`Request::SetMap`](crate::request::Request::SetMap).
         map_json: Bytes,
+        /// Who asks for it: an operator until the map is in force, and then the node.
+        user: Principal,
         /// For all of them together.
         timeout: Duration,
     },

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{Command, Reply};
 use super::entry::Entry;
 use super::files::FileCommand;
+use super::level::ADMINISTRATION_LEVEL;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
 use super::{LeaseCommand, LogCommand, Store};
@@ -121,13 +122,22 @@ impl Store {
     }
 
     /// Decides an entry, at its place in the log. The entries that nodes make for themselves have no guard.
-    pub(super) fn check_entry(&self, who: &Principal, entry: &Entry) -> Result<(), Refusal> {
-        let access = match self.rights().access_of(who) {
+    pub(super) fn check_entry(
+        &self,
+        guard: Option<&Principal>,
+        entry: &Entry,
+    ) -> Result<(), Refusal> {
+        let access = match self.rights().access_of(guard.unwrap_or(&Principal::Anonymous)) {
             Ok(None) => return Ok(()),
             Ok(Some(access)) => Ok(&**access),
             Err(refusal) => Err(refusal),
         };
         match entry {
+            Entry::Command(LogCommand::SetMap(_) | LogCommand::Compact(_))
+                if guard.is_some() && ADMINISTRATION_LEVEL <= self.level =>
+            {
+                access?.check_role(Role::Admin)
+            }
             Entry::Command(command) => self.check_command(access, command),
             Entry::File(FileCommand::Finish(finish)) => LogCommand::decode(&finish.command)
                 .map_or(Ok(()), |command| self.check_command(access, &command)),

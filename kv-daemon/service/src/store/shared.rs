@@ -364,18 +364,18 @@ impl SharedStore {
         &mut self,
         position: LogPosition,
         command: &Bytes,
-        who: &Principal,
+        guard: Option<&Principal>,
     ) -> Result<Reply, Malformed> {
         let entry = Entry::decode(command)?;
         level::check_supported(entry.level(), self.level_max)?;
-        if let Err(refusal) = self.with_store(|store| store.check_entry(who, &entry)) {
+        if let Err(refusal) = self.with_store(|store| store.check_entry(guard, &entry)) {
             if let Entry::File(FileCommand::Finish(finish)) = entry {
-                self.try_apply(position, &FileCommand::Abandon(finish.upload).encode(), who)?;
+                self.try_apply(position, &FileCommand::Abandon(finish.upload).encode(), guard)?;
             }
             return Ok(refusal.into());
         }
         let took_effect = match entry {
-            Entry::Guarded(who, command) => return self.try_apply(position, &command, &who),
+            Entry::Guarded(who, command) => return self.try_apply(position, &command, Some(&who)),
             Entry::Rights(command) => {
                 // Copying the rights takes too long for the lock.
                 let mut next_store = self.view();
@@ -541,7 +541,7 @@ impl StateMachine for SharedStore {
             self.pins.enforce_limit(&self.view());
         }
         // Skipping an entry would make this replica differ from those that can decode it.
-        self.try_apply(position, command, &Principal::Anonymous).unwrap_or_else(|why| {
+        self.try_apply(position, command, None).unwrap_or_else(|why| {
             let advice = advice_for_unknown_format(is_of_older_program(command));
             let failure =
                 Malformed::new(format!("entry {position} cannot be applied ({why}). {advice}"));

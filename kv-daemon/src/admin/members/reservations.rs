@@ -10,6 +10,7 @@ use raft_core::node::random_bits;
 use super::leader;
 use super::roster_lock::LockedRoster;
 use crate::admin::Admin;
+use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 
 pub fn roster(raft: &RunningRaft) -> Roster {
@@ -40,7 +41,8 @@ pub async fn carry_out(
     step: ReservationStep,
     deadline: Instant,
 ) -> Result<(), AdminError> {
-    let admin = Admin::new(node, deadline)?;
+    let client = Client::trusted();
+    let admin = Admin::new(node, &client, deadline)?;
     match step {
         ReservationStep::Propose(command) => propose(admin, |_| Ok(Some(command))).await,
         ReservationStep::Invite(id, invited) => leader::invite(admin, id, &invited).await,

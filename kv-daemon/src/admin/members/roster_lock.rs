@@ -41,6 +41,7 @@ impl<'a> LockedRoster<'a> {
             sleep(CHANGE_POLL_INTERVAL).await;
         }
         *is_command_in_doubt = false;
+        admin.confirm().await?;
         Ok(LockedRoster { admin, is_command_in_doubt })
     }
 

@@ -9,8 +9,7 @@ use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{
-    several_clusters_error, status_from_admin, status_from_failure, status_from_reason,
-    status_from_refusal,
+    several_clusters_error, status_from_failure, status_from_reason, status_from_refusal,
 };
 use super::leases;
 use super::methods::Method;
@@ -228,13 +227,9 @@ impl Context {
 
     /// Begins an administrative call.
     pub fn admin(&self, deadline: Instant) -> Result<Admin<'_>, Status> {
-        let admin = Admin::new(&self.shared.node, deadline).map_err(status_from_admin)?;
-        Ok(Admin {
-            token: self.authorization.as_ref(),
-            client: Some(&self.client),
-            is_forwarded: self.is_forwarded,
-            ..admin
-        })
+        let admin =
+            Admin::new(&self.shared.node, &self.client, deadline).map_err(status_from_failure)?;
+        Ok(Admin { token: self.authorization.as_ref(), is_forwarded: self.is_forwarded, ..admin })
     }
 
     /// Serves a request, if the client is allowed to send it. The answer may have references.

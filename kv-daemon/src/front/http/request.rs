@@ -139,12 +139,12 @@ impl<'a> RequestContext<'a> {
     /// Begins an administrative call that a follower forwards to the leader.
     pub fn admin(&self) -> Result<Admin<'_>, HttpError> {
         let (token, is_forwarded) = (self.headers.get(AUTHORIZATION), 0 < self.origin()?.hops);
-        Ok(Admin { token, client: Some(&self.client), is_forwarded, ..self.local_admin()? })
+        Ok(Admin { token, is_forwarded, ..self.local_admin()? })
     }
 
     /// Begins an administrative call that this node carries out itself.
-    pub fn local_admin(&self) -> Result<Admin<'a>, HttpError> {
-        Ok(Admin::new(self.node, self.deadline)?)
+    pub fn local_admin(&self) -> Result<Admin<'_>, HttpError> {
+        Ok(Admin::new(self.node, &self.client, self.deadline)?)
     }
 
     /// A successful response with a small JSON body.

@@ -283,13 +283,13 @@ impl Cluster {
                 }
                 Input::Surveyed(findings)
             }
-            Step::Send { members, map_json, .. } => {
+            Step::Send { members, map_json, user, .. } => {
                 let mut results = Vec::new();
                 for member in &members {
                     let (cluster, map_json) = (member.id.clone(), map_json.clone());
-                    results.push(
-                        self.ask(member, Request::SetMap { cluster, map_json }).await.map(drop),
-                    );
+                    let request = Request::SetMap { cluster, map_json };
+                    let request = user.enclose(&request, &self.store).into_owned();
+                    results.push(self.ask(member, request).await.map(drop));
                 }
                 Input::Sent(results)
             }
@@ -320,10 +320,22 @@ impl Cluster {
         first_map: &ShardMap,
         is_copy: bool,
     ) -> Result<ShardMap, Failure> {
+        let user =
+            if self.world.has_certificates { Principal::Trusted } else { Principal::Anonymous };
+        self.change_map_as(user, intent, first_map, is_copy).await
+    }
+
+    pub async fn change_map_as(
+        self: &Rc<Self>,
+        user: Principal,
+        intent: Intent,
+        first_map: &ShardMap,
+        is_copy: bool,
+    ) -> Result<ShardMap, Failure> {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
-        let requester = Requester { cluster, is_copy, access, clients_use_tls: false };
+        let requester = Requester { cluster, user, is_copy, access, clients_use_tls: false };
         let times = (world.now(), world.now() + REQUEST_TIMEOUT);
         let mut changer =
             MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
