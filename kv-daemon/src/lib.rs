@@ -17,19 +17,16 @@
 //! checks its flags in `config`, and runs the node in `run`. The Raft logic is in `raft-core`, and
 //! the logic for serving a request is in `kv-service`.
 
-mod admin;
 mod compat;
 pub mod config;
 mod connection;
 mod front;
 mod node;
-mod observe;
 mod offline;
 pub mod program;
 pub mod run;
 mod sharding;
 mod spawn;
-mod tasks;
 mod telemetry;
 
 /// Communication with the other nodes of this node's cluster.
@@ -38,7 +35,7 @@ pub mod cluster {
     pub mod discovery;
     pub mod transport;
 
-    pub use crate::tasks::membership as addresses;
+    pub use crate::node::tasks::membership as addresses;
 }
 
 #[doc(hidden)]

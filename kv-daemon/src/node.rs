@@ -1,10 +1,12 @@
 //! The state of this node that the rest of the server shares.
 
+pub mod admin;
 pub mod client;
 pub mod clusters;
 mod events;
 mod integrity;
 pub mod legacy;
+pub mod observe;
 pub mod quota;
 mod readiness;
 pub mod rights;
@@ -13,7 +15,9 @@ pub mod scatter;
 mod serving;
 mod standing;
 pub mod surroundings;
+pub mod tasks;
 pub mod ticks;
+pub mod token_file;
 pub mod token_gate;
 pub mod undo;
 pub mod uploads;

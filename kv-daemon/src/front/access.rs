@@ -15,10 +15,10 @@ use sha2::{Digest, Sha256};
 use warp::http::{HeaderMap, HeaderValue};
 
 use super::shared::Shared;
-use crate::admin::rights::{TOKEN_PREFIX, digest_of};
 use crate::connection::tls::Caller;
+use crate::node::admin::rights::TOKEN_PREFIX;
 use crate::node::client::Client;
-use crate::node::rights::unix_time;
+use crate::node::rights::{digest_of, unix_time};
 
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 

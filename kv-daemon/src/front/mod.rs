@@ -9,5 +9,4 @@ pub mod etcd;
 pub mod http;
 mod large_values;
 pub mod shared;
-pub mod token_file;
 pub mod web;

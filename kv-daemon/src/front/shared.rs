@@ -13,14 +13,14 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::access::Role;
-use super::token_file::Tokens;
-use crate::admin::backup;
-use crate::admin::passwords::Passwords;
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
+use crate::node::admin::backup;
+use crate::node::admin::passwords::Passwords;
 use crate::node::client::Client;
+use crate::node::observe::etcd_calls::EtcdCallMetrics;
+use crate::node::token_file::Tokens;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
-use crate::observe::etcd_calls::EtcdCallMetrics;
 use crate::spawn;
 use kv_client::reloadable::Reloadable;
 use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};

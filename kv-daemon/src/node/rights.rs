@@ -15,6 +15,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
+use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, watch};
 
 use super::KvNode;
@@ -42,6 +43,10 @@ pub struct RightsState {
 /// Records whether rights are on, in a node that has caught up or in a directory that has no log yet.
 pub fn store_state(disk: &dyn Disk, store: &SharedStore) -> Result<(), StorageError> {
     store_files(disk, [(ON_FILE, with_rights(store, |it| it.is_enabled())), (UNKNOWN_FILE, false)])
+}
+
+pub fn digest_of(token: &str) -> Secret {
+    Sha256::digest(token).into()
 }
 
 pub fn random_secret() -> Secret {

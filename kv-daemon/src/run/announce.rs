@@ -7,7 +7,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use crate::node::KvNode;
-use crate::observe::status;
+use crate::node::observe::status;
 
 /// How often a starting node checks whether it is ready.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,7 +9,7 @@ use super::exit::Exit;
 use crate::config::Config;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
-use crate::front::token_file::Tokens;
+use crate::node::token_file::Tokens;
 use crate::sharding::initial_map;
 use kv_service::internal::sharding::MapFile;
 

@@ -14,7 +14,7 @@ use super::node_task::NodeTask;
 use super::restore::restore;
 use super::run_blocking;
 use crate::config::Config;
-use crate::tasks::membership;
+use crate::node::tasks::membership;
 use crate::telemetry::log_lines::node_names;
 
 pub fn cluster_settings(config: &Config, is_damaged: bool) -> Settings {

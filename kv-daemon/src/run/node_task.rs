@@ -20,13 +20,13 @@ use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
-use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
-use crate::spawn;
-use crate::tasks::first_level::{self, Founder};
-use crate::tasks::{
+use crate::node::tasks::first_level::{self, Founder};
+use crate::node::tasks::{
     compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls,
     peer_settings, rights, stuck_moves, upkeep,
 };
+use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
+use crate::spawn;
 use crate::telemetry::log_lines::node_names;
 
 /// The task that starts the Raft node after the server has started to listen, and then waits until

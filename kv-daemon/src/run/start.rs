@@ -28,11 +28,11 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
+use crate::node::tasks::{machine, problem_log};
 use crate::node::ticks::{announce_ticks, next_tick};
 use crate::node::{KvNode, NodeTls, token_gate};
 use crate::sharding::ShardingState;
 use crate::spawn;
-use crate::tasks::{machine, problem_log};
 
 /// How often the files with certificates and tokens are checked for changes.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

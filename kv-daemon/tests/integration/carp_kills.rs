@@ -58,7 +58,7 @@ fn a_move_completes_if_any_leader_is_killed_at_any_step() {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 3, slot_bits: 9 };
     let mut sharded = ShardedClusters::start_with(layout, |setup| {
-        setup.log_filter = Some("info,kv_daemon::tasks::import=debug".to_owned());
+        setup.log_filter = Some("info,kv_daemon::node::tasks::import=debug".to_owned());
     });
     let load = ClientLoad::start(&sharded, 4);
     let mut destination = 1;

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{status_from_failure, status_from_reason, status_from_refusal};
-use crate::admin::rights::change;
+use crate::node::admin::rights::change;
 use crate::node::rights::{random_secret, unix_time};
 
 type Done = Result<HeaderResponse, Status>;

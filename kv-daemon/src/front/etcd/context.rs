@@ -13,12 +13,12 @@ use super::errors::{
 };
 use super::leases;
 use super::methods::Method;
-use crate::admin::Admin;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::access::{Access, Denied, Modes, Role, Sender};
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
+use crate::node::admin::Admin;
 use crate::node::client::Client;
 use crate::node::{RequestOrigin, RunningRaft};
 use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::call::Call;
 use super::context::Context;
 use super::errors::canceled;
-use crate::observe::status::fatal_failure;
+use crate::node::observe::status::fatal_failure;
 use kv_proto::health_check_response::ServingStatus;
 use kv_proto::status::{Code, Status};
 use kv_proto::{HealthCheckRequest, HealthCheckResponse};

@@ -13,10 +13,10 @@ use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
 use super::errors::{status_from_admin, status_from_failure};
 use super::relay::ask_leader;
-use crate::admin::backup::take_snapshot;
 use crate::front::access::Role;
+use crate::node::admin::backup::take_snapshot;
+use crate::node::observe::etcd_version::EtcdVersion;
 use crate::node::value_reader::ValueReader;
-use crate::observe::etcd_version::EtcdVersion;
 use kv_proto::alarm_request::AlarmAction;
 use kv_proto::status::{Code, Status};
 use kv_proto::{

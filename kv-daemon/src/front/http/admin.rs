@@ -4,12 +4,12 @@
 use tokio::time::timeout_at;
 use warp::http::StatusCode;
 
-use crate::admin::backup::take_snapshot;
 use crate::front::http::reply::{self, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
-use crate::observe::etcd_version::EtcdVersion;
-use crate::observe::problems::Code;
-use crate::observe::{metrics, status};
+use crate::node::admin::backup::take_snapshot;
+use crate::node::observe::etcd_version::EtcdVersion;
+use crate::node::observe::problems::Code;
+use crate::node::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
 use kv_client::json::status::{Leader, Version, VersionReport};
 use kv_service::admin::members::node_id_hex;

@@ -9,7 +9,7 @@ use warp::http::header::{CONTENT_TYPE, ETAG};
 use super::condition;
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};
-use crate::admin::backup::{pause_writes, resume_writes};
+use crate::node::admin::backup::{pause_writes, resume_writes};
 
 static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/vnd.kv.backup");
 

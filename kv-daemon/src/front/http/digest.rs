@@ -2,7 +2,7 @@
 
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};
-use crate::admin::digest;
+use crate::node::admin::digest;
 
 /// `POST /cluster/digest`
 pub async fn create_checkpoint(mut context: RequestContext<'_>) -> Result<Response, HttpError> {

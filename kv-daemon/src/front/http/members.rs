@@ -7,9 +7,9 @@ use warp::http::StatusCode;
 
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, parse_json};
-use crate::admin::join;
-use crate::admin::members::status::{member_status, member_statuses};
-use crate::admin::members::{self, Changed};
+use crate::node::admin::join;
+use crate::node::admin::members::status::{member_status, member_statuses};
+use crate::node::admin::members::{self, Changed};
 
 const BODY_BYTES_MAX: u64 = 16 << 10;
 

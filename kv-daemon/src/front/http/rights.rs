@@ -20,9 +20,9 @@ use warp::http::{HeaderValue, StatusCode};
 
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, parse_json};
-use crate::admin::rights::{Changed, change, digest_of, new_token};
 use crate::front::shared::Shared;
-use crate::node::rights::random_secret;
+use crate::node::admin::rights::{Changed, change, new_token};
+use crate::node::rights::{digest_of, random_secret};
 
 const BODY_BYTES_MAX: u64 = 1 << 20;
 

@@ -19,7 +19,7 @@ use super::{
     transaction, ui, upgrade, usage, watch,
 };
 use crate::front::access::Role;
-use crate::observe::status;
+use crate::node::observe::status;
 use kv_service::admin::map_change::MapChange;
 
 /// The future that a handler returns. It is boxed so that all handlers have the same type, and so

@@ -3,7 +3,7 @@
 
 use super::reply::Response;
 use super::request::{HttpError, RequestContext};
-use crate::admin::upgrade;
+use crate::node::admin::upgrade;
 
 pub async fn status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;

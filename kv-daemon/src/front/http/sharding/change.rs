@@ -7,9 +7,9 @@ use kv_client::json::map_changes::PlanRequest;
 use warp::http::HeaderValue;
 
 use super::require_shard_map;
-use crate::admin::{Admin, blocking_leases, shard_map};
 use crate::front::http::reply::Response;
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
+use crate::node::admin::{Admin, blocking_leases, shard_map};
 
 /// The size limit for a request body that describes one change to the shard map.
 pub const CHANGE_BYTES_MAX: u64 = 64 << 10;

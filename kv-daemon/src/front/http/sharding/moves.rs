@@ -11,9 +11,9 @@ use warp::http::StatusCode;
 
 use super::change::CHANGE_BYTES_MAX;
 use super::require_shard_map;
-use crate::admin::shard_map;
 use crate::front::http::reply::{Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
+use crate::node::admin::shard_map;
 
 /// `POST /carp/members`: adds an empty cluster to the shard map. If this node's cluster has no
 /// shard map yet, one is created.

@@ -6,12 +6,12 @@ use carp::{MemberState, Ownership, ShardMap, Slot, SlotState};
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
-use crate::admin::shard_map::map_digest;
 use crate::compat;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
+use crate::node::admin::shard_map::map_digest;
 use crate::sharding::remote::add_store_id;
 use crate::spawn;
 use kv_client::headers::CLUSTER;

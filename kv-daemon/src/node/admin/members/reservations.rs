@@ -9,7 +9,7 @@ use raft_core::node::random_bits;
 
 use super::leader;
 use super::roster_lock::LockedRoster;
-use crate::admin::Admin;
+use crate::node::admin::Admin;
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 

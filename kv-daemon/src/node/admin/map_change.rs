@@ -1,5 +1,5 @@
 //! Changes the shard map at the request of an operator. [`MapChanger`] decides each step. The slots
-//! (groups of keys) then move in the background ([`crate::tasks::import`]).
+//! (groups of keys) then move in the background ([`crate::node::tasks::import`]).
 
 use std::ops::ControlFlow;
 

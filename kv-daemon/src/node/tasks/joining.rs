@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::admin::members::status::member_status;
 use crate::node::KvNode;
+use crate::node::admin::members::status::member_status;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

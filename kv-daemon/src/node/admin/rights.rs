@@ -6,13 +6,12 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use carp::ClusterName;
 use kv_service::internal::Fault;
-use kv_service::internal::rights::{Announcement, Change, RightsCommand, Secret, Token};
+use kv_service::internal::rights::{Announcement, Change, RightsCommand, Token};
 use kv_service::request::{Failure, Outcome, Reason};
-use sha2::{Digest, Sha256};
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;
-use crate::node::rights::{random_secret, unix_time};
+use crate::node::rights::{digest_of, random_secret, unix_time};
 use crate::node::{KvNode, RequestOrigin, clusters};
 
 /// The beginning of a token of the store.
@@ -69,10 +68,6 @@ pub async fn change(
         let _ = timeout_at(deadline.into(), wait).await;
     }
     Ok(Changed { version, unreached: unreached.into_iter().map(|it| it.id).collect() })
-}
-
-pub fn digest_of(token: &str) -> Secret {
-    Sha256::digest(token).into()
 }
 
 /// A new token, and the change that gives it to a user.

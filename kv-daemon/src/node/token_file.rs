@@ -13,7 +13,7 @@ use kv_service::internal::rights::{Access, Role, Secret};
 use kv_service::text::{self, json};
 use serde::Deserialize;
 
-use crate::admin::rights::digest_of;
+use super::rights::digest_of;
 
 /// The rights of all clients, indexed by the SHA-256 of the client's token.
 #[derive(Debug)]

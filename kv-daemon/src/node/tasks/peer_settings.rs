@@ -9,7 +9,7 @@ use kv_service::internal::TokenGate;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
-use crate::admin::settings::{REQUEST_TIMEOUT, fetch_settings};
+use crate::node::admin::settings::{REQUEST_TIMEOUT, fetch_settings};
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, token_gate};
 use crate::spawn;

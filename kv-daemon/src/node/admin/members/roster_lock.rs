@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout_at};
 
 use super::CHANGE_POLL_INTERVAL;
 use super::reservations::roster;
-use crate::admin::Admin;
+use crate::node::admin::Admin;
 
 /// While this exists, nothing else on this node adds a member or changes a reservation.
 pub(super) struct LockedRoster<'a> {

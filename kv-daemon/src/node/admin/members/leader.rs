@@ -13,8 +13,8 @@ use raft_core::proposals::Outcome;
 use raft_core::types::NodeId;
 
 use super::roster_lock::LockedRoster;
-use crate::admin::{Admin, upgrade};
 use crate::cluster::discovery::fetch_hello;
+use crate::node::admin::{Admin, upgrade};
 use crate::node::name_of;
 use crate::telemetry::log_lines::node_names;
 

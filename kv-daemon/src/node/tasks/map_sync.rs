@@ -9,7 +9,7 @@ use carp::Epoch;
 use kv_service::internal::sharding::{Input, MapSync, Notice};
 use raft_core::node::random_bits;
 
-use crate::admin::map_steps::carry_out;
+use crate::node::admin::map_steps::carry_out;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;

@@ -6,8 +6,8 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use kv_service::internal::Roster;
 
-use crate::admin::members::reservations::carry_out;
 use crate::node::KvNode;
+use crate::node::admin::members::reservations::carry_out;
 
 /// One round on the leader, if there is anything to do.
 pub fn next_round(node: &Arc<KvNode>) -> Option<impl Future<Output = ()> + use<>> {

@@ -1,12 +1,12 @@
-//! Writes to the log when a [problem](crate::observe::problems) begins, and when it ends.
+//! Writes to the log when a [problem](crate::node::observe::problems) begins, and when it ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::KvNode;
+use crate::node::observe::problems::{self, Code, Effect};
 use crate::node::ticks::next_tick;
-use crate::observe::problems::{self, Code, Effect};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

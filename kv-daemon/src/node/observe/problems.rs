@@ -10,8 +10,8 @@ use kv_client::json::status::NodeProblem;
 use kv_service::internal::sharding::lost_data;
 
 use super::{damage, disk, status};
-use crate::admin::members::status::member_statuses;
 use crate::config::memory::resident_bytes;
+use crate::node::admin::members::status::member_statuses;
 use crate::node::{KvNode, RunningRaft};
 use crate::telemetry::prometheus::MetricsWriter;
 
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn the_docs_have_a_row_for_each_code_and_no_other() {
-        let rows = include_str!("../../../docs/problems.md")
+        let rows = include_str!("../../../../docs/problems.md")
             .lines()
             .filter_map(|it| it.strip_prefix("| `"));
         let documented = Vec::from_iter(rows.filter_map(|it| it.split('`').next()));

@@ -7,8 +7,8 @@ use raft_core::bootstrap::BootstrapDecision;
 use raft_core::level::UpgradeStep;
 use raft_core::state_machine::StateMachine;
 
-use crate::admin::upgrade::{RETRY_INTERVAL, finish_on_leader, survey};
 use crate::node::KvNode;
+use crate::node::admin::upgrade::{RETRY_INTERVAL, finish_on_leader, survey};
 
 /// How long a new cluster waits for its first election, and then tries to rise by itself.
 const RISE_TIMEOUT: Duration = Duration::from_secs(30);

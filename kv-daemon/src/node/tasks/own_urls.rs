@@ -11,10 +11,10 @@ use kv_service::internal::sharding::Intent;
 use kv_service::request::Failure;
 use kv_service::sharding::own_urls::{Standing, Target};
 
-use crate::admin::Admin;
-use crate::admin::map_change::{change_map, fetch_newest_map};
-use crate::admin::own_urls::{find_targets, node_addresses};
 use crate::node::KvNode;
+use crate::node::admin::Admin;
+use crate::node::admin::map_change::{change_map, fetch_newest_map};
+use crate::node::admin::own_urls::{find_targets, node_addresses};
 use crate::node::client::Client;
 use crate::sharding::identity::COPY_ADVICE;
 

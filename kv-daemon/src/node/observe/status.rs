@@ -16,8 +16,8 @@ use raft_core::types::NodeId;
 use twox_hash::XxHash64;
 
 use super::problems::{self, Code, Effect};
-use crate::admin::members::status::{member_statuses, role_name};
 use crate::compat;
+use crate::node::admin::members::status::{member_statuses, role_name};
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::members::{node_id_hex, will_become_voter};
 
