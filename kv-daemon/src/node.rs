@@ -1,12 +1,20 @@
-//! The state of this node that the rest of the server shares.
+//! The state of this node, and all code that is trusted with its store.
+//!
+//! The store, the log and the trusted client are private to this module. So a front gets at keys only through
+//! a request (`serving`), a view (`views`) or a watch, and changes the cluster only through `admin`. Each of
+//! these takes a client, and only `access` makes one. `facts` has what needs no client.
 
+pub mod access;
 pub mod admin;
+mod apply_lag;
 pub mod client;
-pub mod clusters;
+mod clusters;
 mod events;
+mod facts;
 mod integrity;
 pub mod legacy;
 pub mod observe;
+mod other_clusters;
 pub mod quota;
 mod readiness;
 pub mod rights;
@@ -22,6 +30,7 @@ pub mod token_gate;
 pub mod undo;
 pub mod uploads;
 pub mod value_reader;
+mod views;
 pub mod watches;
 
 use std::collections::VecDeque;
@@ -38,11 +47,13 @@ pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
 use crate::node::quota::Quota;
+use crate::node::token_file::Tokens;
 use crate::node::uploads::Uploads;
 use crate::node::value_reader::ValueReader;
 use crate::sharding::ShardingState;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
+use kv_client::reloadable::Reloadable;
 use kv_client::tls::ClientTls;
 use kv_service::internal::Turns;
 use kv_service::internal::Watches;
@@ -85,6 +96,8 @@ pub struct KvNode {
     raft: OnceLock<RunningRaft>,
     integrity: Mutex<integrity::Integrity>,
     surroundings: Mutex<surroundings::Surroundings>,
+    /// The tokens of `--auth-file`.
+    pub tokens: Option<Reloadable<Tokens>>,
     token_gate: AtomicU8,
     pub rights: rights::RightsState,
     /// Whether every write gets into the audit log.
@@ -137,10 +150,10 @@ impl NodeTls {
 /// The Raft node once it has started, with its store and its connections to peers.
 pub struct RunningRaft {
     pub cluster: ClusterId,
-    pub handle: Handle<SharedStore>,
+    handle: Handle<SharedStore>,
     /// The store, to which the Raft node applies the log.
-    pub store: SharedStore,
-    pub peers: Peers,
+    store: SharedStore,
+    peers: Peers,
     pub reader: ValueReader,
     /// Held while a change of the members or the reservations is decided. The value says whether a
     /// command for a reservation was proposed, and may still be applied.
@@ -187,6 +200,7 @@ impl KvNode {
             raft: OnceLock::new(),
             integrity: Mutex::default(),
             surroundings: Mutex::default(),
+            tokens: None,
             token_gate: AtomicU8::default(),
             rights: rights::RightsState::default(),
             streamed_puts: Mutex::default(),
@@ -203,13 +217,6 @@ impl KvNode {
     /// The Raft node; `None` if it has not started yet.
     pub fn raft(&self) -> Option<&RunningRaft> {
         self.raft.get()
-    }
-
-    /// Like [`raft`](KvNode::raft). The error says why the Raft node has not started
-    /// yet, or why its data must not be used.
-    pub fn require_serving(&self) -> Result<&RunningRaft, Reason> {
-        let raft = self.require_raft()?;
-        self.refusal_reason(&raft.handle.status()).map_or(Ok(raft), Err)
     }
 
     /// See [`ClusterIdentity::require_original`](crate::sharding::identity::ClusterIdentity).
@@ -232,7 +239,7 @@ impl KvNode {
 
     /// See [`legacy::map_refusal`].
     pub fn legacy_map_refusal(&self, map_json: &[u8]) -> Option<String> {
-        self.admission(self.raft()?).map_refusal(map_json)
+        self.admission(self.raft()?, self.readiness()).map_refusal(map_json)
     }
 
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
@@ -282,7 +289,7 @@ impl KvNode {
         );
         self.spawn_watched(
             "tell whether it is behind",
-            readiness::sample_commit_index(Arc::clone(self)),
+            apply_lag::sample_commit_index(Arc::clone(self)),
         );
         self.spawn_watched("wake watches", waking);
     }
@@ -324,6 +331,10 @@ impl KvNode {
 }
 
 impl RunningRaft {
+    pub fn close_connections(&self) {
+        self.peers.stop();
+    }
+
     pub fn new(
         cluster: ClusterId,
         handle: Handle<SharedStore>,
@@ -346,7 +357,7 @@ impl RunningRaft {
     }
 
     /// A read-only copy of the store, unless a snapshot is replacing it.
-    pub fn whole_view(&self) -> Result<Store, Reason> {
+    fn whole_view(&self) -> Result<Store, Reason> {
         self.store.unless_vacated(SharedStore::view).ok_or(Reason::Restoring)
     }
 

@@ -215,7 +215,7 @@ fn fronts_use_neither_each_other_nor_other_nodes() {
             module_of(&fronts_dir, &file).split("::").next().unwrap_or_default().to_owned();
         for used_module in used_modules(&names_in_file(&file)) {
             // `web` holds only the files of the web page, which the HTTP API serves.
-            let allowed = [&own_front, "access", "cluster_id", "large_values", "shared", "web"];
+            let allowed = [&own_front, "cluster_id", "large_values", "shared", "web"];
             let is_other_front =
                 used_module.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(

@@ -9,6 +9,8 @@ pub use crate::admin::token_gate::TokenGate;
 use crate::backup::set::MANIFEST_START;
 use crate::backup::{BackupEncoder, MAGIC};
 pub use crate::call::admission::{Admission, failure_of_loading, needs_upload, read_answer};
+pub use crate::call::readiness::{Purpose, Readiness, Unready};
+pub use crate::call::view::{Changes, View, Viewer, barrier};
 pub use crate::fault::{Fault, ResultOf};
 use crate::key_range::KeyRange;
 pub use crate::sharding::scatter::{
@@ -22,7 +24,6 @@ use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
 pub use crate::store::moves::leases::leases_blocking;
 pub use crate::store::moves::preview::planned_loads;
-use crate::store::query::Query;
 use crate::store::shared::SharedStore;
 pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
@@ -110,9 +111,4 @@ pub fn pinned_file_bytes(store: &SharedStore) -> u64 {
 /// About how much memory the history takes, without its values in files.
 pub fn history_memory_bytes(store: &SharedStore) -> u64 {
     store.with_store(Store::history_memory_bytes)
-}
-
-/// Whether a query is certain to take at most about a millisecond on this store.
-pub fn is_quick_query(store: &Store, query: &Query) -> bool {
-    store.is_quick(query)
 }

@@ -1,8 +1,6 @@
 //! The header `KV-Cluster-Id`, with which a client says which cluster it means. After a restore,
 //! another cluster answers at the same address. Only a request with the header gets one back.
 
-use std::sync::Once;
-
 use warp::http::{HeaderMap, HeaderValue};
 
 use crate::node::KvNode;
@@ -46,20 +44,6 @@ pub fn sender(headers: &HeaderMap) -> Sender<'_> {
     value.map_or(Sender::default(), |it| Sender::parse(it.to_str().unwrap_or("?")))
 }
 
-/// Refuses a request that is meant for another store. The error names both.
-pub fn check_store(node: &KvNode, headers: &HeaderMap, is_for_keys: bool) -> Result<(), String> {
-    static WARNING: Once = Once::new();
-    let (sender, store) = (sender(headers), node.raft().map(|raft| &raft.store));
-    if sender.map_name.is_none() && sender.store_id.is_none() {
-        return Ok(());
-    }
-    if let Some(Err(why)) = store.map(|it| sender.check(it)) {
-        WARNING.call_once(|| log::warn!("{why}"));
-        return Err(why);
-    }
-    if is_for_keys { sender.check_client(store) } else { Ok(()) }
-}
-
 /// Names this cluster in a response. A client that did not know the id also gets the name in the
 /// shard map, by which it tells another member of the map from a replacement.
 pub fn add_headers(node: &KvNode, expected: Option<&HeaderValue>, headers: &mut HeaderMap) {
@@ -71,7 +55,7 @@ pub fn add_headers(node: &KvNode, expected: Option<&HeaderValue>, headers: &mut 
         return;
     }
     headers.insert(&CLUSTER_ID, cluster_id_value(Some(raft.cluster.0)));
-    if let Some(Ok(name)) = raft.store.ownership().map(|it| it.cluster().as_str().parse()) {
+    if let Some(Ok(name)) = raft.ownership().map(|it| it.cluster().as_str().parse()) {
         headers.insert(&CLUSTER, name);
     }
 }

@@ -180,7 +180,7 @@ impl LargeValue {
         LargeValue {
             reader: raft.reader.clone(),
             reference,
-            _pin: raft.store.pins().value(&record.value, cancel),
+            _pin: raft.pins().value(&record.value, cancel),
             form,
             unsent: 0..record.value_length(),
             encoded_length: 0,

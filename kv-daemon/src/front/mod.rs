@@ -1,9 +1,8 @@
 //! The two client APIs, `http` and `etcd`. Each of these *fronts* translates client requests into
-//! requests of the crate `kv-service`, which decides which node serves them. Both APIs use `access`
-//! (tokens and roles), `shared` (common state) and `large_values`. `web` is the web page, which is a
+//! requests of the crate `kv-service`, which decides which node serves them. Both APIs use
+//! `shared` (common state) and `large_values`. `web` is the web page, which is a
 //! client of the HTTP API.
 
-pub mod access;
 mod cluster_id;
 pub mod etcd;
 pub mod http;

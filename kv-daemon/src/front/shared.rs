@@ -1,5 +1,5 @@
-//! The state that the HTTP API and etcd's gRPC API share: the node, the clients' access tokens, and
-//! the limits that apply to all clients together.
+//! The state that the HTTP API and etcd's gRPC API share: the node, and the limits that
+//! apply to all clients together.
 
 use std::io;
 use std::pin::Pin;
@@ -12,21 +12,16 @@ use raft_core::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::access::Role;
 use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
+use crate::node::KvNode;
 use crate::node::admin::backup;
 use crate::node::admin::passwords::Passwords;
 use crate::node::client::Client;
 use crate::node::observe::etcd_calls::EtcdCallMetrics;
-use crate::node::token_file::Tokens;
-use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::spawn;
-use kv_client::reloadable::Reloadable;
 use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, ListQuery, ReadLevel, Reason, Request};
-use kv_service::store::Store;
+use kv_service::request::{Failure, ReadLevel, Reason};
 
 /// The maximum number of backups that are sent at a time. Each holds a read-only copy of the store,
 /// which keeps deleted values in memory until that backup is complete.
@@ -50,8 +45,6 @@ pub struct Shared {
     /// so that those calls cannot use up the memory of authenticated calls.
     pub unauthenticated_budget: MemoryBudget,
     pub passwords: Passwords,
-    /// The tokens of `--auth-file`.
-    pub tokens: Option<Reloadable<Tokens>>,
     pub etcd_call_metrics: EtcdCallMetrics,
     /// A backup holds one permit while it is being sent.
     backup_permits: Arc<Semaphore>,
@@ -63,11 +56,7 @@ pub struct Shared {
 impl Shared {
     /// Call this on a runtime that serves no connections, because slow requests will run on that
     /// runtime.
-    pub fn new(
-        node: Arc<KvNode>,
-        limits: HttpLimits,
-        tokens: Option<Reloadable<Tokens>>,
-    ) -> Shared {
+    pub fn new(node: Arc<KvNode>, limits: HttpLimits) -> Shared {
         let (shares, bytes_max) = (node.shares, limits.total_body_bytes_max);
         Shared {
             node,
@@ -79,30 +68,11 @@ impl Shared {
                 UNAUTHENTICATED_BYTES_MAX.min(shares.calls / 4),
             ),
             limits,
-            tokens,
             passwords: Passwords::default(),
             etcd_call_metrics: EtcdCallMetrics::default(),
             backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
             background_runtime: Handle::current(),
         }
-    }
-
-    /// Returns a view: a read-only copy of the store, which later writes do not change. The view
-    /// contains every write acknowledged before this call, unless `level` allows a stale read. The
-    /// caller checks its client afterwards.
-    pub async fn view(&self, deadline: Instant, level: ReadLevel) -> Result<Store, Failure> {
-        // A very cheap read serves as a barrier: it returns only when the writes that `level`
-        // requires have been applied.
-        let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
-        let request = Request::List { query, revision: None, level };
-        let origin = RequestOrigin {
-            client: Client::trusted(),
-            is_barrier: true,
-            takes_references: true,
-            ..RequestOrigin::default()
-        };
-        self.node.serve_request(request, deadline, origin).await?;
-        self.node.require_serving().and_then(RunningRaft::whole_view).map_err(Failure::from_reason)
     }
 
     /// Begins a backup. Returns its revision, the pause that it was taken in, and the file as a stream
@@ -115,13 +85,10 @@ impl Shared {
     ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Fault> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
-        let store = self.view(deadline, ReadLevel::Linearizable).await?;
-        // The wait may have brought new rights.
-        let access = self.access_of(client).map_err(Reason::from)?;
-        access.map_or(Ok(()), |it| it.check_role(Role::Admin)).map_err(Reason::from)?;
+        let store = self.node.whole_store(client, ReadLevel::Linearizable, deadline).await?;
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
         // Damage that is known gets its own error, instead of a connection that breaks off.
-        if raft.store.values().stats().damaged != 0 {
+        if raft.has_damaged_values() {
             let view = store.clone();
             let check =
                 move || first_damaged_key(&view).map_or(Ok(()), |it| Err(Fault::damaged(Some(it))));

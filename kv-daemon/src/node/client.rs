@@ -13,8 +13,8 @@ use kv_service::request::{Answer, Failure, Request};
 /// In a request that a node passes on as it is: who has sent it. It counts only with a node's certificate.
 static USER: HeaderName = HeaderName::from_static("kv-user");
 
-/// The default is anonymous. Only a client with an address gets into the audit log.
-#[derive(Clone, Debug, Default)]
+/// Only a client with an address gets into the audit log.
+#[derive(Clone, Debug)]
 pub struct Client(Option<Arc<(Principal, Option<IpAddr>)>>);
 
 /// A request for the audit log. Its line is written when this is dropped, also if the client has gone away.
@@ -25,18 +25,30 @@ pub struct AuditLine {
 }
 
 impl Client {
-    pub fn new(principal: Principal, address: Option<IpAddr>) -> Client {
+    pub(super) fn new(principal: Principal, address: Option<IpAddr>) -> Client {
         let is_known = principal != Principal::Anonymous || address.is_some();
         Client(is_known.then(|| Arc::new((principal, address))))
     }
 
     /// This node itself.
-    pub fn trusted() -> Client {
+    pub(super) fn trusted() -> Client {
         Client::new(Principal::Trusted, None)
     }
 
     pub fn principal(&self) -> &Principal {
         self.0.as_ref().map_or(&Principal::Anonymous, |it| &it.0)
+    }
+
+    /// Whether the rights in the store say what it may do.
+    pub(super) fn depends_on_rights(&self) -> bool {
+        matches!(self.principal(), Principal::Anonymous | Principal::User(_))
+    }
+
+    /// Takes the client out of a forwarded request. Only a node can act for somebody else.
+    pub fn open(&self, request: Request) -> (Client, Request) {
+        let (user, request) = Principal::open(request);
+        let is_node = *self.principal() == Principal::Trusted;
+        (if is_node { Client::new(user, None) } else { self.clone() }, request)
     }
 
     fn address(&self) -> Option<IpAddr> {
@@ -53,7 +65,7 @@ impl Client {
     }
 
     /// Whom a node acts for.
-    pub fn principal_in(headers: &HeaderMap) -> Principal {
+    pub(super) fn principal_in(headers: &HeaderMap) -> Principal {
         let decode = |text| Principal::unguard(&STANDARD.decode(text).ok()?.into())?.ok();
         headers.get(&USER).map_or(Principal::Trusted, |it| decode(it).unwrap_or_default().0)
     }

@@ -24,7 +24,7 @@ pub async fn send_request(
     deadline: Instant,
 ) -> Result<Answer, Failure> {
     if node.cluster_name().as_ref() == Some(&member.id) {
-        return Ok(node.serve_request(request, deadline, RequestOrigin::default()).await?);
+        return Ok(node.serve_request(request, deadline, RequestOrigin::of_node()).await?);
     }
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
     let outcome = match remote.forward(id, urls, &request, deadline, deadline, 1).await.result {
@@ -64,7 +64,7 @@ pub async fn survey(
     let no_answer = || format!("each of its nodes is unreachable or has no leader; tried {urls:?}");
     if let Some(raft) = node.raft().filter(|_| node.cluster_name().as_ref() == Some(id)) {
         let answer =
-            node.serve_request(request, Instant::now() + timeout, RequestOrigin::default());
+            node.serve_request(request, Instant::now() + timeout, RequestOrigin::of_node());
         let report = answer.await.ok().and_then(|it| report_of(id, it));
         return Finding {
             report: report.unwrap_or_else(|| Err(Absence::Slow(no_answer()))),

@@ -5,6 +5,7 @@ use std::sync::{MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::KvNode;
+use kv_service::internal::Purpose;
 
 #[derive(Default)]
 pub struct Integrity {
@@ -24,7 +25,9 @@ pub struct Integrity {
 impl KvNode {
     /// A token may read `/health` without access to all keys, so with tokens only the log names keys.
     pub fn has_secret_keys(&self) -> bool {
-        self.settings["tokens"] == true || self.has_rights_on() || self.token_refusal().is_some()
+        self.settings["tokens"] == true
+            || self.has_rights_on()
+            || self.check_readiness(Purpose::Entry).is_err()
     }
 
     pub fn without_secret_keys(&self, text: String) -> String {

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::internal::rights::{Access, Principal, Refusal, Rights, Secret, with_rights};
-use kv_service::request::{Failure, Outcome};
+use kv_service::internal::rights::{Refusal, Rights, Secret, conclude_poll, poll, with_rights};
+use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::store::shared::SharedStore;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
@@ -18,8 +18,8 @@ use raft_core::storage::meta::DataDir;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, watch};
 
-use super::KvNode;
 use super::token_gate::{has_file, store_files};
+use super::{KvNode, RequestOrigin, RunningRaft, clusters};
 use crate::cluster::transport::PeerServer;
 
 pub const ON_FILE: &str = "RIGHTS-ON";
@@ -90,14 +90,21 @@ impl KvNode {
         self.raft().is_some_and(|raft| with_rights(&raft.store, |it| it.is_enabled()))
     }
 
-    /// What a principal may do by that copy; `None` if that is everything.
-    pub fn access_of(&self, who: &Principal) -> Result<Option<Arc<Access>>, Refusal> {
-        let find = |rights: &Arc<Rights>| Ok(rights.access_of(who)?.cloned());
-        self.raft().map_or_else(|| find(&Arc::default()), |raft| with_rights(&raft.store, find))
-    }
-
     /// Tries to get all acknowledged changes of the rights into that copy, and returns whether it has them.
     pub async fn catch_up(&self, waits_for_leader: bool) -> bool {
+        self.catch_up_within(waits_for_leader, CATCH_UP_TIMEOUT).await
+    }
+
+    pub(super) async fn catch_up_within(&self, waits_for_leader: bool, timeout: Duration) -> bool {
+        self.catch_up_with_leader(waits_for_leader, timeout).await
+            && (!self.is_outside_map() || Box::pin(self.poll_rights(1, timeout)).await)
+    }
+
+    pub(super) async fn catch_up_with_leader(
+        &self,
+        waits_for_leader: bool,
+        timeout: Duration,
+    ) -> bool {
         let Some(raft) = self.raft() else { return false };
         // Without certificates, only a node that is alone can have turned them on.
         if !self.has_certificates() && !self.rights.is_unsure.load(Ordering::Relaxed) {
@@ -106,7 +113,33 @@ impl KvNode {
         if waits_for_leader {
             self.wait_for_leader_change(raft, None, LEADER_WAIT_MAX).await;
         }
-        raft.handle.read_barrier(Some(Instant::now() + CATCH_UP_TIMEOUT)).await.is_ok()
+        raft.read_barrier(Instant::now() + timeout).await.is_ok()
+    }
+
+    /// Whether this cluster has been removed from a store that may have rights, or is not added yet. Nobody tells
+    /// such a cluster of a change.
+    pub(super) fn is_outside_map(&self) -> bool {
+        self.has_certificates()
+            && self.raft().and_then(RunningRaft::ownership).is_some_and(|it| !it.is_member())
+    }
+
+    /// Takes newer rights from the first other clusters of the map, which begins with the coordinator. Returns whether
+    /// this node now has theirs.
+    pub(super) async fn poll_rights(&self, clusters_max: usize, timeout: Duration) -> bool {
+        let Some(raft) = self.raft() else { return false };
+        let Some((members, request)) = poll(&raft.store, self.has_certificates()) else {
+            return true;
+        };
+        let (asked, unasked) = members.split_at(members.len().min(clusters_max));
+        let mut results =
+            clusters::send_to_all(self, asked, &request, Instant::now() + timeout).await;
+        let has_answers = results.iter().all(Result::is_ok);
+        results.extend(unasked.iter().map(|_| Err(Failure::from_reason(Reason::Deadline))));
+        let Some(adoption) = conclude_poll(&raft.store, &results) else { return has_answers };
+        let deadline = Instant::now() + timeout;
+        self.serve_request(adoption, deadline, RequestOrigin::of_node()).await.is_ok()
+            && raft.read_barrier(deadline).await.is_ok()
+            && has_answers
     }
 
     /// Whether this node has other members or clusters, and anybody could act as one of them.

@@ -14,7 +14,7 @@ use kv_service::call::{
 };
 use kv_service::internal::rights::{Principal, probe_to_forward, request_to_forward, with_user};
 use kv_service::internal::{
-    Admission, Fault, failure_of_loading, needs_upload, read_answer, replace_copies,
+    Admission, Fault, Readiness, failure_of_loading, needs_upload, read_answer, replace_copies,
 };
 use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
@@ -45,8 +45,8 @@ const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an answer of the leader waits until this node has its values.
 const APPLY_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// Where a request comes from. The default is an anonymous client without a shard map.
-#[derive(Clone, Debug, Default)]
+/// Where a request comes from.
+#[derive(Clone, Debug)]
 pub struct RequestOrigin {
     pub client: Client,
     /// How many times other nodes have forwarded the request.
@@ -57,6 +57,23 @@ pub struct RequestOrigin {
     pub is_barrier: bool,
     /// Whether the caller loads values itself, so that the answer may have references.
     pub takes_references: bool,
+}
+
+impl RequestOrigin {
+    /// A client without a shard map, which has asked this node.
+    pub fn of(client: Client) -> RequestOrigin {
+        RequestOrigin {
+            client,
+            hops: 0,
+            map_epoch: None,
+            is_barrier: false,
+            takes_references: false,
+        }
+    }
+
+    pub(super) fn of_node() -> RequestOrigin {
+        RequestOrigin::of(Client::trusted())
+    }
 }
 
 impl KvNode {
@@ -83,9 +100,6 @@ impl KvNode {
         let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).left_future();
         };
-        if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
-            return ready(Err(not_applied_failure(&request, reason))).boxed().left_future();
-        }
         let limits = Limits { value_bytes_max: self.value_bytes_max };
         let audit = origin.client.audit(&request, self.audits_writes);
         let call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
@@ -99,9 +113,10 @@ impl KvNode {
             let mut now = raft.handle.now();
             let result = loop {
                 let (step, leader) = {
-                    let ownership = raft.store.ownership();
-                    let view = self.local_view(raft, &raft.handle.status(), ownership.as_deref());
-                    (self.admission(raft).step(&mut call, now, &view, input), view.leader)
+                    let (ownership, status) = (raft.store.ownership(), raft.handle.status());
+                    let view = self.local_view(raft, &status, ownership.as_deref());
+                    let admission = self.admission(raft, self.readiness_at(&status));
+                    (admission.step(&mut call, now, &view, input), view.leader)
                 };
                 input = match step {
                     Step::Answer(result) => {
@@ -177,11 +192,6 @@ impl KvNode {
                         Input::Forwarded(answer.result)
                     }
                     Step::WaitToRetry { until } => {
-                        // A removed node will never learn of a leader, so fail now. No proposal or
-                        // forwarded request is pending, so the request was not applied.
-                        if let Some(reason) = self.refusal_reason(&raft.handle.status()) {
-                            return Err(not_applied_failure(call.request(), reason));
-                        }
                         Box::pin(self.wait_to_retry(raft, &mut call, leader, until)).await
                     }
                 };
@@ -334,16 +344,18 @@ impl KvNode {
         tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
     }
 
-    pub fn admission<'a>(&'a self, raft: &'a RunningRaft) -> Admission<'a> {
+    pub(super) fn admission<'a>(
+        &'a self,
+        raft: &'a RunningRaft,
+        readiness: Readiness,
+    ) -> Admission<'a> {
         Admission {
             store: &raft.store,
             quota: &self.quota.meter,
             answer_bytes_max: self.shares.answers,
             is_out_of_memory: self.is_out_of_memory.load(Ordering::Relaxed),
-            is_raising_level: self.is_raising_level(),
             comes_from_ac9c422: self.comes_from_ac9c422.load(Ordering::Relaxed),
-            has_certificates: self.has_certificates(),
-            awaits_map_as: self.sharding.awaited_map.name(),
+            readiness,
         }
     }
 
@@ -399,8 +411,7 @@ impl Service for ForwardedRequests {
         );
         let background = may_be_slow.then(|| self.background.clone());
         let serving = async move {
-            let origin =
-                RequestOrigin { client: Client::new(user, None), hops, ..RequestOrigin::default() };
+            let origin = RequestOrigin { hops, ..RequestOrigin::of(Client::new(user, None)) };
             Ok(node.serve_request(request, Instant::now() + time_left, origin).await?)
         }
         .boxed();

@@ -80,19 +80,4 @@ impl KvNode {
             ClientAccess::Open
         }
     }
-
-    /// Why clients are refused. A node whose rights are on is no way around anything.
-    pub fn token_refusal(&self) -> Option<&'static str> {
-        let why = match self.token_gate() {
-            TokenGate::Open if !self.rights.is_unsure.load(Ordering::Relaxed) => return None,
-            TokenGate::Open if self.settings["tokens"] == true => return None,
-            TokenGate::Open | TokenGate::Asking => {
-                "this node does not know yet whether its cluster requires tokens"
-            }
-            TokenGate::Closed => {
-                "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens"
-            }
-        };
-        (!self.has_rights_on()).then_some(why)
-    }
 }

@@ -6,12 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{Obstacle, Reversal, UndoPlan};
-use kv_service::internal::rights::{Access, Modes};
-use kv_service::internal::{Fault, can_stream};
-use kv_service::key_range::KeyRange;
+use kv_service::internal::history::{Obstacle, Reversal};
+use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
-use kv_service::store::Store;
 use kv_service::store::command::{Command, Operation};
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
@@ -28,31 +25,15 @@ pub struct Undo {
     pub node: Arc<KvNode>,
     pub origin: RequestOrigin,
     pub deadline: Instant,
-    /// What the client may do; `None` if that is everything.
-    pub access: Option<Arc<Access>>,
     pub is_dry_run: bool,
 }
 
 impl Undo {
-    /// Takes back what `revision` has done to `range`. A failure after the first write has an unknown outcome.
-    pub async fn run(
-        self,
-        view: Store,
-        revision: u64,
-        range: KeyRange,
-    ) -> Result<UndoReport, Fault> {
-        let mut report = UndoReport::default();
-        let allows =
-            |key: &[u8], modes| self.access.as_ref().is_none_or(|it| it.allows(key, modes));
-        let plan = UndoPlan::new(&view, revision, |key| {
-            match (range.contains(key), allows(key, Modes::READ), allows(key, Modes::WRITE)) {
-                (false, ..) => {}
-                (_, false, _) => report.hidden += 1,
-                (_, _, false) => self.note(&mut report, key, UndoAction::Denied),
-                _ => return true,
-            }
-            false
-        })?;
+    /// Takes back what `revision` has done. A failure after the first write has an unknown outcome.
+    pub async fn run(self, changes: Changes, revision: u64) -> Result<UndoReport, Fault> {
+        let (plan, withheld) = changes.plan_undo(revision)?;
+        let mut report = UndoReport { hidden: withheld.has_hidden.into(), ..UndoReport::default() };
+        withheld.denied.iter().for_each(|key| self.note(&mut report, key, UndoAction::Denied));
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
         for (key, obstacle) in plan.left {
             let action = match obstacle {
@@ -62,7 +43,7 @@ impl Undo {
             self.note(&mut report, &key, action);
         }
         let pins = self.node.require_serving()?.store.pins();
-        let batches = pins.view(view, |_| plan.batches.into_iter());
+        let batches = changes.pin(pins, plan.batches.into_iter());
         let failure = loop {
             let batch = match batches.with(Iterator::next) {
                 Some(Some(batch)) => batch,
@@ -101,12 +82,7 @@ impl Undo {
             [only @ Reversal { key, before: Some(record), .. }]
                 if record.is_reference()
                     && PART_BYTES < record.value_length()
-                    && can_stream(
-                        key,
-                        record.value_length() as u64,
-                        &raft.store,
-                        &self.node.quota.meter,
-                    ) =>
+                    && self.node.can_stream(key, record.value_length() as u64) =>
             {
                 Box::pin(self.stream(transaction([only.command(Bytes::new())]), record)).await
             }
@@ -141,11 +117,12 @@ impl Undo {
         let (node, length) = (&self.node, record.value_length());
         let put = StreamedPut::begin(request, Some(length as u64), Layout::STANDARD, random_bits());
         let mut put = put.ok_or(Reason::invalid("the value cannot be written in parts"))?;
-        let cleanup = node.begin_streamed_put(put.abandon());
+        let cleanup = node.begin_streamed_put(&put);
         for start in (0..length).step_by(PART_BYTES) {
             let range = start..length.min(start + PART_BYTES);
             let part = node.require_serving()?.reader.part(&record.value, range).await?;
-            node.stage_part(put.stage(&part.into()), self.step_deadline()).await?;
+            node.stage_part(&self.origin.client, put.stage(&part.into()), self.step_deadline())
+                .await?;
         }
         let origin = self.origin.clone();
         let answer = node.serve_request(put.finish(), self.step_deadline(), origin).await?;

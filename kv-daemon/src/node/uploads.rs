@@ -11,12 +11,14 @@ use kv_service::internal::{Fault, Turns, Upload, UploadStep, pause_before_resend
 use kv_service::request::{Failure, Request};
 use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
+use kv_service::upload::StreamedPut;
 use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, Proposal};
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
+use super::client::Client;
 use super::{KvNode, RECHECK_INTERVAL, RequestOrigin, RunningRaft};
 use crate::spawn;
 
@@ -39,7 +41,7 @@ struct OpenUpload<'a>(Upload<Arc<Notify>>, &'a RunningRaft);
 
 impl RunningRaft {
     /// Proposes a command that is large or orders values. After an error it was not applied.
-    pub async fn propose_in_chunks(
+    pub(super) async fn propose_in_chunks(
         &self,
         command: Bytes,
         orders_values: bool,
@@ -102,7 +104,7 @@ impl Drop for Cleanup {
         let (node, id) = (Arc::clone(&self.0), self.1);
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let Some(request) = node.streamed_puts().get(&id).cloned() else { return };
-        let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::default());
+        let (deadline, origin) = (Instant::now() + CLEANUP_TIMEOUT, RequestOrigin::of_node());
         spawn::task_on(&runtime, async move {
             let _ = node.serve_request(request, deadline, origin).await;
             node.streamed_puts().remove(&id);
@@ -120,16 +122,16 @@ impl KvNode {
         }
     }
 
-    pub fn begin_streamed_put(self: &Arc<KvNode>, abandon: Request) -> Cleanup {
+    pub fn begin_streamed_put(self: &Arc<KvNode>, put: &StreamedPut) -> Cleanup {
         let id = random_bits();
-        self.streamed_puts().insert(id, abandon);
+        self.streamed_puts().insert(id, put.abandon());
         Cleanup(Arc::clone(self), id)
     }
 
     /// Drops the parts of all unfinished puts. A node does so before it stops.
     pub async fn abandon_streamed_puts(&self, deadline: Instant) {
         let requests = std::mem::take(&mut *self.streamed_puts()).into_values();
-        let answers = requests.map(|it| self.serve_request(it, deadline, RequestOrigin::default()));
+        let answers = requests.map(|it| self.serve_request(it, deadline, RequestOrigin::of_node()));
         let _ = timeout_at(deadline.into(), join_all(answers)).await;
     }
 
@@ -138,8 +140,13 @@ impl KvNode {
     }
 
     /// Sends one part of a streamed put to the leader.
-    pub async fn stage_part(&self, request: Request, deadline: Instant) -> Result<(), Failure> {
-        let origin = RequestOrigin::default();
+    pub async fn stage_part(
+        &self,
+        client: &Client,
+        request: Request,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let origin = RequestOrigin::of(client.without_audit());
         while let Err(fault) = self.serve_request(request.clone(), deadline, origin.clone()).await {
             let time_left = deadline.saturating_duration_since(Instant::now());
             sleep(pause_before_resending(Failure::from(fault).reason, time_left)?).await;

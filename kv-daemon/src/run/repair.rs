@@ -70,8 +70,8 @@ impl NodeTask {
         self.peer_server.set_witness(Witness::load(&disk));
         let (source, node) = (Source::new(disk), Arc::clone(&self.node));
         self.peer_server.set_repair_source(Arc::new(move |query| {
-            let status = node.raft().map(|raft| raft.handle.status());
-            node.raft().inspect(|raft| source.read_values_from(raft.store.values()));
+            let status = node.raft().map(|raft| raft.status());
+            node.raft().inspect(|raft| source.read_values_from(raft.values()));
             source.answer(query, status.as_ref().map(|it| &it.core))
         }));
     }

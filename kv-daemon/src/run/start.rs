@@ -94,7 +94,7 @@ impl Server {
             address: config.advertised_address(address.port()),
         };
         let value_bytes_max = config.flags.max_value_size;
-        let node = Arc::new(KvNode::new(
+        let mut node = KvNode::new(
             me,
             cluster_settings(&config, damaged_dir.is_some()),
             value_bytes_max,
@@ -102,7 +102,9 @@ impl Server {
             sharding,
             tls,
             added.add_to(config.to_json()),
-        ));
+        );
+        node.tokens = tokens;
+        let node = Arc::new(node);
         load_cluster(&node, &dir)?;
         spawn::task(announce_ticks());
         spawn::task(Arc::clone(&node).watch_memory());
@@ -121,7 +123,7 @@ impl Server {
         let peer_server = PeerServer::new(move || hello_node.hello());
         node.load_rights_state(&dir, &peer_server).map_err(|it| storage_error_exit(&it))?;
         peer_server.on_settings_request(move || settings_node.settings_in_force());
-        let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), tokens));
+        let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone()));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));
         node.spawn_watched(
             "reload certificates and tokens",
@@ -179,7 +181,7 @@ async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
     while !shared.node.is_stopping() {
         let of_peers = shared.node.tls.between_nodes.as_ref().map(|it| it.reload_if_changed());
         let [of_clients, of_nodes] = security.reload_if_changed();
-        let tokens = shared.tokens.as_ref().map(|it| it.reload_if_changed());
+        let tokens = shared.node.tokens.as_ref().map(|it| it.reload_if_changed());
         let what = "the certificates";
         let results =
             [(what, of_clients), (what, of_nodes), (what, of_peers), ("the tokens", tokens)];

@@ -3,7 +3,9 @@
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use kv_service::store::shared::SharedStore;
 use raft_core::internal::{check_files, findings};
+use raft_core::node::Handle;
 use sd_notify::NotifyState;
 
 use super::Server;
@@ -67,16 +69,24 @@ impl Server {
             }
         }
         if let Some(raft) = self.node.raft() {
-            raft.peers.stop();
+            raft.close_connections();
         }
         self.accept_loop.finish(RESPONSE_FLUSH_TIMEOUT).await;
         self.metrics_task.shutdown().await;
         log::info!("stopped");
     }
 
+    fn handle(&self) -> Option<Handle<SharedStore>> {
+        self.raft_node
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_ref()
+            .map(|it| it.handle().clone())
+    }
+
     /// With other voters, the next start repairs the files.
     async fn wait_for_healing(&self) {
-        let Some(handle) = self.node.raft().map(|raft| &raft.handle) else { return };
+        let Some(handle) = &self.handle() else { return };
         let status = handle.status();
         if status.failure.is_some() || status.core.membership.voters().len() != 1 {
             return;
@@ -96,14 +106,14 @@ impl Server {
     }
 
     async fn transfer_leadership(&self) {
-        let Some(raft) = self.node.raft() else { return };
-        let status = raft.handle.status();
+        let Some(handle) = self.handle() else { return };
+        let status = handle.status();
         let voters = status.core.membership.voters();
         if !status.is_leader() || voters.iter().all(|id| *id == self.node.me.node_id) {
             return;
         }
         log::info!("stopping: transferring leadership");
-        match tokio::time::timeout(TRANSFER_TIMEOUT, raft.handle.transfer_leadership(None)).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, handle.transfer_leadership(None)).await {
             Ok(Ok(leader)) => {
                 log::info!("stopping: {} is the new leader", name_of(&status, leader))
             }

@@ -107,8 +107,8 @@ impl RemoteAnswer {
     }
 }
 
-pub fn add_store_id(headers: &mut HeaderMap, store: &SharedStore) {
-    let value = StoreId::of(store).and_then(|id| HeaderValue::try_from(id.to_string()).ok());
+pub fn add_store_id(headers: &mut HeaderMap, id: Option<StoreId>) {
+    let value = id.and_then(|id| HeaderValue::try_from(id.to_string()).ok());
     headers.extend(value.map(|it| (STORE_ID.clone(), it)));
 }
 

@@ -2,7 +2,7 @@
 //! calls find their node short of memory, or its cluster about to rise.
 
 use kv_service::call::{Call, Input, LocalView, Step};
-use kv_service::internal::Admission;
+use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
 use kv_service::request::{LeaseAction, Reason, Request};
 use kv_service::store::command::Reply;
@@ -46,10 +46,12 @@ impl NodeConditions {
             quota: &Meter::new(u64::MAX),
             answer_bytes_max: if self.lacks_room_for_answers { 0 } else { u64::MAX },
             is_out_of_memory: self.is_out_of_memory,
-            is_raising_level: 0 < self.raising_steps,
+
             comes_from_ac9c422: false,
-            has_certificates: false,
-            awaits_map_as: None,
+            readiness: Readiness {
+                is_raising_level: 0 < self.raising_steps,
+                ..Readiness::default()
+            },
         };
         if let Input::Proposed(Outcome::Applied { reply: Reply::WrongCluster(_), .. }) = input
             && let Some(pause) = store.paused_at()

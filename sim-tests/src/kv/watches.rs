@@ -20,9 +20,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Wake;
 use std::time::Duration;
 
+use kv_service::internal::rights::Principal;
 use kv_service::internal::{
-    Batching, Subscription, WatchDispatcher, WatchEnd, WatchOptions, WatchRegistration, WatchStep,
-    Watches as Registry,
+    Batching, Subscription, Viewer, WatchDispatcher, WatchEnd, WatchOptions, WatchRegistration,
+    WatchStep, Watches as Registry,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
@@ -311,7 +312,8 @@ fn subscribe(
     let options = WatchOptions { batching, wants_previous_record: true, ..WatchOptions::default() };
     let (woken, range) = (Arc::<Flag>::default(), watch.range().clone());
     let source = WatchRegistration::new(Arc::clone(registry), range, Arc::clone(&woken).into());
-    (Subscription::new(Arc::new(source), watch, options, Time(0)), woken)
+    let viewer = Viewer { user: Principal::Trusted, ..Viewer::default() };
+    (Subscription::new(viewer, Arc::new(source), watch, options, Time(0)), woken)
 }
 
 #[cfg(test)]

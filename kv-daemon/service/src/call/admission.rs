@@ -4,15 +4,17 @@
 use std::mem;
 use std::time::Duration;
 
-use carp::{ClusterName, ShardMap};
+use carp::ShardMap;
 use raft_core::types::Time;
 
+use super::readiness::{Purpose, Readiness};
 use super::{
     Call, Input, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
 };
 use crate::fault::Fault;
 use crate::quota::{Meter, Shortage, needs_more_memory};
 use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
+use crate::rights::RightsCommand;
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::upload::Proposal;
@@ -33,20 +35,22 @@ pub struct Admission<'a> {
     pub answer_bytes_max: u64,
     /// Whether the process has no memory to spare.
     pub is_out_of_memory: bool,
-    /// Whether a new cluster is about to rise to its first level.
-    pub is_raising_level: bool,
     /// Whether the directory has held data of release ac9c422.
     pub comes_from_ac9c422: bool,
-    /// Whether nodes authenticate each other.
-    pub has_certificates: bool,
-    /// The name of this cluster in a shard map that it should have, but may lack.
-    pub awaits_map_as: Option<ClusterName>,
+    /// Whether the node may answer at all.
+    pub readiness: Readiness,
 }
 
 impl Admission<'_> {
     /// Like [`Call::step`], with these rules.
     pub fn step(&self, call: &mut Call, now: Time, view: &LocalView<'_>, input: Input) -> Step {
         call.reservation = None;
+        // Nothing is under way, and a removed node will never learn of a leader.
+        if matches!(call.stage, Stage::New | Stage::Waiting | Stage::Probing)
+            && let Err(unready) = self.readiness.verdict(None, Purpose::Cluster)
+        {
+            return call.fail(unready.into(), Outcome::NotApplied);
+        }
         if matches!(input, Input::Begin)
             && let Err(refusal) = self.check_new_call(call)
         {
@@ -68,11 +72,10 @@ impl Admission<'_> {
         }
         let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
         let step = moved_leases::step(call, (now, view, input), self.store);
-        if let Some(cluster) = &self.awaits_map_as
-            && matches!(step, Step::Propose(_) | Step::Read)
-            && self.must_wait_for_map(&call.request)
+        if matches!(step, Step::Propose(_) | Step::Read)
+            && let Err(unready) = self.readiness.check(Some(self.store), purpose_of(&call.request))
         {
-            return call.wait(now, RETRY_PAUSE, Reason::MapMissing { cluster: cluster.clone() });
+            return call.wait(now, RETRY_PAUSE, unready.into());
         }
         let step = self.check_rights(call, now, step);
         let own_writes = self.store.own_writes();
@@ -91,7 +94,7 @@ impl Admission<'_> {
             _ => return step,
         }
         // A new cluster moves its lease ids when it rises.
-        if self.is_raising_level
+        if self.readiness.is_raising_level
             && let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request
         {
             call.wait_reason = Reason::Deadline;
@@ -115,12 +118,6 @@ impl Admission<'_> {
                 call.poll(call.deadline.min(now + ROOM_POLL_INTERVAL))
             }
         }
-    }
-
-    /// One key of another cluster would make this one refuse its map. A cluster that has keys serves them.
-    fn must_wait_for_map(&self, request: &Request) -> bool {
-        !matches!(request, Request::SetMap { .. } | Request::Shard(_))
-            && self.store.with_store(|it| it.ownership().is_none() && it.key_count() == 0)
     }
 
     fn refusal(&self, request: &Request) -> Option<Reason> {
@@ -156,6 +153,16 @@ impl Admission<'_> {
                 map.epoch()
             )
         })
+    }
+}
+
+fn purpose_of(request: &Request) -> Purpose {
+    match request {
+        Request::SetMap { .. } | Request::Shard(_) => Purpose::Cluster,
+        Request::Transaction { command, .. } if RightsCommand::is_spreading(command) => {
+            Purpose::Cluster
+        }
+        _ => Purpose::Keys,
     }
 }
 

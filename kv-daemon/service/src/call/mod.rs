@@ -26,7 +26,7 @@
 //! - A request about a lease that has moved follows it, and its id stays in use (`moved_leases`).
 //! - A stale read waits a moment for the writes that its node has acknowledged (`own_writes`).
 //! - A node that is cut off from its leader serves through a member that is not (`relay`).
-//! - A request is served only if its user may send it (`rights`).
+//! - A request is served only if its node knows enough (`readiness`), and its user may send it (`rights`).
 //!
 //! ```text
 //!   Begin
@@ -47,8 +47,10 @@ pub(crate) mod contention;
 mod interface;
 mod moved_leases;
 pub(crate) mod own_writes;
+pub(crate) mod readiness;
 mod relay;
 pub(crate) mod rights;
+pub(crate) mod view;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -271,83 +273,94 @@ impl Call {
         Some(admission::read_answer(self, now, store)?.map_err(Failure::from))
     }
 
-    fn read_store(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
+    /// Checks the user on the very state that it reads.
+    fn read_store(&self, now: Time, shared: &SharedStore) -> Option<Result<Answer, Fault>> {
+        let refusal = |store: &Store| {
+            let refusal = self.check_user(store).err()?;
+            Some(Err(Reason::from(refusal).into()))
+        };
         match &self.request {
-            Request::Lease { action, key, .. } => {
+            Request::Get { key, revision: None, .. } => shared.with_store(|store| {
+                refusal(store).or_else(|| {
+                    Some(Ok(Answer::Got {
+                        record: store.get(key).ok()?,
+                        revision: store.revision(),
+                    }))
+                })
+            }),
+            Request::Lease {
+                action: action @ (LeaseAction::Renew { id } | LeaseAction::Show { id }),
+                key,
+                ..
+            } => {
                 let owns_key = || match key {
-                    Some(key) => store.get(key).is_ok(),
-                    None => key_of_departed_lease(action, store).is_none(),
+                    Some(key) => shared.get(key).is_ok(),
+                    None => key_of_departed_lease(action, shared).is_none(),
                 };
+                let should_renew = matches!(action, LeaseAction::Renew { .. });
                 // The lease might move to another cluster while it is read, so ownership is checked
                 // afterwards too.
-                let answer = owns_key().then(|| self.read_lease(action, now, store))?;
+                let answer = owns_key().then(|| self.read_lease(*id, should_renew, now, shared))?;
                 owns_key().then_some(answer.map_err(Fault::from))
             }
-            Request::Shard(request) => {
-                let answer = request.read(&store.view());
-                Some(answer.map(Answer::Shard).map_err(Fault::of_reading))
+            // The others take too long for the lock.
+            _ => {
+                let store = shared.view();
+                refusal(&store).or_else(|| self.read_copy(store))
             }
-            Request::Get { key, revision: None, .. } => {
-                let (record, revision) = store.get(key).ok()?;
-                Some(Ok(Answer::Got { record, revision }))
-            }
-            Request::List { query, revision: None, .. } => {
-                Some(Ok(Answer::Listed(store.list(query))))
-            }
-            Request::Get { revision: Some(revision), .. }
-            | Request::List { revision: Some(revision), .. } => {
-                let store = store.view();
-                if let Request::Get { key, .. } = &self.request {
-                    // This only checks that this cluster owns the key.
-                    store.get(key).ok()?;
-                }
-                Some(self.read_at_revision(&store, *revision).map_err(Fault::from))
-            }
-            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
-                Some(Ok(Answer::Transaction(store.view().report_rights(command))))
-            }
-            // The transaction only reads, so it can run on a copy-on-write clone of the store.
-            Request::Transaction { command, only_reads: true, .. } => {
-                match store.view().read_transaction(command) {
-                    Ok(Reply::WrongCluster(_)) => None,
-                    Ok(reply) => Some(answer_of(&self.request, reply).map_err(Fault::from)),
-                    Err(reason) => Some(Err(Fault::of_reading(reason))),
-                }
-            }
-            Request::Put { .. }
-            | Request::Delete { .. }
-            | Request::Transaction { .. }
-            | Request::SetMap { .. }
-            | Request::Compact { .. } => unreachable!("a write is never answered from the store"),
         }
     }
 
+    fn read_copy(&self, store: Store) -> Option<Result<Answer, Fault>> {
+        if let Request::Get { key, .. } | Request::Lease { key: Some(key), .. } = &self.request {
+            // This only checks that this cluster owns the key.
+            store.get(key).ok()?;
+        }
+        Some(match &self.request {
+            Request::Lease { action: LeaseAction::List { after }, .. } => {
+                Ok(Answer::Leases(store.lease_ids(*after, LIST_ITEMS_MAX as usize)))
+            }
+            Request::Shard(request) => {
+                request.read(&store).map(Answer::Shard).map_err(Fault::of_reading)
+            }
+            Request::List { query, revision: None, .. } => Ok(listed(&store, store.list(query))),
+            Request::Get { revision: Some(revision), .. }
+            | Request::List { revision: Some(revision), .. } => {
+                self.read_at_revision(&store, *revision).map_err(Fault::from)
+            }
+            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
+                Ok(Answer::Transaction(store.report_rights(command)))
+            }
+            Request::Transaction { command, only_reads: true, .. } => {
+                match store.read_transaction(command) {
+                    Ok(Reply::WrongCluster(_)) => return None,
+                    Ok(reply) => answer_of(&self.request, reply).map_err(Fault::from),
+                    Err(reason) => Err(Fault::of_reading(reason)),
+                }
+            }
+            _ => unreachable!("a write is never answered from the store"),
+        })
+    }
+
+    /// Only for the leader, which knows how much time a lease has left; see [`crate::upkeep`].
     fn read_lease(
         &self,
-        action: &LeaseAction,
+        id: u64,
+        should_renew: bool,
         now: Time,
         store: &SharedStore,
     ) -> Result<Answer, Reason> {
-        let (id, should_renew) = match action {
-            LeaseAction::Renew { id } => (*id, true),
-            LeaseAction::Show { id } => (*id, false),
-            LeaseAction::List { after } => {
-                let ids = store.view().lease_ids(*after, LIST_ITEMS_MAX as usize);
-                return Ok(Answer::Leases(ids));
+        let mut timers = store.leader_timers();
+        timers.begin_term(self.barrier_term);
+        store.with_store(|store| {
+            self.check_user(store)?;
+            let info = timers.show_or_renew_lease(store, id, now, should_renew);
+            let mut info = info.ok_or(Reason::NoLease { id })?;
+            if let Some(access) = store.rights().access_of(&self.user)? {
+                info.keys.retain(|key| access.readable.range_of(key).is_some());
             }
-            LeaseAction::Grant { .. } | LeaseAction::Revoke { .. } => {
-                unreachable!("a write is never answered from the store")
-            }
-        };
-        let term = self.barrier_term;
-        let mut info =
-            store.show_or_renew_lease(id, now, term, should_renew).ok_or(Reason::NoLease { id })?;
-        if let Some(access) =
-            store.with_store(|it| it.rights().access_of(&self.user).map(Option::<&_>::cloned))?
-        {
-            info.keys.retain(|key| access.readable.range_of(key).is_some());
-        }
-        Ok(Answer::Lease(info))
+            Ok(Answer::Lease(info))
+        })
     }
 
     /// The answer from the state at an older revision.
@@ -359,10 +372,9 @@ impl Call {
             Request::Get { key, .. } => {
                 store.get_at(key, revision).map(|record| Answer::Got { record, revision })
             }
-            Request::List { query, .. } => store.list_at(query, revision).map(|page| {
-                let slots_digest = store.ownership().map_or(0, |it| it.slots_digest());
-                Answer::Listed(ListResult { slots_digest, ..page })
-            }),
+            Request::List { query, .. } => {
+                store.list_at(query, revision).map(|page| listed(store, page))
+            }
             _ => unreachable!("only a get or a list has a revision"),
         };
         answer
@@ -764,6 +776,11 @@ impl Call {
         (self.stage, self.claim) = (Stage::Finished, None);
         Step::Answer(result)
     }
+}
+
+fn listed(store: &Store, page: ListResult) -> Answer {
+    let slots_digest = store.ownership().map_or(0, |it| it.slots_digest());
+    Answer::Listed(ListResult { slots_digest, ..page })
 }
 
 /// Whether the refusal is due to the state of the refusing node, so that another node may accept

@@ -1,7 +1,7 @@
 //! Where a call is checked against the rights.
 //!
 //! - A token of the file is checked by the node that has the file, before anything is sent.
-//! - A read is checked by the node that reads, after its barrier. So a stale read goes by that node's copy.
+//! - A read is checked on the state that it reads, after its barrier. So a stale read goes by its node's copy.
 //! - A write is checked when it is applied. The leader checks it before, to keep it out of the log, but may
 //!   not have applied a grant yet. So it refuses only after a barrier.
 //! - The shard map of a client passes a barrier on each node. Below level 8, only the leader checks it, and a node
@@ -85,24 +85,31 @@ impl Admission<'_> {
     }
 
     /// Whether the command needs a guard.
-    fn judge(&self, Call { user, request, .. }: &Call, store: &Store) -> Result<bool, Refusal> {
-        if request.is_between_nodes() {
-            return Ok(false);
+    fn judge(&self, call: &Call, store: &Store) -> Result<bool, Refusal> {
+        let Call { user, request, .. } = call;
+        match request {
+            _ if request.is_between_nodes() => Ok(false),
+            _ if store.rights().is_behind(user) => Err(Refusal::Awaited),
+            _ if !request.is_write() => Ok(false),
+            Request::SetMap { .. } => {
+                call.check_user(store).map(|()| *user != Principal::Trusted && store.knows_rights())
+            }
+            _ => call
+                .check_user(store)
+                .map(|()| store.rights().is_enabled || user.is_limited_revoker(request)),
         }
-        // A map can end the wait for the rights.
-        if let Request::SetMap { .. } = request {
-            store.check_request(user, request)?;
-            return Ok(*user != Principal::Trusted && store.knows_rights());
+    }
+}
+
+impl Call {
+    /// Decides the request by the rights in `store`.
+    pub(super) fn check_user(&self, store: &Store) -> Result<(), Refusal> {
+        match self.user {
+            Principal::Anonymous | Principal::User(_) => {
+                store.check_request(&self.user, &self.request)
+            }
+            Principal::Trusted | Principal::Declared(_) => Ok(()),
         }
-        // A new cluster begins to wait only at the level that it is about to reach.
-        let is_new_member = self.is_raising_level && store.ownership().is_some();
-        if store.awaits_rights(self.has_certificates) || is_new_member && self.has_certificates {
-            return Err(Refusal::Awaited);
-        }
-        if let Principal::Anonymous | Principal::User(_) = user {
-            store.check_request(user, request)?;
-        }
-        Ok(store.rights().is_enabled || user.is_limited_revoker(request))
     }
 }
 

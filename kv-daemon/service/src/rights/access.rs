@@ -124,6 +124,11 @@ impl Access {
         Access { name, role, readable, writable, line: Some((digest, prefixes)) }
     }
 
+    /// Somebody who may use no key.
+    pub fn of_stranger() -> Access {
+        Access { role: Role::Read, ..Access::of_user("somebody".to_owned(), false, Vec::new()) }
+    }
+
     pub(super) fn of_user(
         name: String,
         is_root: bool,

@@ -36,6 +36,9 @@ use crate::key_range::KeyRange;
 /// From this level on, the store has rights, and requests and commands can say who has sent them.
 pub const RIGHTS_LEVEL: u32 = 7;
 
+/// The beginning of a token of the store.
+pub const TOKEN_PREFIX: &str = "kvt.";
+
 /// The name of the role that may do everything, and of the first user.
 pub const ROOT: &str = "root";
 
@@ -134,6 +137,11 @@ impl Rights {
         Some((&token.user, Proof::Token { id, ends_at: token.ends_at }))
     }
 
+    /// Whether the node of a user knows of rights, and this cluster has never had any.
+    pub(crate) fn is_behind(&self, who: &Principal) -> bool {
+        self.version == 0 && matches!(who, Principal::User(it) if it.proof != Proof::Certificate)
+    }
+
     /// What a principal may do; `None` if that is everything.
     pub fn access_of<'a>(&'a self, who: &'a Principal) -> Result<Option<&'a Arc<Access>>, Refusal> {
         let claim = match who {
@@ -143,10 +151,7 @@ impl Rights {
             Principal::Anonymous => return Ok(None),
             Principal::User(claim) if self.is_enabled => claim,
             Principal::User(claim) if claim.needs_rights => return Err(Refusal::UnknownToken),
-            // Its node knows of rights that this cluster has never had.
-            Principal::User(claim) if self.version == 0 && claim.proof != Proof::Certificate => {
-                return Err(Refusal::Awaited);
-            }
+            _ if self.is_behind(who) => return Err(Refusal::Awaited),
             Principal::User(_) => return Ok(None),
         };
         let is_proven = |user: &&User| match claim.proof {

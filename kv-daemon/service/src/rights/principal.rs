@@ -2,8 +2,8 @@
 //!
 //! A *guard* is the byte 17, a [`Principal`] in bincode, and the rest. In the log, the rest is a command.
 //! Between nodes it is an encoded request, and the guard takes the place of a transaction's command, so that
-//! every transport carries it. What has no guard comes from [`Principal::Anonymous`], except a shard map: nodes
-//! pass those on by themselves, so the map of a client always has a guard.
+//! every transport carries it. What has no guard comes from [`Principal::Anonymous`], except the steps of a move and
+//! shard maps. Nodes send those by themselves, so the map of a client always has a guard.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -140,7 +140,7 @@ impl Principal {
     /// The sender of a request without a guard.
     fn implied_by(request: &Request) -> Principal {
         match request {
-            Request::SetMap { .. } => Principal::Trusted,
+            Request::SetMap { .. } | Request::Shard(_) => Principal::Trusted,
             _ => Principal::Anonymous,
         }
     }

@@ -15,12 +15,12 @@ use raft_core::internal::allow_linked_segments;
 use raft_core::state_machine::{
     Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
 };
-use raft_core::types::{Index, LogPosition, Term, Time};
+use raft_core::types::{Index, LogPosition};
 use raft_core::values::ValueStore;
 
 use crate::call::contention::Claims;
 use crate::call::own_writes::OwnWrites;
-use crate::request::{EventId, LeaseInfo, ListQuery, ListResult, Record, TransactionResult};
+use crate::request::{EventId, ListQuery, ListResult, Record, TransactionResult};
 use crate::rights::Principal;
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
@@ -142,21 +142,6 @@ impl SharedStore {
         let view = self.view();
         let slots_digest = view.ownership().map_or(0, |ownership| ownership.slots_digest());
         ListResult { slots_digest, ..view.list(query) }
-    }
-
-    /// Returns a lease with its remaining time, after renewing it if `should_renew` is set. `None`
-    /// if the lease does not exist or is about to end. This method must be called only on the
-    /// leader of `term`; see [`crate::upkeep`].
-    pub(crate) fn show_or_renew_lease(
-        &self,
-        id: u64,
-        now: Time,
-        term: Term,
-        should_renew: bool,
-    ) -> Option<LeaseInfo> {
-        let mut timers = self.leader_timers();
-        timers.begin_term(term);
-        self.with_store(|store| timers.show_or_renew_lease(store, id, now, should_renew))
     }
 
     pub(crate) fn leader_timers(&self) -> MutexGuard<'_, LeaderTimers> {

@@ -774,10 +774,8 @@ fn a_write_waits_out_a_pause_in_its_own_time_unless_the_node_stops() {
         quota: &Meter::new(u64::MAX),
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
-        is_raising_level: false,
         comes_from_ac9c422: false,
-        has_certificates: false,
-        awaits_map_as: None,
+        readiness: Default::default(),
     };
     let (mut call, leading) = (new_call(request.clone()), view_with_leader(Some(ME)));
     let mut step = |millis, view, input| admission.step(&mut call, ms(millis), &view, input);
@@ -802,10 +800,8 @@ fn a_stale_read_waits_a_moment_for_a_write_that_its_node_has_acknowledged() {
         quota,
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
-        is_raising_level: false,
         comes_from_ac9c422: false,
-        has_certificates: false,
-        awaits_map_as: None,
+        readiness: Default::default(),
     };
     let following = &view_with_leader(Some(OTHER));
     for store in [&store, &applier] {

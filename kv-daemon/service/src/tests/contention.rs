@@ -58,10 +58,8 @@ impl Leader {
             quota: &Meter::new(1 << 40),
             answer_bytes_max: u64::MAX,
             is_out_of_memory: false,
-            is_raising_level: false,
             comes_from_ac9c422: false,
-            has_certificates: false,
-            awaits_map_as: None,
+            readiness: Default::default(),
         };
         match admission.step(&mut call, self.now, &view, input) {
             Step::Propose(command) => {

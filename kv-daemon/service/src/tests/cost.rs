@@ -65,7 +65,13 @@ fn in_transaction(store: &Store, query: Query, writes: bool) -> Reply {
 fn first_event(store: &SharedStore, range: KeyRange) -> Bytes {
     let source = WatchRegistration::new(Arc::default(), range.clone(), Waker::noop().clone());
     let watch = Watch::starting_at(range, EventId { revision: 2, number: 0 });
-    let mut watch = Subscription::new(Arc::new(source), watch, WatchOptions::default(), Time(0));
+    let mut watch = Subscription::new(
+        Default::default(),
+        Arc::new(source),
+        watch,
+        WatchOptions::default(),
+        Time(0),
+    );
     loop {
         match watch.step(Time(0), store, u64::MAX, |_| true).unwrap() {
             WatchStep::Send(events) => return events[0].key.clone(),

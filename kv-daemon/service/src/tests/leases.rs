@@ -151,17 +151,13 @@ fn a_leader_ends_a_lease_that_was_not_renewed_within_its_ttl() {
     assert_eq!(node.joined_keys(), "a");
 
     // With `true` as its last argument, `show_or_renew_lease` also renews the lease.
-    let info =
-        node.store.show_or_renew_lease(7, ms(12_500), Term(1), true).expect("lease 7 is alive");
+    let info = show_or_renew_lease(&node.store, ms(12_500), true).expect("lease 7 is alive");
     assert_eq!((info.left_ms, info.keys), (Some(3000), vec![bytes("a")]));
-    assert_eq!(
-        node.store.show_or_renew_lease(7, ms(13_500), Term(1), false).unwrap().left_ms,
-        Some(2000)
-    );
+    assert_eq!(show_or_renew_lease(&node.store, ms(13_500), false).unwrap().left_ms, Some(2000));
     assert!(node.due_commands(15_499, 1).is_empty());
     assert_eq!(node.due_commands(15_500, 1).len(), 1);
     assert_eq!(
-        node.store.show_or_renew_lease(7, ms(15_500), Term(1), true),
+        show_or_renew_lease(&node.store, ms(15_500), true),
         None,
         "no renewal once the end is proposed"
     );
@@ -304,4 +300,12 @@ fn the_store_never_chooses_an_id_twice() {
         assert_eq!(granted, Reply::Granted { id: expected_id, ttl_ms: 1000 });
         apply(LeaseCommand::Revoke { id: expected_id, key: Bytes::new() });
     }
+}
+
+fn show_or_renew_lease(
+    store: &SharedStore,
+    now: raft_core::types::Time,
+    should_renew: bool,
+) -> Option<crate::request::LeaseInfo> {
+    store.leader_timers().show_or_renew_lease(&store.view(), 7, now, should_renew)
 }

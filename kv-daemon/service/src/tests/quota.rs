@@ -67,10 +67,8 @@ impl Leader {
             quota: &self.1,
             answer_bytes_max: u64::MAX,
             is_out_of_memory: false,
-            is_raising_level: false,
             comes_from_ac9c422: false,
-            has_certificates: false,
-            awaits_map_as: None,
+            readiness: Default::default(),
         };
         let view = LocalView {
             me: NodeId(1),

@@ -84,10 +84,8 @@ fn a_follower_below_the_level_sends_no_change_to_a_leader_that_may_be_older() {
         quota,
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
-        is_raising_level: false,
         comes_from_ac9c422: false,
-        has_certificates: true,
-        awaits_map_as: None,
+        readiness: Default::default(),
     };
     let view = LocalView {
         me: NodeId(1),

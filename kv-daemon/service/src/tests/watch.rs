@@ -43,7 +43,8 @@ impl Fixture {
     fn new(options: WatchOptions) -> Fixture {
         let node = Arc::new(Node::default());
         let watch = Watch::starting_at(KeyRange::default(), EventId { revision: 2, number: 0 });
-        let subscription = Subscription::new(node.clone(), watch, options, Time(0));
+        let subscription =
+            Subscription::new(Default::default(), node.clone(), watch, options, Time(0));
         Fixture { store: SharedStore::new(), node, subscription }
     }
 

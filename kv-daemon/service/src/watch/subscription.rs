@@ -8,7 +8,9 @@ use raft_core::types::Time;
 
 use super::batching::Batching;
 use super::{Interruption, Watch};
-use crate::request::{Event, EventId};
+use crate::call::view::Viewer;
+use crate::request::{Event, EventId, Reason};
+use crate::rights::Modes;
 use crate::store::shared::SharedStore;
 
 /// The node that serves a watch. The defaults are those of a node that only has a store.
@@ -64,8 +66,10 @@ pub enum WatchStep {
 }
 
 /// Why a watch ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEnd {
+    /// Its user may not read the keys, or its node cannot tell.
+    Refused(Box<Reason>),
     /// The store lacks the next changes.
     Interrupted(Interruption),
     /// This node cannot go on. The client resumes, perhaps on another node.
@@ -79,6 +83,7 @@ pub enum WatchEnd {
 /// A watch that a client has open.
 #[derive(Clone)]
 pub struct Subscription {
+    viewer: Viewer,
     source: Arc<dyn WatchSource>,
     watch: Watch,
     options: WatchOptions,
@@ -92,12 +97,21 @@ pub struct Subscription {
 impl Subscription {
     /// Begins at the position of `watch`.
     pub fn new(
+        viewer: Viewer,
         source: Arc<dyn WatchSource>,
         watch: Watch,
         options: WatchOptions,
         now: Time,
     ) -> Self {
-        Self { source, watch, options, last_sent_at: now, large_revision: None, memory_wait: None }
+        Self {
+            viewer,
+            source,
+            watch,
+            options,
+            last_sent_at: now,
+            large_revision: None,
+            memory_wait: None,
+        }
     }
 
     /// The range of keys, and the position in the store's history.
@@ -221,7 +235,12 @@ impl Subscription {
         // The snapshot that is being restored may have the changes, so let the client resume.
         let end =
             |it| if store.is_vacated() { WatchEnd::Unavailable } else { WatchEnd::Interrupted(it) };
-        self.source.read(&mut self.watch, store).map_err(end)
+        let events = self.source.read(&mut self.watch, store).map_err(end);
+        // Only rights that are at least as new as the events can vouch for them.
+        self.viewer
+            .check(store, self.watch.range(), Modes::READ)
+            .map_err(|it| WatchEnd::Refused(it.into()))?;
+        events
     }
 
     fn filter(&self, mut events: Vec<Event>) -> Vec<Event> {

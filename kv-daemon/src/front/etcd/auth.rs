@@ -14,6 +14,7 @@ use kv_proto::{
     AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
     AuthenticateResponse, HeaderResponse, Permission,
 };
+use kv_service::internal::Purpose;
 use kv_service::internal::rights::{Change, Modes, Principal, Refusal, Rights, Role};
 use kv_service::key_range::KeyRange;
 use tokio::time::timeout;
@@ -33,24 +34,28 @@ pub async fn authenticate(
     let (shared, credentials) =
         (&context.shared, Credentials { name: Some(name.clone()), token: password });
     let respond = |token| Ok(AuthenticateResponse { header: context.response_header(), token });
-    if let Some(Principal::Declared(_)) = shared.find_owner(&credentials) {
+    if let Some(Principal::Declared(_)) = shared.node.find_owner(&credentials) {
         return respond(credentials.token);
     }
     // A client that hears that rights are off goes on without a token.
-    let may_have_users = shared.node.has_rights_on() || shared.node.token_refusal().is_some();
+    let may_have_users =
+        shared.node.has_rights_on() || shared.node.check_readiness(Purpose::Entry).is_err();
     let is_current = shared.node.catch_up(may_have_users).await;
     if may_have_users && !is_current {
         return Err(Status::NO_LEADER);
     }
+    if !shared.node.await_rights_of_store().await {
+        return Err(status_from_refusal(Refusal::Awaited));
+    }
     let rights = shared.node.rights();
     if !rights.is_enabled() {
-        return Err(if shared.tokens.is_some() {
+        return Err(if shared.node.tokens.is_some() {
             Status::AUTH_FAILED
         } else {
             Status::AUTH_NOT_ENABLED
         });
     }
-    if shared.find_owner(&credentials).is_some() {
+    if shared.node.find_owner(&credentials).is_some() {
         return respond(credentials.token);
     }
     let hash = rights.user(&name).ok().and_then(|it| it.password_hash.clone());
@@ -65,7 +70,7 @@ pub async fn status(
 ) -> Result<AuthRevisionResponse, Status> {
     context.shared.node.catch_up(false).await;
     let rights = context.shared.node.rights();
-    let enabled = rights.is_enabled() || context.shared.tokens.is_some();
+    let enabled = rights.is_enabled() || context.shared.node.tokens.is_some();
     // etcd counts from 1.
     let auth_revision = rights.version().saturating_add(1);
     Ok(AuthRevisionResponse { header: context.response_header(), enabled, auth_revision })

@@ -15,12 +15,12 @@ use super::leases;
 use super::methods::Method;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
-use crate::front::access::{Access, Denied, Modes, Role, Sender};
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
-use crate::node::admin::Admin;
+use crate::node::access::{Access, Denied, Exemption, Modes, Role, Sender};
+use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
-use crate::node::{RequestOrigin, RunningRaft};
+use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
@@ -120,22 +120,25 @@ impl Context {
         let has_metadata =
             |grpc_name, json_name| metadata(grpc_name, json_name).is_some_and(|it| it == "true");
         let lease_key = metadata(&LEASE_KEY_HEADER, &LEASE_KEY_JSON_HEADER);
-        let mut context = Context {
+        let sender = Sender {
+            caller: Some(&connection.caller),
+            authorization: authorization.as_ref(),
+            headers,
+        };
+        let (client, admitted) = admit(&shared.node, sender, method).await;
+        let context = Context {
             shared,
             method,
             encoding,
             allowance,
             authorization,
-            client: Client::default(),
+            client,
             needs_leader: has_metadata(&HAS_LEADER_HEADER, &HAS_LEADER_JSON_HEADER),
             may_scatter: has_metadata(&SCATTER_HEADER, &SCATTER_JSON_HEADER),
             lease_key: lease_key.map(|it| Bytes::copy_from_slice(it.as_bytes())),
             is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
-        context
-            .authorize(&connection.caller, headers)
-            .await
-            .inspect_err(|status| context.record_end(status.code))?;
+        admitted.inspect_err(|status| context.record_end(status.code))?;
         if headers.contains_key(&IDEMPOTENCY_KEY) && method.may_write() {
             context.record_end(Code::InvalidArgument);
             return Err(Status::invalid(
@@ -146,42 +149,18 @@ impl Context {
         Ok(Arc::new(context))
     }
 
-    async fn authorize(&mut self, caller: &Caller, headers: &HeaderMap) -> Result<(), Status> {
-        let Some(role) = self.method.required_role else { return Ok(()) };
-        let sender =
-            Sender { caller: Some(caller), authorization: self.authorization.as_ref(), headers };
-        let admitted = match self.shared.admit_at_once(sender, role) {
-            Some(client) => Ok(client),
-            None => Box::pin(self.shared.admit(sender, role, false)).await,
-        };
-        let result;
-        (self.client, result) = match admitted {
-            Ok(client) => (client, Ok(())),
-            Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
-            Err(Denied::Closed(why)) => {
-                (sender.client(Default::default()), Err(Status::new(Code::Unavailable, why)))
-            }
-        };
-        result
-    }
-
     /// What the client may do now; `None` if that is everything.
     pub fn access(&self) -> Result<Option<Arc<Access>>, Status> {
-        self.shared.access_of(&self.client).map_err(status_from_refusal)
+        self.shared.node.access_of(&self.client).map_err(status_from_refusal)
     }
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {
-        self.access()?.map_or(Ok(()), |it| it.check_role(role)).map_err(status_from_refusal)
-    }
-
-    /// For cleaning up after the call.
-    pub fn for_node(&self) -> Arc<Context> {
-        Arc::new(Context { client: Client::trusted(), ..self.clone() })
+        self.shared.node.check_role(&self.client, role).map_err(status_from_refusal)
     }
 
     /// For a request of this client.
     pub fn origin(&self) -> RequestOrigin {
-        RequestOrigin { client: self.client.clone(), ..RequestOrigin::default() }
+        RequestOrigin::of(self.client.clone())
     }
 
     /// Records the end of the call in the metrics. If the method needs the admin role, also writes
@@ -213,7 +192,7 @@ impl Context {
     fn is_leaderless_too_long(&self) -> bool {
         // A client would give up its watches for good, although the node is only starting.
         let Some(raft) = self.shared.node.raft() else { return !self.method.is_stream };
-        let (status, now) = (raft.handle.status(), raft.handle.now());
+        let (status, now) = (raft.status(), raft.now());
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
                 < now.since(raft.last_leader_contact(&status).unwrap_or_default().min(now))
@@ -225,11 +204,20 @@ impl Context {
         self.shared.node.require_serving().map_err(status_from_reason)
     }
 
+    /// The call, to pass it on to the leader.
+    pub fn arrival(&self, deadline: Instant) -> Arrival<'_> {
+        let (token, is_forwarded) = (self.authorization.as_ref(), self.is_forwarded);
+        Arrival { node: &self.shared.node, client: &self.client, deadline, token, is_forwarded }
+    }
+
     /// Begins an administrative call.
-    pub fn admin(&self, deadline: Instant) -> Result<Admin<'_>, Status> {
-        let admin =
-            Admin::new(&self.shared.node, &self.client, deadline).map_err(status_from_failure)?;
-        Ok(Admin { token: self.authorization.as_ref(), is_forwarded: self.is_forwarded, ..admin })
+    pub fn admin(&self) -> Result<Admin<'_>, Status> {
+        Admin::new(self.arrival(Instant::now() + REQUEST_TIMEOUT)).map_err(status_from_failure)
+    }
+
+    /// The same call, for another client.
+    pub fn with_client(&self, client: Client) -> Arc<Context> {
+        Arc::new(Context { client, ..self.clone() })
     }
 
     /// Serves a request, if the client is allowed to send it. The answer may have references.
@@ -257,20 +245,25 @@ impl Context {
         LargeValues::take(&self.shared.node, result, form)
     }
 
-    /// Returns a view (a read-only clone) of the store, as fresh as `level` requires. The calling
-    /// handler must check which keys the client is allowed to see.
-    pub async fn view(&self, level: ReadLevel) -> Result<Store, Status> {
-        self.shared.view(Instant::now() + REQUEST_TIMEOUT, level).await.map_err(status_from_failure)
+    /// Waits until this node's store is as fresh as `level` requires.
+    pub async fn barrier(&self, level: ReadLevel) -> Result<(), Status> {
+        self.shared
+            .node
+            .barrier(level, Instant::now() + REQUEST_TIMEOUT)
+            .await
+            .map_err(status_from_reason)
     }
 
-    /// Checks the client by this node's copy of the rights, for what is served without a `Request`.
-    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Status> {
-        self.shared.check_range(&self.client, range, modes).map_err(status_from_refusal)
+    /// The whole store, if the client is an administrator.
+    pub async fn whole_store(&self, level: ReadLevel) -> Result<Store, Status> {
+        let store =
+            self.shared.node.whole_store(&self.client, level, Instant::now() + REQUEST_TIMEOUT);
+        store.await.map_err(status_from_reason)
     }
 
-    /// Like `check_range`, but catches up before it refuses.
+    /// Refuses the client before work that would be refused at its end.
     pub async fn require_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Status> {
-        self.shared.require_range(&self.client, range, modes).await.map_err(status_from_refusal)
+        self.shared.node.require_range(&self.client, range, modes).await.map_err(status_from_reason)
     }
 
     /// Fails if the range might contain keys of several clusters.
@@ -278,19 +271,14 @@ impl Context {
         if !self.spans_clusters(range) {
             return Ok(());
         }
-        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
+        let ownership = self.shared.node.raft().and_then(|it| it.ownership());
         let clusters = ownership.iter().flat_map(|it| it.shard_map().members());
         Err(several_clusters_error(clusters.map(|it| &it.id)))
     }
 
     pub fn spans_clusters(&self, range: &KeyRange) -> bool {
-        let ownership = self.shared.node.raft().and_then(|it| it.store.ownership());
+        let ownership = self.shared.node.raft().and_then(|it| it.ownership());
         ownership.is_some_and(|it| it.has_other_clusters()) && routing_key(range).is_none()
-    }
-
-    /// A read-only copy of this node's store, however stale.
-    pub fn local_view(&self) -> Result<Store, Status> {
-        self.require_serving()?.whole_view().map_err(status_from_reason)
     }
 
     /// Reserves memory within the limits of this connection.
@@ -333,7 +321,22 @@ impl Context {
             cluster_id: node.cluster().map_or(0, |id| id.0),
             member_id: node.me.node_id.0,
             revision: revision as i64,
-            raft_term: node.raft().map_or(0, |it| it.handle.status().core.term.0),
+            raft_term: node.raft().map_or(0, |it| it.status().core.term.0),
         })
+    }
+}
+
+/// A client that is refused is returned too, for the audit log.
+async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, Result<(), Status>) {
+    let Some(role) = method.required_role else { return (sender.stranger(), Ok(())) };
+    if let Some(client) = node.admit_at_once(sender, role) {
+        return (client, Ok(()));
+    }
+    match Box::pin(node.admit(sender, role, Exemption::None)).await {
+        Ok(client) => (client, Ok(())),
+        Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
+        Err(Denied::Unready(why)) => {
+            (sender.stranger(), Err(Status::new(Code::Unavailable, why.to_string())))
+        }
     }
 }

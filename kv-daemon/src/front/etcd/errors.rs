@@ -3,7 +3,7 @@
 use carp::ClusterName;
 
 use crate::connection::body::BodyError;
-use crate::front::access;
+use crate::node::access;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
 use kv_service::internal::Fault;

@@ -12,6 +12,7 @@ use crate::node::observe::status::fatal_failure;
 use kv_proto::health_check_response::ServingStatus;
 use kv_proto::status::{Code, Status};
 use kv_proto::{HealthCheckRequest, HealthCheckResponse};
+use kv_service::internal::Purpose;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,8 +43,7 @@ pub async fn watch(mut call: Call<'_>) -> Result<(), Status> {
 fn status_of(context: &Context, request: &HealthCheckRequest) -> ServingStatus {
     if !request.service.is_empty() {
         ServingStatus::ServiceUnknown
-    } else if context.require_serving().is_ok()
-        && context.shared.node.token_refusal().is_none()
+    } else if context.shared.node.check_readiness(Purpose::All).is_ok()
         && fatal_failure(&context.shared.node).is_none()
     {
         ServingStatus::Serving

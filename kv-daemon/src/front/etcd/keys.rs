@@ -77,7 +77,7 @@ pub async fn compact(
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
     let revision = u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?;
-    let view = context.view(ReadLevel::Linearizable).await;
+    let view = context.whole_store(ReadLevel::Linearizable).await;
     let (mut oldest_revision, current_revision) =
         view.map(|store| (store.oldest_revision(), store.revision()))?;
     if current_revision < revision {

@@ -201,7 +201,7 @@ fn missing_lease(fault: &Fault) -> Option<u64> {
 }
 
 fn ownership(context: &Context) -> Option<Arc<Ownership>> {
-    context.shared.node.raft()?.store.ownership()
+    context.shared.node.raft()?.ownership()
 }
 
 fn ms_to_seconds(ms: u64) -> i64 {

@@ -12,8 +12,8 @@ use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{canceled, status_from_failure, status_from_refusal, unexpected_answer};
 use super::transaction::MEMORY_PER_OPERATION_BYTES;
 use super::{convert, keys};
-use crate::front::access::{Modes, Refusal};
 use crate::node::RequestOrigin;
+use crate::node::access::Refusal;
 use crate::node::watches::WatchRegistration;
 use crate::spawn;
 use kv_proto::range_request::SortTarget;
@@ -115,13 +115,14 @@ pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
 /// Waits until the caller has won. The contender is a task of its own, because it outlives the call.
 async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Result<Won, Status> {
     let (context, CampaignRequest { name, lease, value }) = (Arc::clone(&call.context), request);
-    context.require_range(&queue_range(&name), Modes::BOTH).await?;
+    let cleaner = context.shared.node.cleaner_for(&context.client, queue_range(&name).start);
+    let cleaner = context.with_client(cleaner.await.map_err(status_from_failure)?);
     context.check_one_cluster(&queue_range(&name))?;
     let memory = context.reserve(TASK_BYTES + 4 * name.len() + value.len())?;
     let (sender, receiver) = oneshot::channel();
     spawn::task(async move {
         let _memory = memory;
-        drive(&context, Contender::new(name, lease as u64, value), sender).await;
+        drive(&context, &cleaner, Contender::new(name, lease as u64, value), sender).await;
     });
     tokio::select! {
         won = receiver => won.unwrap_or(Err(Status::STOPPED)),
@@ -131,6 +132,7 @@ async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Result<Won, S
 
 async fn drive(
     context: &Arc<Context>,
+    cleaner: &Arc<Context>,
     mut contender: Contender,
     caller: oneshot::Sender<Result<Won, Status>>,
 ) {
@@ -151,7 +153,7 @@ async fn drive(
             },
             (step, Some(_)) => carry_out(context, step, &mut watched).await,
             // A client that has lost its right must not keep its place in the queue.
-            (step, None) => carry_out(&context.for_node(), step, &mut watched).await,
+            (step, None) => carry_out(cleaner, step, &mut watched).await,
         };
         input = result.unwrap_or_else(|status| {
             drop(caller.take().map(|it| it.send(Err(status))));

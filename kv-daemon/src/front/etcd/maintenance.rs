@@ -11,9 +11,9 @@ use futures_util::StreamExt;
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
-use super::errors::{status_from_admin, status_from_failure};
+use super::errors::{status_from_admin, status_from_failure, status_from_reason};
 use super::relay::ask_leader;
-use crate::front::access::Role;
+use crate::node::access::Role;
 use crate::node::admin::backup::take_snapshot;
 use crate::node::observe::etcd_version::EtcdVersion;
 use crate::node::value_reader::ValueReader;
@@ -24,7 +24,7 @@ use kv_proto::{
     DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
     StatusRequest, StorageStatusResponse,
 };
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery, Record};
+use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ReadLevel, Record};
 use kv_service::store::Store;
 use kv_service::store::pins::Pinned;
 
@@ -41,8 +41,7 @@ pub async fn status(
     _: StatusRequest,
 ) -> Result<StorageStatusResponse, Status> {
     let (raft, me) = (context.require_serving()?, context.shared.node.me.node_id);
-    let (status, store) = (raft.handle.status(), context.local_view()?);
-    let (_, history_bytes) = store.history_size();
+    let (status, totals) = (raft.status(), raft.totals().map_err(status_from_reason)?);
     let no_leader_error = status.leader().is_none().then(|| Status::NO_LEADER.message.into_owned());
     let no_space_error =
         context.shared.node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", me.0));
@@ -52,8 +51,8 @@ pub async fn status(
         header: context.response_header(),
         version: version.server.to_owned(),
         // At least 1, because etcdctl divides by this value.
-        db_size: (store.used_bytes() + history_bytes).max(1) as i64,
-        db_size_in_use: store.used_bytes() as i64,
+        db_size: (totals.used_bytes + totals.history_bytes).max(1) as i64,
+        db_size_in_use: totals.used_bytes as i64,
         leader: status.leader().map_or(0, |id| id.0),
         raft_index: status.core.committed.0,
         raft_term: status.core.term.0,
@@ -101,7 +100,7 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
     let task_context = Arc::clone(&context);
     let compute = async move {
-        let store = task_context.local_view()?;
+        let store = task_context.whole_store(ReadLevel::Stale { max_stale: None }).await?;
         let header = task_context.response_header_at(store.revision());
         Ok(HashResponse { header, hash: store.digest() as u32 })
     };
@@ -112,7 +111,7 @@ pub async fn hash_kv(
     context: Arc<Context>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    let store = context.local_view()?;
+    let store = context.whole_store(ReadLevel::Stale { max_stale: None }).await?;
     let revision = convert::if_positive(request.revision).unwrap_or(store.revision());
     if store.revision() < revision {
         return Err(Status::FUTURE_REVISION);
@@ -122,7 +121,7 @@ pub async fn hash_kv(
         0 => -1,
         oldest => oldest as i64,
     };
-    let view = context.require_serving()?.store.pins().view(store, |view| view);
+    let view = context.require_serving()?.pins().view(store, |view| view);
     let reader = context.require_serving()?.reader.clone();
     let hash = context.run_in_background(checksum(view, revision, reader)).await?;
     Ok(HashKvResponse { header, hash, compact_revision })
@@ -182,6 +181,6 @@ pub async fn defragment(
     context: Arc<Context>,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    take_snapshot(context.require_serving()?).await.map_err(status_from_admin)?;
+    take_snapshot(context.admin()?).await.map_err(status_from_admin)?;
     Ok(DefragmentResponse { header: context.response_header() })
 }

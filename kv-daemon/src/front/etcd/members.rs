@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_core::bootstrap::hex_id;
-use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::context::{Context, REQUEST_TIMEOUT};
@@ -36,7 +35,7 @@ pub async fn list(
 ) -> Result<MemberListResponse, Status> {
     context.require_serving()?;
     if request.linearizable {
-        context.view(ReadLevel::Linearizable).await?;
+        context.barrier(ReadLevel::Linearizable).await?;
     }
     Ok(MemberListResponse { header: context.response_header(), members: current_members(&context) })
 }
@@ -46,7 +45,7 @@ pub async fn add(
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
     let (address, is_learner) = (address_from_urls(&request.peer_ur_ls)?, request.is_learner);
-    let can_reserve = RESERVATIONS_LEVEL <= context.require_serving()?.store.cluster_level();
+    let can_reserve = RESERVATIONS_LEVEL <= context.require_serving()?.cluster_level();
     if can_reserve && let Some(response) = change_at_leader(&context, &request).await? {
         return Ok(MemberAddResponse { header: context.response_header(), ..response });
     }
@@ -138,8 +137,8 @@ pub async fn move_leader(
 /// The node id that `id` stands for, in hexadecimal; `None` for a reservation that is pending.
 async fn started_member(context: &Context, id: u64) -> Result<Option<String>, Status> {
     let raft = context.require_serving()?;
-    if !raft.handle.status().core.membership.contains(NodeId(id)) {
-        context.view(ReadLevel::Linearizable).await?;
+    if !raft.status().core.membership.contains(NodeId(id)) {
+        context.barrier(ReadLevel::Linearizable).await?;
     }
     Ok(reservations::roster(raft).node_of(id).map(node_id_hex))
 }
@@ -147,7 +146,7 @@ async fn started_member(context: &Context, id: u64) -> Result<Option<String>, St
 fn current_members(context: &Context) -> Vec<Member> {
     let node = &context.shared.node;
     let Some(raft) = node.raft() else { return Vec::new() };
-    let (reservations, status) = (raft.store.reservations(), raft.handle.status());
+    let (reservations, status) = (raft.reservations(), raft.status());
     let membership = &status.core.membership;
     let members = membership.members().map(|(id, member)| Member {
         id: id.0,
@@ -179,10 +178,10 @@ async fn change<'a, T, F: Future<Output = Result<T, AdminError>>>(
 ) -> Result<T, Status> {
     // Limit the number of concurrent changes, because each one may open a connection to a node.
     let _permit = context.allowance.slow_call_permits.acquire().await;
-    let admin = context.admin(Instant::now() + REQUEST_TIMEOUT)?;
+    let admin = context.admin()?;
     let result = call(admin).await.map_err(status_from_admin)?;
     // The read fails if this node is the removed member.
-    let _ = context.view(ReadLevel::Linearizable).await;
+    let _ = context.barrier(ReadLevel::Linearizable).await;
     Ok(result)
 }
 
@@ -193,7 +192,7 @@ async fn change_at_leader<R: Message>(
 ) -> Result<Option<R>, Status> {
     let response = ask_leader(context, request, Instant::now() + REQUEST_TIMEOUT).await?;
     if response.is_some() {
-        let _ = context.view(ReadLevel::Linearizable).await;
+        let _ = context.barrier(ReadLevel::Linearizable).await;
     }
     Ok(response)
 }

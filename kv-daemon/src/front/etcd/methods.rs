@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::call::Call;
 use super::{auth, health, keys, leases, locks, maintenance, members, range, transaction, watch};
-use crate::front::access::Role::{self, Admin, Read, Write};
+use crate::node::access::Role::{self, Admin, Read, Write};
 use kv_proto::status::{Code, Status};
 
 /// The maximum size of a request that may carry values. It is the highest limit that etcd

@@ -13,7 +13,6 @@ use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
 use super::keys::execute_as_transaction;
 use super::{convert, scatter};
 use crate::connection::allowance::Reservation;
-use crate::front::access::Modes;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
 use kv_proto::encoding::Encoding;
@@ -23,9 +22,8 @@ use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
 use kv_proto::status::{Code, Status};
 use kv_proto::{RangeRequest, RangeResponse};
-use kv_service::internal::{Fault, is_quick_query};
+use kv_service::internal::View;
 use kv_service::request::{Answer, ListResult, ReadLevel, Record, Request};
-use kv_service::store::Store;
 use kv_service::store::command::routing_key;
 use kv_service::store::pins::Pinned;
 use kv_service::store::query::{Query, SortBy};
@@ -102,11 +100,12 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
     let found = if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
         Found::Elsewhere
     } else {
-        // This view is dropped, since it would keep old values alive while `find` waits for its turn.
-        context.view(level).await?;
+        // The view is opened last, since it would keep old values alive while `find` waits for its turn.
+        context.barrier(level).await?;
         let _permit = context.allowance.slow_call_permits.acquire().await;
-        let store = context.local_view()?;
-        let is_quick = is_quick_query(&store, &query);
+        let store = context.shared.node.local_view_of(&context.client, &query.range);
+        let store = store.map_err(status_from_reason)?;
+        let is_quick = store.is_quick(&query);
         let finding = find(Arc::clone(&context), store, query);
         if is_quick { finding.await? } else { context.shared.run_in_background(finding).await? }
     };
@@ -122,10 +121,9 @@ async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), St
 }
 
 /// Runs a query on a view of the store, so the size limits of a transaction do not apply.
-async fn find(context: Arc<Context>, store: Store, query: Query) -> Result<Found, Status> {
+async fn find(context: Arc<Context>, store: View, query: Query) -> Result<Found, Status> {
     // The token, the leader and the shard map may have changed while this task waited.
     context.check_token_and_availability()?;
-    context.check_range(&query.range, Modes::READ)?;
     context.check_one_cluster(&query.range)?;
     let is_served_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
     if routing_key(&query.range).is_some_and(is_served_elsewhere) {
@@ -133,15 +131,12 @@ async fn find(context: Arc<Context>, store: Store, query: Query) -> Result<Found
     }
     let reader = &context.require_serving()?.reader;
     let listed = if query.sort_by == SortBy::Value {
-        let (sorter, store) = (reader.for_sorting(), store.clone());
-        sorter
-            .run(move || store.read_query(&query, usize::MAX).map_err(Fault::of_reading))
-            .await
-            .map_err(status_from_failure)?
+        let store = store.clone();
+        reader.for_sorting().run(move || store.query(query.clone())).await
     } else {
-        store.query(&query, usize::MAX)
+        store.query(query)
     };
-    let listed = listed.map_err(|refusal| status_from_reason(refusal.into()))?;
+    let listed = listed.map_err(status_from_failure)?;
     if first_part_len(&listed.items) < listed.items.len() {
         return Ok(Found::Large(Box::new(Parts::new(&context, store, listed)?)));
     }
@@ -165,7 +160,7 @@ async fn query_as_transaction(
 }
 
 impl Parts {
-    fn new(context: &Context, store: Store, mut listed: ListResult) -> Result<Parts, Status> {
+    fn new(context: &Context, store: View, mut listed: ListResult) -> Result<Parts, Status> {
         let mut items = std::mem::take(&mut listed.items);
         items.shrink_to_fit();
         let outline = convert::range_response(context.response_header_at(listed.revision), listed);
@@ -180,7 +175,7 @@ impl Parts {
         let copies = if context.encoding == Encoding::Grpc { 2 } else { 4 };
         let memory = context.allowance.reserve(list_bytes + copies * part_bytes);
         let memory = memory.ok_or_else(|| no_memory_for_response(false))?;
-        let items = context.require_serving()?.store.pins().view(store, |_| items.into_iter());
+        let items = store.pin(context.require_serving()?.pins(), |_| items.into_iter());
         Ok(Parts { encoder, start, items, memory })
     }
 

@@ -26,7 +26,7 @@ pub async fn ask_leader<R: Message>(
     let _permit = context.allowance.slow_call_permits.acquire().await;
     let (path, body) =
         (format!("/v3/{}", context.method.json_path), Encoding::Json.encode(request));
-    let answer = context.admin(deadline)?.relay(Method::POST, &path, body.into()).await;
+    let answer = context.arrival(deadline).relay(Method::POST, &path, body.into()).await;
     let Some(answer) = answer.map_err(status_from_admin)? else { return Ok(None) };
     if answer.status.is_success() {
         return Encoding::Json.decode(answer.body).map(Some);

@@ -13,8 +13,8 @@ use kv_service::store::query::{Query, SortBy};
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;
 use super::errors::status_from_failure;
-use crate::front::access::Modes;
 use crate::front::large_values::LargeValues;
+use crate::node::access::Modes;
 use crate::node::scatter::Scatter;
 
 pub async fn range(

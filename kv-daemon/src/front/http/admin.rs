@@ -73,7 +73,7 @@ pub async fn readyz(mut context: RequestContext<'_>) -> Result<Response, HttpErr
         let problem = match context.node.raft() {
             None => Some("not started yet".to_owned()),
             Some(raft) => {
-                let barrier = raft.handle.read_barrier(Some(context.deadline)).await;
+                let barrier = raft.read_barrier(context.deadline).await;
                 barrier.err().map(|why| format!("not confirmed by a leader: {why:?}"))
             }
         };
@@ -100,7 +100,7 @@ pub async fn cluster_status(mut context: RequestContext<'_>) -> Result<Response,
 
 pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let status = context.require_serving()?.handle.status();
+    let status = context.require_serving()?.status();
     let member = status.leader().and_then(|id| status.core.membership.member(id).map(|m| (id, m)));
     let Some((id, member)) = member else {
         return Err(Failure::from_reason(Reason::NoLeader).into());
@@ -118,7 +118,7 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 /// `POST /cluster/snapshot`: takes a snapshot now and compacts the log.
 pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let snapshot = timeout_at(context.deadline.into(), take_snapshot(context.require_serving()?));
+    let snapshot = timeout_at(context.deadline.into(), take_snapshot(context.local_admin()?));
     let snapshot = snapshot.await.map_err(|_| Failure::from_reason(Reason::Deadline))??;
     Ok(context.json(&snapshot))
 }

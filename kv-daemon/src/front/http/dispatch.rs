@@ -19,15 +19,15 @@ use super::routes::{self, Permission, Route};
 use super::sharding::relay;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
-use crate::front::access::{Denied, Role, Sender};
 use crate::front::cluster_id::{self, Refusal};
-use crate::node::admin::rights::TOKEN_PREFIX;
+use crate::node::access::{Denied, Role, Sender};
 use crate::node::client::Client;
 use crate::sharding::remote::NOT_IN_MAP;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_client::pool::HttpRequest;
-use kv_service::admin::to_sentence;
+use kv_service::internal::Unready;
+use kv_service::internal::rights::{Principal, TOKEN_PREFIX};
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::units::parse_duration;
@@ -66,23 +66,27 @@ async fn handle_request<'a>(
     let received_at = Instant::now();
     let _inflight = api.metrics.begin_request();
     let route_match = routes::find(path);
-    let (mut pretty, mut client) = (false, Client::default());
+    let (mut pretty, mut client) = (false, None);
     let sender =
         Sender { caller: caller.as_ref(), authorization: headers.get(AUTHORIZATION), headers };
     let request = IncomingRequest { route_match, path, query, headers, body, received_at };
-    let admitted =
-        match route_match.map(|(route, _)| (route, route.required_permission(method.as_str()))) {
-            Some((route, Permission::Role(role))) => match api.shared.admit_at_once(sender, role) {
+    let admitted = match route_match
+        .map(|(route, _)| (route, route.required_permission(method.as_str())))
+    {
+        Some((route, Permission::Role(role))) => {
+            match api.shared.node.admit_at_once(sender, role) {
                 Some(known) => Ok(known),
                 None => Box::pin(admit(api, (method, route), (sender, role), &mut client)).await,
-            },
-            Some((_, Permission::Node)) if !api.shared.is_peer(sender.caller) => {
-                let (title, detail) = ONLY_FOR_NODES_ERROR;
-                Err(Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail))
             }
-            _ => Ok(Client::default()),
-        };
-    let admitted = admitted.inspect(|it| client = it.clone());
+        }
+        Some((_, Permission::Node)) => api.shared.node.admit_peer(sender.caller).ok_or_else(|| {
+            let (title, detail) = ONLY_FOR_NODES_ERROR;
+            Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail)
+        }),
+        _ => Ok(sender.stranger()),
+    };
+    let admitted = admitted.inspect(|it| client = Some(it.clone()));
+    let was_open = admitted.as_ref().is_ok_and(|it| matches!(it.principal(), Principal::Anonymous));
     let result = match dispatch(api, method, request, &mut pretty, admitted) {
         Ok(response_future) => {
             response_future.await.and_then(|response| reserve_memory(api, method, response))
@@ -90,6 +94,11 @@ async fn handle_request<'a>(
         Err(error) => Err(error),
     };
     let mut response = result.unwrap_or_else(|mut problem| {
+        // This node has ignored the token, and has met the rights only afterwards.
+        if problem.status == StatusCode::UNAUTHORIZED && was_open && sender.has_token_of_store() {
+            *problem =
+                Problem { outcome: problem.outcome, ..*HttpError::from(Unready::RightsOfCluster) };
+        }
         // Tell the client whether a failed write was applied. If the error does not state an
         // outcome yet, it occurred before the write was proposed, so the write was not applied. The
         // exception is an internal error, after which the outcome is unknown.
@@ -117,7 +126,7 @@ async fn handle_request<'a>(
         // A token in the place of its id must not get into the log.
         let path = path.find(TOKEN_PREFIX).map_or(path, |start| &path[..start]);
         let revision = api.shared.node.revision();
-        client.write_audit_log(format_args!(
+        client.unwrap_or_else(|| sender.stranger()).write_audit_log(format_args!(
             "{method} {path}{separator}{query}: {status}, revision {revision}"
         ));
     }
@@ -235,7 +244,7 @@ fn check_cluster_id(api: &HttpApi, route: &Route, headers: &HeaderMap) -> Result
         Ok(()) => {
             // Other clusters wait until this node has read its log, and are judged then.
             let is_for_keys = route.serves_keys_to_clients();
-            let Err(why) = cluster_id::check_store(node, headers, is_for_keys) else {
+            let Err(why) = node.check_store(cluster_id::sender(headers), is_for_keys) else {
                 return Ok(());
             };
             let title = "this cluster has another shard map";
@@ -256,19 +265,16 @@ async fn admit(
     api: &HttpApi,
     (method, route): (&Method, &Route),
     (sender, role): (Sender<'_>, Role),
-    refused: &mut Client,
+    refused: &mut Option<Client>,
 ) -> Result<Client, HttpError> {
-    let is_about_node = ["/health", "/metrics"].contains(&route.path);
-    api.shared.admit(sender, role, is_about_node).await.map_err(|denied| match denied {
+    let admitted = api.shared.node.admit(sender, role, route.exemption(method.as_str())).await;
+    admitted.map_err(|denied| match denied {
         Denied::Refused(client, refusal) => {
-            *refused = client;
+            *refused = Some(client);
             refusal.into()
         }
-        Denied::Closed(why) => {
-            *refused = sender.client(Default::default());
-            // Not 401: a client with a good token should try another node.
-            let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
-            let mut problem = Problem::new(status, "no-tokens", title, to_sentence(why));
+        Denied::Unready(why) => {
+            let mut problem = HttpError::from(why);
             problem.outcome =
                 (!matches!(*method, Method::GET | Method::HEAD)).then_some(Outcome::NotApplied);
             problem
@@ -321,7 +327,7 @@ fn add_common_headers(api: &HttpApi, headers: &mut HeaderMap) {
     if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));
     }
-    if let Some(epoch) = api.shared.node.raft().and_then(|raft| raft.store.map_epoch()) {
+    if let Some(epoch) = api.shared.node.raft().and_then(|raft| raft.map_epoch()) {
         headers.insert(&EPOCH, HeaderValue::from(epoch));
     }
     headers.insert(&SERVED_BY, api.served_by.clone());

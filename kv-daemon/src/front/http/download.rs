@@ -153,7 +153,7 @@ impl Download {
 fn pin(context: &RequestContext<'_>, value: &[u8]) -> Result<(PinGuard, Cancellation), HttpError> {
     let cancellation = Cancellation::default();
     let signal = Arc::clone(&cancellation.0);
-    let pin = context.require_serving()?.store.pins().value(value, move || signal.notify_one());
+    let pin = context.require_serving()?.pins().value(value, move || signal.notify_one());
     Ok((pin, cancellation))
 }
 

@@ -14,7 +14,6 @@ use warp::http::header::{ETAG, HeaderName, RANGE, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::connection::body::SMALL_BODY_BYTES;
-use crate::front::access::Modes;
 use crate::front::http::api_v1;
 use crate::front::http::condition;
 use crate::front::http::json_body::JsonBody;
@@ -23,6 +22,7 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::{download, upload, watch};
 use crate::front::large_values::LargeValues;
+use crate::node::access::Modes;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
@@ -448,11 +448,11 @@ pub fn local_details(node: &KvNode, key: Option<&[u8]>, level: ReadLevel) -> Rea
     let Some(raft) = node.raft() else { return ReadDetails::default() };
     let last_contact = match level {
         ReadLevel::Linearizable => None,
-        ReadLevel::Stale { .. } => raft.last_leader_contact(&raft.handle.status()),
+        ReadLevel::Stale { .. } => raft.last_leader_contact(&raft.status()),
     };
-    let millis_since = |at| raft.handle.now().since(at).as_millis().try_into().unwrap_or(u64::MAX);
+    let millis_since = |at| raft.now().since(at).as_millis().try_into().unwrap_or(u64::MAX);
     ReadDetails {
-        ttl_ms: key.and_then(|key| raft.store.lease_of(key)).map(|(_, ttl_ms)| ttl_ms),
+        ttl_ms: key.and_then(|key| raft.ttl_ms_of(key)),
         last_contact_ms: last_contact.map(millis_since),
     }
 }

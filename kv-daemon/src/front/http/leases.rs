@@ -73,7 +73,7 @@ async fn respond_with_lease_info(
     let Answer::Lease(mut info) = run_action(context, action).await? else {
         return Err(internal_error());
     };
-    if let Some(access) = shared.access_of(&client)? {
+    if let Some(access) = shared.node.access_of(&client)? {
         // A lease may have keys of other clients. Hide the keys that this client is not allowed to
         // read.
         info.keys.retain(|key| access.readable.range_of(key).is_some());

@@ -18,9 +18,9 @@ use super::negotiation::accepts;
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::connection::body::with_reservation;
-use crate::front::access::Modes;
 use crate::front::large_values::{LargeValues, Pieces};
 use crate::front::shared::{Shared, cancelled, unreadable};
+use crate::node::access::Modes;
 use crate::node::scatter::Scatter;
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use crate::node::{KvNode, RequestOrigin};
@@ -31,13 +31,12 @@ use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor};
-use kv_service::internal::deleted_count_and_revision;
+use kv_service::internal::{View, deleted_count_and_revision};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
     Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
     Reason, Request,
 };
-use kv_service::store::Store;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::pins::Pinned;
 
@@ -130,13 +129,12 @@ fn page_with_sizes(mut listed: ListResult, cluster: Option<&ClusterName>) -> Val
 /// `?separator=/`: a page of keys and folders. For example, the keys `a/1` and `a/2` are listed as
 /// the one folder `a/`. In the JSON, a folder is an item that has only a key.
 async fn list_folder(
-    context: RequestContext<'_>,
+    mut context: RequestContext<'_>,
     query: ListQuery,
     separator: u8,
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
-    let store = context.api.shared.view(context.deadline, level).await?;
-    context.check_range(&query.range, Modes::READ)?;
+    let store = context.view(&query.range, level).await?;
     let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
     let with_value = query.shape == ListShape::Items;
     let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
@@ -149,7 +147,7 @@ async fn list_folder(
 /// `Accept: application/x-ndjson`: streams all keys of a range, as of the start of the request,
 /// with one JSON object per line.
 async fn stream_ndjson(
-    context: RequestContext<'_>,
+    mut context: RequestContext<'_>,
     query: ListQuery,
     limit: Option<u64>,
     level: ReadLevel,
@@ -158,10 +156,9 @@ async fn stream_ndjson(
     // keeps deleted values in memory until the last line is sent.
     let permit = Arc::clone(&context.api.ndjson_permits).try_acquire_owned();
     let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
-    let store = context.api.shared.view(context.deadline, level).await?;
-    context.check_range(&query.range, Modes::READ)?;
+    let store = context.view(&query.range, level).await?;
     let (revision, encoding) = (store.revision(), context.encoding);
-    let view = context.require_serving()?.store.pins().view(store.without_history(), |view| view);
+    let view = store.without_history().pin(context.require_serving()?.pins(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
     let lines = Lines { shared, view, query, lines_left, encoding, chunk: Pieces::default() };
     let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
@@ -183,7 +180,7 @@ async fn stream_ndjson(
 /// What an NDJSON response has not sent yet.
 struct Lines {
     shared: Arc<Shared>,
-    view: Pinned<Store>,
+    view: Pinned<View>,
     query: ListQuery,
     lines_left: u64,
     encoding: ValueEncoding,
@@ -206,7 +203,11 @@ impl Lines {
     /// Waits until there is memory for the next lines, and encodes them.
     async fn next_chunk(&mut self) -> io::Result<Pieces> {
         self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
-        let mut page = self.view.get().ok_or_else(|| cancelled("a list"))?.list(&self.query);
+        let mut page = self
+            .view
+            .with(|view| view.clone())
+            .ok_or_else(|| cancelled("a list"))?
+            .list(&self.query);
         // Load only the values that this chunk can take.
         let (item_count, mut value_bytes) = (page.items.len(), 0);
         page.items.retain(|(_, record)| {
@@ -289,7 +290,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
 /// Which keys this cluster owns according to the shard map; `None` if the map has no other cluster,
 /// or there is no map.
 fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
-    let ownership = node.raft()?.store.ownership()?;
+    let ownership = node.raft()?.ownership()?;
     ownership.has_other_clusters().then_some(ownership)
 }
 

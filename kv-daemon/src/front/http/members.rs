@@ -23,7 +23,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
 pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let raft = context.require_serving()?;
-    let id = require(&raft.handle.status().core.membership, context.path_param)?;
+    let id = require(&raft.status().core.membership, context.path_param)?;
     let member = member_status(context.node, raft, id);
     Ok(respond(Changed { member, is_complete: true }, context.pretty))
 }
@@ -91,7 +91,7 @@ pub async fn join(mut context: RequestContext<'_>) -> Result<Response, HttpError
     context.refuse_unknown_params_and_conditions()?;
     let example = r#"{"addresses":["localhost:8001"]}"#;
     let request = parse_json(&context.read_body(BODY_BYTES_MAX).await?.bytes, example)?;
-    let joining = join::begin(context.node, request, context.deadline).await?;
+    let joining = join::begin(context.node, &context.client, request, context.deadline).await?;
     Ok(reply::json(StatusCode::ACCEPTED, &joining, context.pretty))
 }
 

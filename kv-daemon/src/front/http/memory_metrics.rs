@@ -1,21 +1,19 @@
 //! The metrics that show where the memory goes: each share, and how much of it is used.
 
-use kv_service::internal::history_memory_bytes;
-
 use crate::front::shared::Shared;
 use crate::telemetry::prometheus::MetricsWriter;
 
 pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     let Shared { node, body_budget, response_budget, call_budget, .. } = shared;
     let (Some(raft), shares) = (node.raft(), &node.shares) else { return };
-    let (store, current) = (&raft.store, node.current_shares());
+    let (used, current) = (raft.memory_use(), node.current_shares());
     let parts = [
-        ("store", store.view().memory_bytes(), current.store),
-        ("history", history_memory_bytes(store), current.history),
-        ("log", raft.handle.log_bytes(), shares.log),
-        ("pinned", store.pins().bytes(), shares.pinned),
-        ("cache", store.values().stats().cached_bytes, shares.values),
-        ("answers", store.answer_bytes(), shares.answers),
+        ("store", used.store, current.store),
+        ("history", used.history, current.history),
+        ("log", used.log, shares.log),
+        ("pinned", raft.pins().bytes(), shares.pinned),
+        ("cache", raft.values().stats().cached_bytes, shares.values),
+        ("answers", used.answers, shares.answers),
         ("requests", body_budget.used_bytes(), body_budget.bytes_max),
         ("responses", response_budget.used_bytes(), response_budget.bytes_max),
         ("calls", call_budget.used_bytes(), call_budget.bytes_max),
@@ -30,11 +28,11 @@ pub fn write(shared: &Shared, text: &mut MetricsWriter) {
     text.gauge(
         "kv_memory_slows_writes",
         "1 while writes are slowed down, so that a snapshot or a backup can finish.",
-        u8::from(raft.handle.slows_writes()),
+        u8::from(used.slows_writes),
     );
     text.counter(
         "kv_memory_cancelled_readers_total",
         "Backups, lists, checkpoints and downloads that kept too much old data in memory or on disk.",
-        store.pins().cancelled_count(),
+        raft.pins().cancelled_count(),
     );
 }

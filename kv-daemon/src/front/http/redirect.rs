@@ -19,7 +19,7 @@ pub fn is_requested(context: &mut RequestContext<'_>) -> Result<bool, HttpError>
 /// The redirect to the same path and query at the leader. Returns `None` if this node is the
 /// leader or does not know the leader; the write is then handled as usual.
 pub fn to_leader(context: &RequestContext<'_>, path: &str, query: &str) -> Option<Response> {
-    let status = context.node.raft()?.handle.status();
+    let status = context.node.raft()?.status();
     if status.leader()? == context.node.me.node_id {
         return None;
     }
@@ -34,7 +34,7 @@ pub fn to_owner(
 ) -> Result<Option<Response>, HttpError> {
     let key = context.key()?;
     let raft = context.node.raft().filter(|_| context.node.require_original().is_ok());
-    let moved = raft.and_then(|it| it.store.ownership()?.redirect(&key));
+    let moved = raft.and_then(|it| it.ownership()?.redirect(&key));
     let urls = moved.map(|it| it.urls).unwrap_or_default();
     let url = urls.get(random_bits() as usize % urls.len().max(1));
     Ok(url.and_then(|url| to_node(url.trim_end_matches('/'), path, query)))

@@ -11,15 +11,15 @@ use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
 
 use crate::connection::body::BodyError;
-use crate::front::access::Refusal as RightsRefusal;
 use crate::node::KvNode;
+use crate::node::access::Refusal as RightsRefusal;
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
-use kv_service::admin::{AdminError, Class, LeaderProblem};
-use kv_service::internal::Fault;
+use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
+use kv_service::internal::{Fault, Unready};
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
-use raft_core::internal::{Shortage, shortage};
+use raft_core::internal::Shortage;
 
 const NO_SPACE: &str = "no-space";
 
@@ -77,13 +77,13 @@ impl ProblemContext {
         let Some(raft) = node.raft() else {
             return ProblemContext { node_name: node.me.name.clone(), ..ProblemContext::default() };
         };
-        let status = raft.handle.status();
+        let status = raft.status();
         ProblemContext {
             node_name: node.me.name.clone(),
             leader_url: node.tls.leader_url(&status),
             term: status.core.term.0,
-            revision: raft.store.revision(),
-            shortage: shortage(&raft.handle),
+            revision: raft.revision(),
+            shortage: raft.shortage(),
         }
     }
 }
@@ -235,6 +235,26 @@ impl Problem {
 impl From<Failure> for Box<Problem> {
     fn from(Failure { reason, outcome }: Failure) -> Box<Problem> {
         Box::new(Problem { outcome, ..*problem_of(reason) })
+    }
+}
+
+impl From<Reason> for Box<Problem> {
+    fn from(reason: Reason) -> Box<Problem> {
+        problem_of(reason)
+    }
+}
+
+/// Never 401: a client with a good token should try another node.
+impl From<Unready> for Box<Problem> {
+    fn from(why: Unready) -> Box<Problem> {
+        match why {
+            Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
+                let (status, title) =
+                    (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
+                Problem::new(status, "no-tokens", title, to_sentence(&why.to_string()))
+            }
+            Unready::Store(_) | Unready::Map(_) | Unready::RightsOfStore => problem_of(why.into()),
+        }
     }
 }
 

@@ -21,20 +21,20 @@ use super::json_body::{JsonBody, form_of};
 use super::metrics::HttpMetrics;
 use super::reply::{self, Problem, Response};
 use crate::connection::body::{self, Body, BodyStream};
-use crate::front::access::{Access, Modes};
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
-use crate::node::admin::Admin;
+use crate::node::access::{Access, Modes};
+use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
-use kv_service::internal::Fault;
+use kv_service::internal::{Fault, View};
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::reference::Records;
-use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX};
+use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel};
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -102,24 +102,24 @@ impl<'a> RequestContext<'a> {
         params::decode_key(self.path_param).map_err(HttpError::from)
     }
 
-    /// Checks the client by this node's copy of the rights, for what is served without a `Request`.
-    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), HttpError> {
-        Ok(self.api.shared.check_range(&self.client, range, modes)?)
+    /// The keys of a range, if the client may read them.
+    pub async fn view(&mut self, range: &KeyRange, level: ReadLevel) -> Result<View, HttpError> {
+        Ok(self.node.view(&self.client, range, level, self.deadline).await?)
     }
 
-    /// Like `check_range`, but catches up before it refuses.
+    /// See [`KvNode::require_range`].
     pub fn require_range(
         &self,
         range: KeyRange,
         modes: Modes,
     ) -> BoxFuture<'a, Result<(), HttpError>> {
-        let (shared, client) = (&self.api.shared, self.client.clone());
-        Box::pin(async move { Ok(shared.require_range(&client, &range, modes).await?) })
+        let (node, client) = (self.node, self.client.clone());
+        Box::pin(async move { Ok(node.require_range(&client, &range, modes).await?) })
     }
 
     /// What the client may do; `None` if that is everything.
     pub fn access(&self) -> Result<Option<Arc<Access>>, HttpError> {
-        Ok(self.api.shared.access_of(&self.client)?)
+        Ok(self.node.access_of(&self.client)?)
     }
 
     /// The parts of the node that exist once the Raft node has started.
@@ -139,12 +139,15 @@ impl<'a> RequestContext<'a> {
     /// Begins an administrative call that a follower forwards to the leader.
     pub fn admin(&self) -> Result<Admin<'_>, HttpError> {
         let (token, is_forwarded) = (self.headers.get(AUTHORIZATION), 0 < self.origin()?.hops);
-        Ok(Admin { token, is_forwarded, ..self.local_admin()? })
+        let local = Arrival::local(self.node, &self.client, self.deadline);
+        Ok(Admin::new(Arrival { token, is_forwarded, ..local })?)
     }
 
     /// Begins an administrative call that this node carries out itself.
     pub fn local_admin(&self) -> Result<Admin<'_>, HttpError> {
-        Ok(Admin::new(self.node, &self.client, self.deadline)?)
+        let is_forwarded = self.headers.contains_key(&FORWARDED);
+        let local = Arrival::local(self.node, &self.client, self.deadline);
+        Ok(Admin::new(Arrival { is_forwarded, ..local })?)
     }
 
     /// A successful response with a small JSON body.
@@ -197,7 +200,7 @@ impl<'a> RequestContext<'a> {
     /// How many times the request was forwarded, and the epoch (version) of the client's shard map,
     /// if the client sent one.
     pub fn origin(&self) -> Result<RequestOrigin, HttpError> {
-        let origin = RequestOrigin { client: self.client.clone(), ..RequestOrigin::default() };
+        let origin = RequestOrigin::of(self.client.clone());
         if self.can_skip_header_lookups {
             return Ok(origin);
         }
@@ -205,7 +208,7 @@ impl<'a> RequestContext<'a> {
         // The client has this address from a shard map, but another cluster may have taken it.
         if epoch.is_some_and(|epoch| 0 < epoch)
             && let Some(raft) = self.node.raft()
-            && (raft.store.map_epoch().is_none() || self.node.require_original().is_err())
+            && (raft.map_epoch().is_none() || self.node.require_original().is_err())
         {
             return Err(Problem::new(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -228,7 +231,7 @@ impl<'a> RequestContext<'a> {
             Some(key) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
                 Err(bad_param("`Idempotency-Key` must be 1 to 128 bytes long".to_owned()))
             }
-            key => Ok(key.map(|key| self.api.shared.scoped_idempotency_key(&self.client, key))),
+            key => Ok(key.map(|key| self.node.scoped_idempotency_key(&self.client, key))),
         }
     }
 

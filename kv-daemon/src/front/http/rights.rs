@@ -192,8 +192,8 @@ async fn apply(
 /// The node has caught up before it let an administrator in.
 fn current_rights(context: &mut RequestContext<'_>) -> Result<Arc<Rights>, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    context.require_serving()?;
-    Ok(context.node.rights())
+    let rights = context.node.rights();
+    context.local_admin().map(|_| rights)
 }
 
 async fn body<T: DeserializeOwned>(

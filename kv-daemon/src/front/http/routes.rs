@@ -18,7 +18,7 @@ use super::{
     admin, backup, digest, events, history, keys, leases, lists, members, openapi, rights,
     transaction, ui, upgrade, usage, watch,
 };
-use crate::front::access::Role;
+use crate::node::access::{Exemption, Role};
 use crate::node::observe::status;
 use kv_service::admin::map_change::MapChange;
 
@@ -47,6 +47,8 @@ pub struct Route {
     pub accesses_keys: bool,
     /// Who may use the route.
     allowed_users: AllowedUsers,
+    /// The method that a node serves although it waits for its rights, and why.
+    exempt: (&'static str, Exemption),
 }
 
 /// Who is allowed to use a route on a node that requires tokens.
@@ -164,7 +166,8 @@ pub static ROUTES: &[Route] = &[
         "/health",
         "the health of this node",
         &[(api::GET_HEALTH, |it| Box::pin(admin::health(it)))],
-    ),
+    )
+    .exempt("GET", Exemption::TellsWhy),
     Route::new(
         "/livez",
         "whether the process is up",
@@ -183,7 +186,8 @@ pub static ROUTES: &[Route] = &[
         "/cluster/status",
         "the members",
         &[(api::GET_STATUS, |it| Box::pin(admin::cluster_status(it)))],
-    ),
+    )
+    .exempt("GET", Exemption::EndsWait),
     Route::new(
         "/cluster/nodes",
         "the members; POST adds one",
@@ -271,7 +275,8 @@ pub static ROUTES: &[Route] = &[
             (api::GET_MAP, |it| Box::pin(show::get_map(it))),
             (api::PUT_MAP, |it| Box::pin(change::put(it))),
         ],
-    ),
+    )
+    .exempt("GET", Exemption::EndsWait),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
@@ -314,7 +319,8 @@ pub static ROUTES: &[Route] = &[
             (api::UPDATE_CLUSTER, |it| Box::pin(moves::update_cluster(it))),
             (api::REMOVE_CLUSTER, |it| Box::pin(moves::remove_cluster(it))),
         ],
-    ),
+    )
+    .exempt("DELETE", Exemption::EndsWait),
     Route::new(
         "/carp/moves",
         "the progress of slot moves; POST moves one tag",
@@ -322,7 +328,8 @@ pub static ROUTES: &[Route] = &[
             (api::GET_MOVES, |it| Box::pin(moves::show_progress(it))),
             (api::MOVE_TAG, |it| Box::pin(moves::move_tag(it))),
         ],
-    ),
+    )
+    .exempt("GET", Exemption::EndsWait),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",
@@ -345,6 +352,7 @@ pub static ROUTES: &[Route] = &[
         "puts a restored cluster in the place of the lost one",
         &[(api::ATTACH_CLUSTER, |it| Box::pin(moves::attach(it)))],
     )
+    .exempt("POST", Exemption::EndsWait)
     .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/carp/limit",
@@ -441,7 +449,8 @@ pub static ROUTES: &[Route] = &[
         "/metrics",
         "Prometheus metrics",
         &[(api::GET_METRICS, |it| Box::pin(admin::metrics(it)))],
-    ),
+    )
+    .exempt("GET", Exemption::TellsWhy),
     Route::new(
         "/version",
         "the program's version",
@@ -488,6 +497,7 @@ impl Route {
             default_timeout,
             accesses_keys: false,
             allowed_users: AllowedUsers::ClientsReadAdminsWrite,
+            exempt: ("", Exemption::None),
         }
     }
 
@@ -510,6 +520,15 @@ impl Route {
 
     const fn default_timeout(self, default_timeout: Duration) -> Route {
         Route { default_timeout, ..self }
+    }
+
+    const fn exempt(self, method: &'static str, exemption: Exemption) -> Route {
+        Route { exempt: (method, exemption), ..self }
+    }
+
+    pub fn exemption(&self, method: &str) -> Exemption {
+        let is_exempt = self.handler(method).is_some_and(|(it, _)| it.method == self.exempt.0);
+        if is_exempt { self.exempt.1 } else { Exemption::None }
     }
 
     /// The authorization that a request with this method needs.

@@ -7,7 +7,7 @@ use crate::node::admin::upgrade;
 
 pub async fn status(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    let status = upgrade::status(context.local_admin()?).await?;
+    let status = upgrade::status(context.node, context.deadline).await?;
     Ok(context.json(&status))
 }
 

@@ -6,7 +6,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use kv_client::headers::IDEMPOTENCY_KEY;
 use kv_client::json::ValueEncoding;
-use kv_service::internal::can_stream;
 use kv_service::request::{Answer, Reason, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
@@ -16,9 +15,9 @@ use warp::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use super::keys::serve_in_background;
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::connection::body::{Body, BodyError, declared_length, read_part};
-use crate::front::access::Modes;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
+use crate::node::access::Modes;
 use crate::node::uploads::PART_BYTES;
 use kv_service::key_range::KeyRange;
 
@@ -40,9 +39,9 @@ pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {
                 && !context.headers.contains_key(&IDEMPOTENCY_KEY)
         }
     };
-    let Some(raft) = node.raft().filter(|_| may_be_large) else { return false };
-    context.encoding == ValueEncoding::Text
-        && can_stream(key, length.unwrap_or(node.value_bytes_max), &raft.store, &node.quota.meter)
+    may_be_large
+        && context.encoding == ValueEncoding::Text
+        && node.can_stream(key, length.unwrap_or(node.value_bytes_max))
 }
 
 /// Carries out the write that `request_with` makes of a value. The timeout applies to each part.
@@ -64,14 +63,14 @@ pub async fn write(
     }
     let put = StreamedPut::begin(request, length, Layout::STANDARD, random_bits());
     let mut put = put.ok_or_else(internal_error)?;
-    let cleanup = shared.node.begin_streamed_put(put.abandon());
+    let cleanup = shared.node.begin_streamed_put(&put);
     while !part.bytes.is_empty() {
         // `part` keeps its share of the budget for the request that now has its bytes.
         let request = put.stage(&std::mem::take(&mut part.bytes));
-        let node = Arc::clone(&shared.node);
+        let (node, client) = (Arc::clone(&shared.node), context.client.clone());
         let staging = shared.run_in_background(async move {
             let _part = part;
-            node.stage_part(request, Instant::now() + timeout).await
+            node.stage_part(&client, request, Instant::now() + timeout).await
         });
         let (staged, next) = tokio::join!(staging, parts.next(context));
         staged?;
@@ -95,18 +94,17 @@ impl Parts {
         let length = if self.received_bytes.is_multiple_of(PART_BYTES) { PART_BYTES } else { 0 };
         // One byte beyond the limit is enough to refuse the value.
         let length = length.min(node.value_bytes_max as usize + 1 - self.received_bytes);
-        let (shared, client, range) =
-            (&context.api.shared, &context.client, KeyRange::of_key(&context.key()?));
+        let (client, range) = (&context.client, KeyRange::of_key(&context.key()?));
         let stream = context.body_stream.as_mut();
         let part = tokio::select! {
             part = read_part(stream, &mut self.surplus, length, limits.body_timeout, body_budget) => part?,
-            refusal = shared.revocation(client, &range, Modes::WRITE) => return Err(refusal.into()),
+            refusal = node.revocation(client, &range, Modes::WRITE) => return Err(refusal.into()),
         };
         self.received_bytes += part.bytes.len();
         if node.value_bytes_max < self.received_bytes as u64 {
             return Err(BodyError::TooLarge { bytes_max: node.value_bytes_max }.into());
         }
-        context.check_range(&range, Modes::WRITE)?;
+        node.check_range(client, &range, Modes::WRITE)?;
         Ok(part)
     }
 }

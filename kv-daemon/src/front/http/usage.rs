@@ -4,7 +4,6 @@ use kv_client::internal::history::{QuotaUsage, UsageItem, UsagePage};
 use kv_client::json::encode_cursor;
 use kv_client::json::keys::KeyJson;
 use kv_client::json::transaction::LIST_ITEMS_DEFAULT;
-use kv_service::internal::size_of_range;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{ListQuery, ListShape};
 
@@ -12,7 +11,6 @@ use super::keys::take_read_level;
 use super::lists::{take_cursor, take_key_range, take_limit, take_separator};
 use super::reply::Response;
 use super::request::{HttpError, RequestContext};
-use crate::front::access::Modes;
 use crate::front::large_values::LargeValues;
 
 pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -26,12 +24,12 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let separator = take_separator(&mut context)?.unwrap_or(b'/');
     let level = take_read_level(&mut context)?;
     context.refuse_unknown_params_and_conditions()?;
-    let store = context.api.shared.view(context.deadline, level).await?;
-    context.require_range(query.range.clone(), Modes::READ).await?;
+    let store = context.view(&query.range, level).await?;
     let raft = context.require_serving()?;
+    let history_bytes = raft.totals()?.history_bytes;
     let quotas = Vec::from_iter(context.node.quota.meters().map(|(flag, meter)| QuotaUsage {
         flag: flag.to_owned(),
-        used: meter.measure(&raft.store),
+        used: raft.measure(meter),
         limit: meter.limit(),
     }));
     let page = context.api.shared.run_in_background(async move {
@@ -39,10 +37,10 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
         let items = folder.items.iter().map(|(key, record)| {
             let range =
                 if record.is_some() { KeyRange::of_key(key) } else { KeyRange::with_prefix(key) };
-            let (keys, bytes) = size_of_range(&store, &range);
+            let (keys, bytes) = store.size_of(&range);
             UsageItem { key: KeyJson::new(key), keys, bytes }
         });
-        let (keys, bytes) = size_of_range(&store, &query.range);
+        let (keys, bytes) = store.size_of(&query.range);
         UsagePage {
             cluster: store.ownership().map(|it| it.cluster().clone()),
             keys,
@@ -50,7 +48,7 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
             items: items.collect(),
             next: folder.next.as_deref().map(encode_cursor),
             quotas,
-            history_bytes: store.history_size().1,
+            history_bytes,
         }
     });
     let page = page.await;

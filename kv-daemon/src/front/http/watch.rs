@@ -22,16 +22,15 @@ use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
 use crate::connection::browsers::unbuffered;
-use crate::front::access::Modes;
-use crate::node::client::Client;
-use crate::node::watches::{WatchDriver, WatchRegistration};
+use crate::node::access::Modes;
+use crate::node::watches::WatchDriver;
 use crate::node::{KvNode, RunningRaft};
 use kv_client::headers::{REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
-use kv_service::request::{Event, EventId, Failure, Reason};
+use kv_service::request::{Event, EventId, Failure, ListQuery, ListShape, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::units::parse_duration;
@@ -55,9 +54,8 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let from_revision = context.params.take_number("from")?;
     let with_previous = context.params.take_flag("prev")?;
     context.refuse_unknown_params_and_conditions()?;
-    context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
-    if raft.handle.status().is_restoring {
+    if raft.status().is_restoring {
         return Err(Failure::from_reason(Reason::Restoring).into());
     }
     let last_event_id =
@@ -67,21 +65,22 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
             bad_param(format!("`Last-Event-ID` is not the id of an event: `{last_event_id}`"))
         })?,
         (None, Some(revision)) => EventId { revision, number: 0 },
-        (None, None) => EventId { revision: raft.store.revision() + 1, number: 0 },
+        (None, None) => EventId { revision: raft.revision() + 1, number: 0 },
     };
     let options = WatchOptions {
         wants_previous_record: with_previous,
         progress_interval: Some(PROGRESS_INTERVAL),
         ..WatchOptions::default()
     };
-    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range);
-    let mut driver = WatchDriver::new(raft, registration, start, options);
+    let (node, watch) = (&context.api.shared.node, Watch::starting_at(range, start));
+    let mut driver = WatchDriver::open(node, &context.client, watch, options).await?;
     // Read the first events before the response begins, while the status can still be chosen. If
     // the start position has been compacted (removed from the history), the client gets status 410.
-    let first_step = raft.store.unless_vacated(|_| driver.step(raft));
+    let first_step = driver.first_step(raft);
     let watch = driver.subscription.watch();
     let unsent = match first_step.ok_or_else(|| Failure::from_reason(Reason::Restoring))? {
         Ok(WatchStep::Send(events)) => events,
+        Err(WatchEnd::Refused(reason)) => return Err((*reason).into()),
         Err(WatchEnd::Interrupted(Interruption::Compacted(Compacted { oldest_revision }))) => {
             return Err(Failure::from_reason(Reason::Compacted { oldest: oldest_revision }).into());
         }
@@ -94,7 +93,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         _ => Vec::new(),
     };
     // A watch that a damaged value has ended resumes at that event, and now learns why.
-    if let Some(first) = unsent.first().filter(|_| raft.store.values().stats().damaged != 0) {
+    if let Some(first) = unsent.first().filter(|_| raft.has_damaged_values()) {
         context.load(first.clone()).await?;
     }
     // If there is no change to send at the start, send a `progress` event at once, so that the
@@ -102,7 +101,6 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let first_progress = unsent.is_empty().then(|| progress_event(watch));
     let events = EventStream {
         api: Arc::clone(context.api),
-        client: context.client.clone(),
         driver,
         unsent: unsent.into_iter(),
         with_previous,
@@ -133,12 +131,19 @@ pub async fn wait_for_change(
     let (range, started_at) = (KeyRange::of_key(key), Instant::now());
     context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
-    // `store.get` fails if this cluster does not serve the key.
-    if raft.store.get(key).is_err() {
-        return Err(moved_error(context.node, raft, &range));
-    }
-    let registration = WatchRegistration::new(Arc::clone(&context.node.watches), range.clone());
-    let (record, current_revision) = raft.store.get(key).unwrap_or_default();
+    let (record, current_revision) = {
+        let view = context.node.local_view_of(&context.client, &range)?;
+        if view.ownership().is_some_and(|it| !it.serves(key)) {
+            return Err(moved_error(context.node, raft, &range));
+        }
+        let query = ListQuery {
+            range: range.clone(),
+            limit: 1,
+            shape: ListShape::Keys,
+            ..ListQuery::default()
+        };
+        (view.list(&query).items.pop().map(|(_, record)| record), view.revision())
+    };
     let after_revision = match record {
         Some(record) if known_revision < record.mod_revision => return Ok(()),
         // The key has not changed since `known_revision`, so watch from the current revision. This
@@ -147,11 +152,13 @@ pub async fn wait_for_change(
         None => known_revision,
     };
     let start = EventId { revision: after_revision.saturating_add(1), number: 0 };
-    let mut driver = WatchDriver::new(raft, registration, start, WatchOptions::default());
+    let (node, watch) = (&context.api.shared.node, Watch::starting_at(range.clone(), start));
+    let mut driver =
+        WatchDriver::open(node, &context.client, watch, WatchOptions::default()).await?;
     // A read error (the position has been compacted, or the key has moved) also ends the wait.
     tokio::select! {
         _ = driver.next(raft, started_at + wait) => {}
-        refusal = context.api.shared.revocation(&context.client, &range, Modes::READ) => return Err(refusal.into()),
+        refusal = node.revocation(&context.client, &range, Modes::READ) => return Err(refusal.into()),
     }
     context.access()?;
     context.deadline += started_at.elapsed();
@@ -160,7 +167,7 @@ pub async fn wait_for_change(
 
 /// The redirect to the cluster that owns the keys of a watch, if that is another cluster.
 fn redirect_to_owner(raft: &RunningRaft, range: &KeyRange) -> Option<Moved> {
-    raft.store.ownership()?.redirect(routing_key(range)?)
+    raft.ownership()?.redirect(routing_key(range)?)
 }
 
 /// The error for a watch whose keys this cluster does not serve. Watches are long-lived, so they
@@ -174,7 +181,6 @@ fn moved_error(node: &KvNode, raft: &RunningRaft, range: &KeyRange) -> Box<Probl
 /// The state of one watch's event stream.
 struct EventStream {
     api: Arc<HttpApi>,
-    client: Client,
     driver: WatchDriver,
     /// Events that were read and not sent yet.
     unsent: std::vec::IntoIter<Event>,
@@ -191,8 +197,8 @@ impl EventStream {
     async fn next(mut self) -> Option<(sse::Event, Option<EventStream>)> {
         // The connection has taken the previous event, so release that event's memory.
         self.event_memory = None;
-        self.driver.subscription.on_sent(self.api.shared.node.raft()?.handle.now());
-        while self.has_valid_token() {
+        self.driver.subscription.on_sent(self.api.shared.node.raft()?.now());
+        loop {
             if let Some(event) = self.unsent.next() {
                 let id = event.id;
                 match self.load_and_encode(event).await {
@@ -210,24 +216,16 @@ impl EventStream {
             let watch = self.driver.subscription.watch();
             match step {
                 Ok(WatchStep::Send(events)) => self.unsent = events.into_iter(),
-                Ok(WatchStep::Progress) if self.has_valid_token() => {
+                Ok(WatchStep::Progress) => {
                     return Some((progress_event(watch), Some(self)));
                 }
                 Ok(_) => {}
-                Err(WatchEnd::Interrupted(why)) if self.has_valid_token() => {
+                Err(WatchEnd::Interrupted(why)) => {
                     return Some((final_event(raft, watch, why)?, None));
                 }
                 Err(_) => return None,
             }
         }
-        None
-    }
-
-    fn has_valid_token(&self) -> bool {
-        self.api
-            .shared
-            .check_range(&self.client, self.driver.subscription.watch().range(), Modes::READ)
-            .is_ok()
     }
 
     /// Converts a change to a server-sent event. `Busy` if there is no memory for it now.

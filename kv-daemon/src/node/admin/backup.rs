@@ -67,7 +67,7 @@ async fn propose(
 }
 
 /// Takes a snapshot on this node, unless the newest one is up to date, and compacts the log.
-pub async fn take_snapshot(raft: &RunningRaft) -> Result<Snapshot, AdminError> {
+pub async fn take_snapshot(Admin { raft, .. }: Admin<'_>) -> Result<Snapshot, AdminError> {
     let started = Instant::now();
     match raft.handle.snapshot_now().await {
         Ok(meta) => {

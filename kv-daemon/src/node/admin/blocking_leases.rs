@@ -23,7 +23,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A forwarded call covers only this cluster.
 pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, AdminError> {
-    let (ownership, store) = (admin.raft.store.ownership(), admin.raft.whole_view()?);
+    let (ownership, store) = (admin.raft.store.ownership(), admin.store()?);
     let cluster = match &ownership {
         Some(ownership) => ownership.cluster().clone(),
         None => first_map(admin.node, admin.raft)?.coordinator().id.clone(),
@@ -54,7 +54,7 @@ pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, A
 
     // The URLs come from the map in force, never from the request.
     let others =
-        ownership.iter().filter(|_| !admin.is_forwarded).flat_map(|it| it.other_clusters());
+        ownership.iter().filter(|_| !admin.arrival.is_forwarded).flat_map(|it| it.other_clusters());
     let (others, remote) = (Vec::from_iter(others), &admin.node.sharding.remote_clusters);
     let asks =
         others.iter().map(|it| remote.send_to_any_node(&it.id, &it.urls, &call, ANSWER_TIMEOUT));

@@ -46,6 +46,8 @@ pub async fn take(admin: Admin<'_>, index: u64) -> Result<Digest, AdminError> {
             None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };
+    // The wait may have brought new rights.
+    Admin::new(admin.arrival)?;
     let revision = store.revision();
     let digest = compute(move || format!("{:016x}", store.digest())).await?;
     Ok(Digest { index, revision, digest })

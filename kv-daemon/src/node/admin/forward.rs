@@ -14,7 +14,7 @@ use kv_service::request::{Outcome, Reason};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Admin;
+use super::{Admin, Arrival};
 use crate::cluster::discovery::{NodeAnswer, SendError, send_request};
 use crate::node::FORWARD_GRACE;
 
@@ -28,23 +28,26 @@ impl Admin<'_> {
         target: &str,
         body: Bytes,
     ) -> Result<Option<NodeAnswer>, AdminError> {
-        match self.relay(method, target, body).await? {
+        match self.arrival.relay(method, target, body).await? {
             Some(it) if !it.status.is_success() => Err(AdminError::AtLeader(problem_in(it))),
             Some(answer) => Ok(Some(answer)),
             None => Ok(self.confirm().await.map(|()| None)?),
         }
     }
+}
 
-    /// Like `forward`, and returns the leader's answer whatever its status.
+impl Arrival<'_> {
+    /// Like `Admin::forward`, and returns the leader's answer whatever its status.
     pub async fn relay(
         self,
         method: Method,
         target: &str,
         body: Bytes,
     ) -> Result<Option<NodeAnswer>, AdminError> {
+        let raft = self.node.require_serving().map_err(AdminError::not_applied)?;
         let give_up_at = self.deadline.min(Instant::now() + LEADER_WAIT_MAX);
         loop {
-            let status = self.raft.handle.status();
+            let status = raft.handle.status();
             if status.is_leader() {
                 return Ok(None);
             }
@@ -68,7 +71,7 @@ impl Admin<'_> {
             if time_left.is_zero() || self.is_forwarded {
                 return Err(AdminError::not_applied(Reason::NoLeader));
             }
-            self.node.wait_for_leader_change(self.raft, status.leader(), time_left).await;
+            self.node.wait_for_leader_change(raft, status.leader(), time_left).await;
         }
     }
 

@@ -11,11 +11,14 @@ use kv_service::admin::{AdminError, Refusal, to_sentence};
 use raft_core::membership::MEMBERS_MAX;
 
 use crate::cluster::discovery::fetch_hello;
+use crate::node::access::Role;
+use crate::node::client::Client;
 use crate::node::{JoinOrder, KvNode};
 
 /// On success, the node takes no more requests.
 pub async fn begin(
     node: &KvNode,
+    client: &Client,
     request: JoinRequest,
     deadline: Instant,
 ) -> Result<Joining, AdminError> {
@@ -37,6 +40,7 @@ pub async fn begin(
     let hellos = join_all(members.iter().map(|it| fetch_hello(&it.address, tls))).await;
     let (cluster, members) =
         choose_target(&node.me, members.into_iter().zip(hellos)).map_err(refuse)?;
+    node.check_role(client, Role::Admin).map_err(super::not_applied)?;
     let not_now = || refuse("this node is stopping, or its program cannot restart it".to_owned());
     let orders = node.join_orders.get().ok_or_else(not_now)?;
     orders.try_send(JoinOrder { members, wants_to_vote: request.voter }).map_err(|_| not_now())?;

@@ -6,14 +6,14 @@ use std::ops::ControlFlow;
 use carp::{ClusterName, Member, ShardMap};
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::{MapChange, map_refused_failure, newest_map_of};
-use kv_service::internal::rights::{Refusal, awaits_rights};
 use kv_service::internal::sharding::{Changed, Input, Intent, MapChanger, Requester};
-use kv_service::request::{Failure, Outcome};
+use kv_service::internal::{Purpose, Unready};
+use kv_service::request::Failure;
 use kv_service::sharding::own_urls::Standing;
 use raft_core::node::random_bits;
 
-use super::Admin;
 use super::map_steps::carry_out;
+use super::{Admin, not_applied};
 use crate::node::{KvNode, RunningRaft, clusters};
 use crate::spawn;
 
@@ -38,11 +38,8 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, 
     node.check_may_have_peers()?;
     // Its own rights may let anybody do this. These two changes can end the wait.
     let is_remedy = matches!(intent, Intent::Change(MapChange::Forget(_) | MapChange::Attach));
-    if !is_remedy && awaits_rights(&raft.store, node.has_certificates()) {
-        return Err(Failure {
-            reason: Refusal::Awaited.into(),
-            outcome: Some(Outcome::NotApplied),
-        });
+    if !is_remedy && node.check_readiness(Purpose::Keys) == Err(Unready::RightsOfStore) {
+        return Err(not_applied(Unready::RightsOfStore));
     }
     let standing = node.require_original();
     let is_copy = standing.is_err();
@@ -55,7 +52,7 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, 
         None => first_map(node, raft).map(|map| (map.coordinator().id.clone(), map))?,
     };
     let (access, clients_use_tls) = (node.client_access(), node.tls.is_used_by_clients);
-    let user = admin.client.principal().clone();
+    let user = admin.arrival.client.principal().clone();
     let requester = Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());

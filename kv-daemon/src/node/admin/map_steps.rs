@@ -29,10 +29,7 @@ pub async fn carry_out(node: &KvNode, raft: &RunningRaft, own: &ClusterName, ste
                     let request = user.enclose(&request, &raft.store).into_owned();
                     return clusters::send_request(node, member, request, deadline).await.map(drop);
                 }
-                let origin = RequestOrigin {
-                    client: Client::new(user.clone(), None),
-                    ..RequestOrigin::default()
-                };
+                let origin = RequestOrigin::of(Client::new(user.clone(), None));
                 Ok(node.serve_request(request, deadline, origin).await.map(drop)?)
             });
             Input::Sent(join_all(Vec::from_iter(sends)).await)

@@ -1,18 +1,18 @@
-//! The administration of a cluster, as typed calls for every front. A front checks the client's
-//! role, and translates the arguments and the result. `kv_service::admin` has the errors.
+//! The administration of a cluster, as typed calls for every front. Each needs an [`Admin`], and a
+//! front only translates the arguments and the result. `kv_service::admin` has the errors.
 
 pub mod backup;
 pub mod blocking_leases;
 pub mod digest;
 mod forward;
 pub mod join;
-pub mod map_change;
-pub mod map_steps;
+pub(super) mod map_change;
+pub(super) mod map_steps;
 pub mod members;
-pub mod own_urls;
+pub(super) mod own_urls;
 pub mod passwords;
 pub mod rights;
-pub mod settings;
+pub(super) mod settings;
 pub mod shard_map;
 pub mod upgrade;
 
@@ -20,47 +20,68 @@ use std::time::Instant;
 
 use hyper::header::HeaderValue;
 use kv_service::admin::AdminError;
-use kv_service::internal::rights::{Principal, Role};
+use kv_service::internal::rights::Role;
+use kv_service::internal::{Readiness, Viewer};
 use kv_service::request::{Failure, Outcome, Reason};
+use kv_service::store::Store;
 
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 
-/// The node that serves an administrative call, and what it knows of the caller.
+/// A call as it has arrived, with all that is needed to pass it on to the leader.
 #[derive(Clone, Copy)]
-pub struct Admin<'a> {
+pub struct Arrival<'a> {
     pub node: &'a KvNode,
-    pub raft: &'a RunningRaft,
+    pub client: &'a Client,
     pub deadline: Instant,
     /// The client's token, which goes with the call to the leader.
     pub token: Option<&'a HeaderValue>,
-    /// Who that is, so that the leader can check again.
-    pub client: &'a Client,
     /// Whether the call comes from a follower. It is then not forwarded again.
     pub is_forwarded: bool,
 }
 
+/// The call of a client that is an administrator by this node's copy of the rights.
+#[derive(Clone, Copy)]
+pub struct Admin<'a> {
+    node: &'a KvNode,
+    raft: &'a RunningRaft,
+    deadline: Instant,
+    arrival: Arrival<'a>,
+}
+
+impl<'a> Arrival<'a> {
+    /// A call that this node carries out itself.
+    pub fn local(node: &'a KvNode, client: &'a Client, deadline: Instant) -> Arrival<'a> {
+        Arrival { node, client, deadline, token: None, is_forwarded: false }
+    }
+}
+
 impl<'a> Admin<'a> {
-    /// Begins a call without a token. Fails if the node is not serving.
-    pub fn new(
-        node: &'a KvNode,
-        client: &'a Client,
-        deadline: Instant,
-    ) -> Result<Admin<'a>, Failure> {
+    /// Fails if the node is not serving, or the client is no administrator.
+    pub fn new(arrival: Arrival<'a>) -> Result<Admin<'a>, Failure> {
+        let Arrival { node, client, deadline, .. } = arrival;
         let raft = node.require_serving().map_err(not_applied)?;
-        Ok(Admin { node, raft, deadline, token: None, client, is_forwarded: false })
+        node.check_role(client, Role::Admin).map_err(not_applied)?;
+        Ok(Admin { node, raft, deadline, arrival })
     }
 
     /// Checks the client by all acknowledged rights. Every change does so after its other waits.
     async fn confirm(self) -> Result<(), Failure> {
-        let who = self.client.principal();
-        let is_of_store = matches!(who, Principal::Anonymous | Principal::User(_));
-        if is_of_store && !self.node.catch_up(true).await {
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
+        if self.arrival.client.depends_on_rights()
+            && !self.node.catch_up_within(true, time_left).await
+        {
             return Err(not_applied(Reason::NoLeader));
         }
-        let access = self.node.access_of(who).map_err(not_applied)?;
-        access.map_or(Ok(()), |it| it.check_role(Role::Admin)).map_err(not_applied)
+        Admin::new(self.arrival).map(drop)
+    }
+
+    /// This node's store, also while it waits for its shard map.
+    fn store(self) -> Result<Store, Reason> {
+        let (viewer, store) = self.node.viewer(self.arrival.client)?;
+        Viewer { readiness: Readiness { awaits_map_as: None, ..viewer.readiness }, ..viewer }
+            .whole(store)
     }
 }
 

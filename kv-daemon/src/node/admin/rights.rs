@@ -6,16 +6,13 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use carp::ClusterName;
 use kv_service::internal::Fault;
-use kv_service::internal::rights::{Announcement, Change, RightsCommand, Token};
+use kv_service::internal::rights::{Announcement, Change, RightsCommand, TOKEN_PREFIX, Token};
 use kv_service::request::{Failure, Outcome, Reason};
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;
 use crate::node::rights::{digest_of, random_secret, unix_time};
 use crate::node::{KvNode, RequestOrigin, clusters};
-
-/// The beginning of a token of the store.
-pub const TOKEN_PREFIX: &str = "kvt.";
 
 /// How long the other clusters may take, which is enough for an election.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +36,7 @@ pub async fn change(
     node.require_original().map_err(not_applied)?;
     node.wait_for_first_layout(raft, deadline).await;
     let request = RightsCommand::request_for(changes, node.has_unverified_peers());
-    let origin = RequestOrigin { client: client.clone(), ..RequestOrigin::default() };
+    let origin = RequestOrigin::of(client.clone());
     let answer =
         node.serve_request(request.map_err(|it| not_applied(it.into()))?, deadline, origin).await?;
     let malformed = Failure {

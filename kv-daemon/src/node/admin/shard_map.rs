@@ -53,7 +53,7 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
         .map_err(|why| explain(map_refused_failure(why)))?;
     let slots_left = Some(map.slots_to_move());
     let request = Request::SetMap { cluster, map_json: map.to_json().into() };
-    let origin = RequestOrigin { client: admin.client.clone(), ..RequestOrigin::default() };
+    let origin = RequestOrigin::of(admin.arrival.client.clone());
     match admin.node.serve_request(request, admin.deadline, origin).await {
         Ok(Answer::MapSet { epoch, changed }) => Ok(MapChanged { epoch, changed, slots_left }),
         Ok(_) => Err(AdminError::bug()),
@@ -71,7 +71,7 @@ pub async fn dry_run(
     let barrier = admin.raft.handle.read_barrier(Some(admin.deadline)).await;
     barrier.map_err(|_| AdminError::not_applied(Reason::NoLeader))?;
     let (cluster, _, map) = read_map(admin, file).await?;
-    let (store, name, epoch) = (admin.raft.whole_view()?, cluster.clone(), map.epoch().0);
+    let (store, name, epoch) = (admin.store()?, cluster.clone(), map.epoch().0);
     let ownership = compute(move || store.check_map(&name, map)).await?;
     let ownership = ownership.map_err(|why| explain(map_refused_failure(why.to_string())))?;
     Ok((cluster, MapChanged { epoch, changed: ownership.is_some(), slots_left: None }))

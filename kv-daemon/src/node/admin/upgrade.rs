@@ -35,10 +35,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The level of the cluster, and the levels that its members support.
-pub async fn status(admin: Admin<'_>) -> Result<UpgradeStatus, AdminError> {
+pub async fn status(node: &KvNode, deadline: Instant) -> Result<UpgradeStatus, AdminError> {
+    let raft = node.require_serving().map_err(AdminError::not_applied)?;
     // A node that is catching up knows neither the members nor the level.
-    admin.raft.handle.read_barrier(Some(admin.deadline)).await.map_err(|_| Reason::NoLeader)?;
-    Ok(survey(admin.node, admin.raft, 0).await.to_status())
+    raft.read_barrier(deadline).await.map_err(|_| Reason::NoLeader)?;
+    Ok(survey(node, raft, 0).await.to_status())
 }
 
 /// Raises the level to the highest that the members support.
@@ -63,7 +64,11 @@ pub struct Survey {
 
 /// Asks all members for their levels, after they have prepared `level_to_prepare`. Level 0 changes
 /// nothing.
-pub async fn survey(node: &KvNode, raft: &RunningRaft, level_to_prepare: u32) -> Survey {
+pub(in crate::node) async fn survey(
+    node: &KvNode,
+    raft: &RunningRaft,
+    level_to_prepare: u32,
+) -> Survey {
     let membership = raft.handle.status().core.membership.clone();
     let ask = async |(id, address): (NodeId, String)| match id == node.me.node_id {
         true => (id, NodeLevels::prepare(raft.handle.level_mark(), level_to_prepare).await),
@@ -153,7 +158,11 @@ async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<S
 }
 
 /// One attempt, here or at the leader. The next survey shows whether it has worked.
-pub async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) {
+pub(in crate::node) async fn finish_on_leader(
+    node: &KvNode,
+    raft: &RunningRaft,
+    deadline: Instant,
+) {
     let status = raft.handle.status();
     if status.is_leader() {
         let _ = raise(node, raft, deadline).await;
@@ -163,7 +172,7 @@ pub async fn finish_on_leader(node: &KvNode, raft: &RunningRaft, deadline: Insta
 }
 
 /// Asks the node `id` at `address` to prepare a level. The error says why there is no answer.
-pub async fn ask_node(
+pub(in crate::node) async fn ask_node(
     node: &KvNode,
     address: &str,
     id: NodeId,

@@ -6,6 +6,7 @@ pub mod etcd_calls;
 mod etcd_families;
 pub mod etcd_version;
 pub mod leader_status;
+pub mod log_entries;
 pub mod metrics;
 pub mod problems;
 pub mod status;

@@ -1,7 +1,7 @@
 //! The one list of what is wrong with a node, or soon will be. `/health`, `kv doctor`, the metric, the
 //! page and the log all show it. `docs/problems.md` has a row for each code.
 
-use kv_service::internal::rights::{Refusal, awaits_rights};
+use kv_service::internal::rights::Refusal;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -97,7 +97,7 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
     add(Code::Quota, &mut node.quota.usage_from(WARN_PERCENT).into_iter());
     add(Code::TaskFailing, &mut failing_tasks(node).into_iter());
     if let Some(raft) = node.raft() {
-        add(Code::Rights, &mut rights(node, raft).into_iter());
+        add(Code::Rights, &mut missing_certificates(node).into_iter());
         add(Code::Disk, &mut disk::warning(raft).into_iter());
         add(Code::LogFull, &mut disk::full_log(raft).into_iter());
         add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
@@ -132,14 +132,9 @@ pub fn add_families(text: &mut MetricsWriter, node: &KvNode) {
     }
 }
 
-fn rights(node: &KvNode, raft: &RunningRaft) -> Option<String> {
-    let needs_certificates = node.rights.needs_certificates.load(Ordering::Relaxed);
-    let refusal = match awaits_rights(&raft.store, node.has_certificates()) {
-        _ if needs_certificates && node.has_unverified_peers() => Refusal::needs_certificates(),
-        true => Refusal::Awaited,
-        false => return None,
-    };
-    Some(refusal.to_string().trim_end_matches('.').to_owned())
+fn missing_certificates(node: &KvNode) -> Option<String> {
+    (node.rights.needs_certificates.load(Ordering::Relaxed) && node.has_unverified_peers())
+        .then(|| Refusal::needs_certificates().to_string().trim_end_matches('.').to_owned())
 }
 
 fn memory(node: &KvNode) -> Option<String> {

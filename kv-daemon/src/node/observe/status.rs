@@ -6,6 +6,7 @@ use std::time::Duration;
 use kv_client::json::status::{
     ClusterReport, ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig,
 };
+use kv_service::internal::{Purpose, Unready};
 use kv_service::request::Reason;
 use raft_core::cluster::Standing;
 use raft_core::internal::disk_wait;
@@ -83,15 +84,16 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let status = raft.handle.status();
     let is_stopping = node.is_stopping() || status.is_stop_requested;
-    let node_problem = match (is_stopping, node.standing(&status)) {
-        (true, _) => Some("stopping".to_owned()),
-        (_, fenced @ Standing::Fenced(_)) => Some(fenced.to_string()),
-        (_, Standing::Removed) => Some(format!(
-            "this node was removed from its cluster: stop it, or ask another node to add it again, with \
-             kv member add {} {}",
-            node.me.name, node.me.address
-        )),
-        _ => wrong_cluster_problem(raft, &status),
+    let (node_code, node_problem) = match node.check_readiness(Purpose::All) {
+        _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),
+        Ok(()) => (Code::NotServing, wrong_cluster_problem(raft, &status)),
+        Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
+        Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
+        Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),
+        Err(why @ (Unready::RightsOfCluster | Unready::RightsOfStore)) => {
+            (Code::Rights, Some(why.to_string()))
+        }
+        Err(why @ Unready::Map(_)) => (Code::ShardMap, Some(why.to_string())),
     };
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
@@ -115,7 +117,6 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         || will_become_voter(membership, me) && !waits_for_second_learner();
     let applied_problem = match (status.is_restoring, node.is_applying_in_time(&status)) {
         (true, _) => Some("restoring a snapshot".to_owned()),
-        _ if node.holds_requests() => Some("taking over the shard map of ac9c422".to_owned()),
         _ if is_joining => Some(format!(
             "joining the cluster: applied {} of {} committed entries, and has no vote yet",
             status.core.applied, status.core.leader_commit
@@ -136,14 +137,24 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         (false, true) => None,
     };
     vec![
-        match node.token_refusal().filter(|_| node_problem.is_none()) {
-            Some(why) => new_check("node", Code::NoTokens, Some(why.to_owned())),
-            None => new_check("node", Code::NotServing, node_problem),
-        },
+        new_check("node", node_code, node_problem),
         new_check("storage", Code::Storage, storage_problem),
         new_check("leader", Code::NoLeader, leader_problem),
         new_check("applied", Code::Behind, applied_problem),
     ]
+}
+
+/// Why a node that has started does not use its store.
+fn explain_standing(node: &KvNode, status: &NodeStatus) -> String {
+    match node.standing(status) {
+        Standing::Removed => format!(
+            "this node was removed from its cluster: stop it, or ask another node to add it again, with \
+             kv member add {} {}",
+            node.me.name, node.me.address
+        ),
+        _ if node.holds_requests() => "taking over the shard map of ac9c422".to_owned(),
+        standing => standing.to_string(),
+    }
 }
 
 /// Returns an error text if this node is a single-node cluster, but another cluster expects one of
@@ -356,7 +367,7 @@ mod tests {
             let get =
                 Request::Get { key: "k".into(), revision: None, level: ReadLevel::Linearizable };
             let answer =
-                node.serve_request(get, node.started_at, RequestOrigin::default()).now_or_never();
+                node.serve_request(get, node.started_at, RequestOrigin::of_node()).now_or_never();
             let health = health(&node, &[]).health;
             let failure =
                 kv_service::request::Failure::from(answer.expect("refused at once").unwrap_err());

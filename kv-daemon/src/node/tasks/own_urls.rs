@@ -12,9 +12,9 @@ use kv_service::request::Failure;
 use kv_service::sharding::own_urls::{Standing, Target};
 
 use crate::node::KvNode;
-use crate::node::admin::Admin;
 use crate::node::admin::map_change::{change_map, fetch_newest_map};
 use crate::node::admin::own_urls::{find_targets, node_addresses};
+use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::sharding::identity::COPY_ADVICE;
 
@@ -87,6 +87,6 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
 
 async fn follow_nodes(node: &KvNode) -> Result<(), Failure> {
     let client = Client::trusted();
-    let admin = Admin::new(node, &client, Instant::now() + CHANGE_TIMEOUT)?;
+    let admin = Admin::new(Arrival::local(node, &client, Instant::now() + CHANGE_TIMEOUT))?;
     change_map(admin, Intent::Change(MapChange::FollowNodes)).await.map(drop)
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kv_service::internal::rights::{awaits_rights, conclude_poll, poll};
+use kv_service::internal::rights::awaits_rights;
 use raft_core::storage::disk::Disk;
 
 use crate::cluster::transport::PeerServer;
+use crate::node::KvNode;
 use crate::node::rights::store_state;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, RequestOrigin, clusters};
 use crate::spawn;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +24,9 @@ pub async fn follow(node: Arc<KvNode>, disk: Arc<dyn Disk>, peer_server: PeerSer
     let Some(raft) = node.raft() else { return };
     let (state, mut recorded) = (&node.rights, None);
     while !node.is_stopping() {
-        if state.is_unsure.load(Ordering::Relaxed) && !node.catch_up(true).await {
+        if state.is_unsure.load(Ordering::Relaxed)
+            && !node.catch_up_with_leader(true, INTERVAL).await
+        {
             tokio::time::sleep(SHORT_INTERVAL).await;
             continue;
         }
@@ -61,14 +63,7 @@ pub async fn spread(node: Arc<KvNode>) {
         if !is_due || !raft.handle.status().is_leader() {
             continue;
         }
-        let Some((members, request)) = poll(&raft.store, node.has_certificates()) else { continue };
-        let deadline = *polled_at.insert(Instant::now()) + INTERVAL;
-        let results = clusters::send_to_all(&node, &members, &request, deadline).await;
-        if let Some(request) = conclude_poll(&raft.store, &results) {
-            // The next poll repeats it.
-            let _ = node
-                .serve_request(request, Instant::now() + INTERVAL, RequestOrigin::default())
-                .await;
-        }
+        polled_at = Some(Instant::now());
+        node.poll_rights(usize::MAX, INTERVAL).await;
     }
 }

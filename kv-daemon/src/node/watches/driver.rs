@@ -9,10 +9,12 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use super::WatchRegistration;
 use crate::connection::allowance::Reservation;
-use crate::node::RunningRaft;
+use crate::node::client::Client;
+use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use kv_service::internal::rights::Modes;
 use kv_service::internal::{Subscription, WatchEnd, WatchOptions, WatchStep};
-use kv_service::request::EventId;
+use kv_service::request::{EventId, Reason};
 use kv_service::watch::Watch;
 
 /// How long to wait before trying again to reserve memory for an event.
@@ -23,25 +25,56 @@ pub struct WatchDriver {
     pub subscription: Subscription,
     /// The watch's registration with this node. It wakes the watch when a watched key changes.
     pub registration: Arc<WatchRegistration>,
+    node: Arc<KvNode>,
+    client: Client,
 }
 
 impl WatchDriver {
-    pub fn new(
-        raft: &RunningRaft,
-        registration: WatchRegistration,
-        start: EventId,
+    /// Opens a watch for a client. Each of its steps checks that client again.
+    pub async fn open(
+        node: &Arc<KvNode>,
+        client: &Client,
+        watch: Watch,
         options: WatchOptions,
-    ) -> Self {
-        let watch = Watch::starting_at(registration.source.range().clone(), start);
-        let registration = Arc::new(registration);
-        let subscription =
-            Subscription::new(registration.source.clone(), watch, options, raft.handle.now());
-        WatchDriver { subscription, registration }
+    ) -> Result<WatchDriver, Reason> {
+        node.require_range(client, watch.range(), Modes::READ).await?;
+        let (viewer, store) = node.viewer(client)?;
+        viewer.check(store, watch.range(), Modes::READ)?;
+        let registration =
+            Arc::new(WatchRegistration::new(Arc::clone(&node.watches), watch.range().clone()));
+        let (source, now) = (Arc::clone(&registration.source), node.require_raft()?.now());
+        let subscription = Subscription::new(viewer, source, watch, options, now);
+        Ok(WatchDriver {
+            subscription,
+            registration,
+            node: Arc::clone(node),
+            client: client.clone(),
+        })
     }
 
     /// Takes one step of a watch of single events, which reserves no memory for its batches.
     pub fn step(&mut self, raft: &RunningRaft) -> Result<WatchStep, WatchEnd> {
+        self.check_token()?;
         self.subscription.step(raft.handle.now(), &raft.store, u64::MAX, |_| true)
+    }
+
+    /// Like `step`; `None` while a snapshot is replacing the store.
+    pub fn first_step(&mut self, raft: &RunningRaft) -> Option<Result<WatchStep, WatchEnd>> {
+        raft.store.unless_vacated(|_| self.step(raft))
+    }
+
+    /// Whether the store might have more events up to `last_revision`.
+    pub fn is_behind(&self, raft: &RunningRaft, last_revision: u64) -> bool {
+        self.subscription.is_behind(&raft.store, last_revision)
+    }
+
+    /// Whether the next step would refuse the client.
+    pub fn is_refused(&self) -> bool {
+        self.node.check_range(&self.client, self.subscription.watch().range(), Modes::READ).is_err()
+    }
+
+    fn check_token(&self) -> Result<(), WatchEnd> {
+        self.node.check_token(&self.client).map_err(|it| WatchEnd::Refused(Box::new(it.into())))
     }
 
     /// Takes steps until there is something to send, or the watch is idle at `deadline`.
@@ -93,6 +126,7 @@ impl WatchDriver {
         B: Future<Output = Result<Subscription, WatchEnd>>,
         C: Future,
     {
+        self.check_token()?;
         let mut step = |it: &mut Subscription| {
             it.step(raft.handle.now(), &raft.store, last_revision, |it| reservation.resize(it))
         };

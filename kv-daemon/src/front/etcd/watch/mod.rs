@@ -15,7 +15,6 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::watcher::{SendProgress, Watcher};
 use super::call::Call;
 use super::errors::canceled;
-use crate::front::access::Modes;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_request::RequestUnion;
 use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -90,25 +89,28 @@ impl WatchStream<'_> {
             true => ReadLevel::Linearizable,
             false => ReadLevel::Stale { max_stale: None },
         };
-        let revision = context.view(level).await?.revision();
+        context.barrier(level).await?;
+        let revision = context.shared.node.revision();
         let mut response = WatchResponse {
             header: context.response_header_at(revision),
             created: true,
             ..Default::default()
         };
-        let id = self.choose_id(request.watch_id);
-        let open =
-            || id.clone().and_then(|id| Watcher::open(&context, id, request.clone(), revision));
-        let mut opened = open();
-        if opened.as_ref().is_err_and(|it| *it == Status::PERMISSION_DENIED) {
-            context.shared.node.catch_up(false).await;
-            opened = open();
-        }
+        let opened = match self.choose_id(request.watch_id) {
+            Ok(id) => Watcher::open(&context, id, request, revision).await,
+            Err(status) => Err(status),
+        };
         match opened {
             Ok((watcher, wake_ups)) => {
                 response.watch_id = watcher.id;
                 self.watchers.insert(watcher.id, watcher);
                 self.wake_ups.push(wake_ups);
+            }
+            // The client opens the stream again. After a cancellation, it would give up.
+            Err(status)
+                if status.code == Code::Unavailable && status != context.no_memory_error() =>
+            {
+                return Err(status);
             }
             Err(status) => {
                 (response.watch_id, response.canceled) = (NO_WATCH, true);
@@ -155,14 +157,7 @@ impl WatchStream<'_> {
     async fn send_next_events(&mut self, id: i64, last_revision: u64) -> Result<bool, Status> {
         self.call.context.check_token_and_availability()?;
         let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(false) };
-        let progress = match watcher.check_access(&self.call.context) {
-            Ok(()) => watcher.send_next(&mut self.call, last_revision).await?,
-            Err(it) => SendProgress::Ended(WatchResponse {
-                cancel_reason: cancel_reason(it),
-                ..Default::default()
-            }),
-        };
-        match progress {
+        match watcher.send_next(&mut self.call, last_revision).await? {
             SendProgress::Open { has_more } => Ok(has_more),
             SendProgress::Ended(cancel_response) => {
                 self.cancel(id, cancel_response).await.map(|()| false)
@@ -202,14 +197,10 @@ impl WatchStream<'_> {
     async fn send_due_progress_reports(&mut self) -> Result<(), Status> {
         self.call.context.check_token_and_availability()?;
         let Some(raft) = self.call.context.shared.node.raft() else { return Ok(()) };
-        let (now, mut due_ids) = (raft.handle.now(), Vec::new());
-        let access = self.call.context.access()?;
+        let (now, mut due_ids) = (raft.now(), Vec::new());
         for watcher in self.watchers.values_mut() {
             // A watch that has lost its right ends instead of its report.
-            let range = watcher.driver.subscription.watch().range();
-            let is_denied =
-                access.as_ref().is_some_and(|it| it.check_range(range, Modes::READ).is_err());
-            if is_denied || watcher.driver.subscription.is_progress_due(now) {
+            if watcher.driver.is_refused() || watcher.driver.subscription.is_progress_due(now) {
                 watcher.driver.subscription.on_sent(now);
                 due_ids.push(watcher.id);
             }

@@ -8,12 +8,12 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, BoxStream};
 
 use crate::connection::allowance::Reservation;
-use crate::front::access::Modes;
 use crate::front::etcd::call::Call;
 use crate::front::etcd::context::Context;
 use crate::front::etcd::convert;
 use crate::front::etcd::errors::{canceled, status_from_failure, status_from_reason};
-use crate::node::watches::{WatchDriver, WatchRegistration};
+use crate::node::access::Modes;
+use crate::node::watches::WatchDriver;
 use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_create_request::FilterType;
@@ -22,7 +22,7 @@ use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchSource,
 use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
-use kv_service::watch::Interruption;
+use kv_service::watch::{Interruption, Watch};
 
 /// A watch with `progress_notify` gets a progress report (a response with the current revision and
 /// no events) after this long without a response. Kubernetes' installer, kubeadm, configures etcd
@@ -51,14 +51,9 @@ pub enum SendProgress {
 }
 
 impl Watcher {
-    /// Whether the client may still read the keys.
-    pub fn check_access(&self, context: &Context) -> Result<(), Status> {
-        context.check_range(self.driver.subscription.watch().range(), Modes::READ)
-    }
-
     /// Begins a watch. `store_revision` is the store's current revision. Also returns a stream that
     /// yields `id` whenever the watch may have new events.
-    pub fn open(
+    pub async fn open(
         context: &Context,
         id: i64,
         request: WatchCreateRequest,
@@ -74,11 +69,10 @@ impl Watcher {
         if !range.ends_after(&range.start) {
             return Err(Status::new(Code::Unknown, "mvcc: watcher range is empty"));
         }
-        context.check_range(&range, Modes::READ)?;
+        context.require_range(&range, Modes::READ).await?;
         context.check_one_cluster(&range)?;
         let raft = context.require_serving()?;
-        if let Some(moved) = raft.store.ownership().and_then(|it| it.redirect(routing_key(&range)?))
-        {
+        if let Some(moved) = raft.ownership().and_then(|it| it.redirect(routing_key(&range)?)) {
             context.shared.node.require_original().map_err(status_from_reason)?;
             return Err(status_from_reason(Reason::Moved(Box::new(moved))));
         }
@@ -100,9 +94,10 @@ impl Watcher {
             progress_interval: request.progress_notify.then_some(PROGRESS_INTERVAL),
             memory_timeout: context.shared.limits.write_timeout,
         };
-        let registration = WatchRegistration::new(Arc::clone(&context.shared.node.watches), range);
         let start = EventId { revision: start_revision, number: 0 };
-        let driver = WatchDriver::new(raft, registration, start, options);
+        let watch = Watch::starting_at(range, start);
+        let driver = WatchDriver::open(&context.shared.node, &context.client, watch, options);
+        let driver = driver.await.map_err(status_from_reason)?;
         let changes = stream::unfold(Arc::clone(&driver.registration), move |it| async move {
             it.changed().await;
             Some((id, it))
@@ -144,8 +139,8 @@ impl Watcher {
             Ok(Some(WatchStep::Send(events))) => events,
             // The stream reports progress on its own timer.
             Ok(Some(step)) => {
-                let has_more = step != WatchStep::WaitForChange
-                    && self.driver.subscription.is_behind(&raft.store, last_revision);
+                let has_more =
+                    step != WatchStep::WaitForChange && self.driver.is_behind(raft, last_revision);
                 return Ok(SendProgress::Open { has_more });
             }
             Ok(None) => return Err(canceled()),
@@ -172,8 +167,8 @@ impl Watcher {
             call.send_reserved(response, Arc::clone(&reservation)).await?;
         }
         let raft = call.context.shared.node.raft().ok_or(Status::NO_LEADER)?;
-        self.driver.subscription.on_sent(raft.handle.now());
-        let has_more = self.driver.subscription.is_behind(&raft.store, last_revision);
+        self.driver.subscription.on_sent(raft.now());
+        let has_more = self.driver.is_behind(raft, last_revision);
         Ok(SendProgress::Open { has_more })
     }
 }
@@ -187,6 +182,12 @@ impl Drop for Watcher {
 /// The response that cancels one watch, or the error that ends the whole stream.
 fn encode_end(context: &Context, end: WatchEnd) -> Result<SendProgress, Status> {
     match end {
+        WatchEnd::Refused(reason) => match status_from_reason(*reason) {
+            status if status == Status::PERMISSION_DENIED => {
+                Ok(ended(&super::cancel_reason(status)))
+            }
+            status => Err(status),
+        },
         WatchEnd::Interrupted(Interruption::Compacted(Compacted { oldest_revision })) => {
             let compact_revision = oldest_revision as i64;
             Ok(SendProgress::Ended(WatchResponse { compact_revision, ..Default::default() }))

@@ -2,14 +2,14 @@
 //! The shard map assigns each slot (group of keys) to a cluster.
 
 use carp::json::JSON_BYTES_MAX;
-use kv_client::headers::{CLUSTER, FORWARDED};
+use kv_client::headers::CLUSTER;
 use kv_client::json::map_changes::PlanRequest;
 use warp::http::HeaderValue;
 
 use super::require_shard_map;
 use crate::front::http::reply::Response;
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
-use crate::node::admin::{Admin, blocking_leases, shard_map};
+use crate::node::admin::{blocking_leases, shard_map};
 
 /// The size limit for a request body that describes one change to the shard map.
 pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
@@ -51,9 +51,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, HttpError
 pub async fn check_leases(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let text = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
-    let is_forwarded = context.headers.contains_key(&FORWARDED);
-    let admin = Admin { is_forwarded, ..context.local_admin()? };
-    let found = blocking_leases::find(admin, text).await?;
+    let found = blocking_leases::find(context.local_admin()?, text).await?;
     Ok(context.json(&found))
 }
 

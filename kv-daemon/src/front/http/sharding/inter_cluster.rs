@@ -16,7 +16,6 @@ use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
-use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
@@ -24,16 +23,14 @@ use crate::sharding::remote::{
     remove_checksum,
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
-use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::codec::{decode_request, encode_result};
 use kv_service::internal::Fault;
-use kv_service::internal::rights::{Principal, Refusal};
-use kv_service::internal::sharding::{Sender, Verdict};
-use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
+use kv_service::internal::rights::Refusal;
+use kv_service::internal::sharding::Verdict;
+use kv_service::request::{Answer, Failure, ReadLevel, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use raft_core::bootstrap::address::canonical_address;
-use raft_core::state_machine::StateMachine;
 
 /// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
 /// The extra room fits the largest transaction, plus 1 MiB for the other fields of the request.
@@ -56,9 +53,8 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let request = remove_checksum(body.bytes.clone());
     let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
     let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
-    let (user, request) = Principal::open(request);
-    let origin =
-        RequestOrigin { client: Client::new(user, None), map_epoch: None, ..context.origin()? };
+    let (client, request) = context.client.open(request);
+    let origin = RequestOrigin { client, map_epoch: None, ..context.origin()? };
     // Rights may have been turned on while the body arrived.
     if !context.node.has_certificates() && context.node.has_rights_on() {
         return Err(Refusal::needs_certificates().into());
@@ -67,7 +63,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
         return Err(invalid_body("uploads stay within a cluster".to_owned()));
     }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
-    let verdict = judge(context.node, sender(context.headers), &request, deadline).await;
+    let verdict = context.node.judge(sender(context.headers), &request, deadline).await;
     let own_name = name_meant_for(context.node, context.headers);
     let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
@@ -95,8 +91,8 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
         response.headers_mut().insert(&RAFT_CLUSTER_HEADER, cluster.0.into());
     }
     if let Some(raft) = context.node.raft() {
-        response.headers_mut().insert(&LEVEL_HEADER, raft.store.cluster_level().into());
-        add_store_id(response.headers_mut(), &raft.store);
+        response.headers_mut().insert(&LEVEL_HEADER, raft.cluster_level().into());
+        add_store_id(response.headers_mut(), raft.store_id());
     }
     if context.node.has_rights_on() {
         response.headers_mut().insert(&RIGHTS_HEADER, 1.into());
@@ -116,28 +112,6 @@ fn name_meant_for(node: &KvNode, headers: &HeaderMap) -> Option<ClusterName> {
     is_meant.then_some(name)
 }
 
-/// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
-async fn judge(node: &KvNode, sender: Sender<'_>, request: &Request, deadline: Instant) -> Verdict {
-    // A survey tells a cluster that is starting or electing from one that is down.
-    let not_ready = |reason| match matches!(request, Request::Shard(_)) && !request.is_write() {
-        true => Verdict::Refuse(Failure::from_reason(reason)),
-        false => Verdict::Misdirected,
-    };
-    let raft = match node.wait_for_raft(deadline).await {
-        Ok(raft) => raft,
-        Err(reason) => return not_ready(reason),
-    };
-    if Sender::needs_barrier(request, &raft.store) {
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        node.wait_for_leader_change(raft, None, time_left.min(LEADER_WAIT_MAX)).await;
-        if raft.handle.read_barrier(Some(deadline)).await.is_err() {
-            return not_ready(Reason::NoLeader);
-        }
-    }
-    let (name, is_original) = (node.cluster_name(), node.require_original().is_ok());
-    sender.judge(request, &raft.store, name.as_ref(), is_original)
-}
-
 async fn serve(
     shared: &Shared,
     request: Request,
@@ -150,7 +124,11 @@ async fn serve(
         // the whole store. Do that on a blocking thread, so that the scan does not delay the other
         // requests on the current thread.
         Request::Shard(request) if matches!(*request, ShardRequest::Piece { .. }) => {
-            let store = shared.view(deadline, ReadLevel::Linearizable).await?;
+            let store = shared
+                .node
+                .whole_store(&origin.client, ReadLevel::Linearizable, deadline)
+                .await
+                .map_err(Failure::from_reason)?;
             let raft = shared.node.require_serving().map_err(Failure::from_reason)?;
             Ok(Answer::Shard(
                 raft.reader.run(move || request.read(&store).map_err(Fault::of_reading)).await?,

@@ -32,7 +32,7 @@ fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Htt
 /// Like [`require_shard_map`], but also in a copy, whose map leads to the original clusters.
 fn require_ownership(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
     let raft = context.require_serving()?;
-    raft.store.ownership().ok_or_else(|| {
+    raft.ownership().ok_or_else(|| {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no-map",

@@ -13,13 +13,10 @@ use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
 use crate::node::admin::shard_map::map_digest;
 use crate::sharding::remote::add_store_id;
-use crate::spawn;
 use kv_client::headers::CLUSTER;
 use kv_client::json::map_reports::{
     ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
 };
-use kv_service::internal::rights::Principal;
-use kv_service::request::Failure;
 use kv_service::store::SlotLoad;
 
 /// How many slots `/carp/stats` lists without `?top=`.
@@ -61,7 +58,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         (false, Some(_), _) => return Err(bad_param("`format` can only be `ranges`".to_owned())),
     };
     add_headers(response.headers_mut(), &ownership);
-    add_store_id(response.headers_mut(), &context.require_serving()?.store);
+    add_store_id(response.headers_mut(), context.require_serving()?.store_id());
     Ok(response)
 }
 
@@ -143,23 +140,19 @@ pub async fn get_slot(mut context: RequestContext<'_>) -> Result<Response, HttpE
 pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let top_count = context.params.take_number("top")?.unwrap_or(TOP_SLOTS_DEFAULT);
     context.refuse_unknown_params_and_conditions()?;
-    // The size of a slot would tell that of another team's tag.
-    let is_user = matches!(context.client.principal(), Principal::User(_));
-    let is_limited = context.access()?.is_some_and(|it| is_user && !it.readable.is_everything());
-    let top_count = if is_limited { 0 } else { top_count };
     let ownership = require_shard_map(&context)?;
-    let view = context.require_serving()?.whole_view().map_err(Failure::from_reason)?;
-    let (keys, bytes) = (view.key_count(), view.bytes());
-    // `slot_loads` visits every key, so it runs on a thread for blocking work.
+    let totals = context.require_serving()?.totals()?;
+    let (keys, bytes) = (totals.key_count, totals.bytes);
     let loads = match top_count {
-        0 => Vec::new(),
-        _ => spawn::blocking(move || view.slot_loads()).await.unwrap_or_default(),
+        0 => None,
+        _ => context.node.slot_loads(&context.client).await?,
     };
+    let has_loads = loads.is_some();
     let has_keys = |(_, load): &(usize, SlotLoad)| 0 < load.keys;
     let mut largest_slots: Vec<(usize, SlotLoad)> =
-        loads.into_iter().enumerate().filter(has_keys).collect();
+        loads.into_iter().flatten().enumerate().filter(has_keys).collect();
     largest_slots.sort_by_key(|(slot, load)| (std::cmp::Reverse((load.bytes, load.keys)), *slot));
-    let slots_with_keys = (top_count != 0).then_some(largest_slots.len());
+    let slots_with_keys = has_loads.then_some(largest_slots.len());
     largest_slots.truncate(usize::try_from(top_count).unwrap_or(usize::MAX));
     let top_slots: Vec<SlotStats> = largest_slots
         .into_iter()

@@ -9,7 +9,7 @@ use raft_core::node::random_bits;
 
 use super::leader;
 use super::roster_lock::LockedRoster;
-use crate::node::admin::Admin;
+use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 
@@ -36,13 +36,13 @@ pub async fn cancel(admin: Admin<'_>, id: u64) -> Result<(), AdminError> {
     propose(admin, |roster| roster.cancel(id).map(Some)).await
 }
 
-pub async fn carry_out(
+pub(in crate::node) async fn carry_out(
     node: &KvNode,
     step: ReservationStep,
     deadline: Instant,
 ) -> Result<(), AdminError> {
     let client = Client::trusted();
-    let admin = Admin::new(node, &client, deadline)?;
+    let admin = Admin::new(Arrival::local(node, &client, deadline))?;
     match step {
         ReservationStep::Propose(command) => propose(admin, |_| Ok(Some(command))).await,
         ReservationStep::Invite(id, invited) => leader::invite(admin, id, &invited).await,

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
-use kv_service::internal::Admission;
 use kv_service::internal::rights::{
     Principal, conclude_poll, poll, request_to_forward, with_rights,
 };
@@ -17,6 +16,7 @@ use kv_service::internal::sharding::{
     Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
     Requester, Sender, Step, StoreId, Verdict,
 };
+use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::importer::{self, BatchSizes, Importer};
@@ -48,6 +48,8 @@ pub(super) struct Cluster {
     /// Until then it has no leader. A new leader starts its tasks anew.
     pub elects_until: Cell<Time>,
     pub is_cut_off: Cell<bool>,
+    /// Whether the machine is no member of its cluster.
+    pub is_removed: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
@@ -73,6 +75,7 @@ impl Cluster {
             url,
             elects_until,
             is_cut_off,
+            is_removed: Cell::new(false),
             problems,
             applied,
             epoch_at_refusal,
@@ -113,6 +116,18 @@ impl Cluster {
         self.apply(command)
     }
 
+    pub fn readiness(&self) -> Readiness {
+        Readiness {
+            has_certificates: self.world.has_certificates,
+            awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
+            lacks_store: self
+                .is_removed
+                .get()
+                .then(|| Reason::Removed { others: Vec::new() }.into()),
+            ..Readiness::default()
+        }
+    }
+
     pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
         let (world, store, quota) = (&self.world, &self.store, &Meter::new(u64::MAX));
         let mut call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
@@ -132,10 +147,8 @@ impl Cluster {
                 quota,
                 answer_bytes_max: u64::MAX,
                 is_out_of_memory: false,
-                is_raising_level: false,
                 comes_from_ac9c422: false,
-                has_certificates: world.has_certificates,
-                awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
+                readiness: self.readiness(),
             };
             input = match admission.step(&mut call, world.now(), &view, input) {
                 call::Step::Propose(command) => {

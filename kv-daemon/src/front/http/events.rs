@@ -5,8 +5,6 @@
 //! down writes, and their cost does not depend on the write rate. The drawback is that a stream
 //! skips entries under load. Use `/watch` to get every change.
 
-mod entries;
-
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +18,12 @@ use warp::{Reply, sse};
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
 use crate::connection::browsers::unbuffered;
-use crate::front::access::Role;
+use crate::node::KvNode;
+use crate::node::access::Role;
 use crate::node::client::Client;
 use crate::node::observe::leader_status::LeaderStatusCache;
-use crate::node::observe::status;
-use crate::node::{KvNode, RunningRaft};
+use crate::node::observe::{log_entries, status};
 use crate::spawn;
-use kv_service::internal::rights::awaits_rights;
 use kv_service::request::{Failure, Reason};
 
 /// How many streams may be open on one node. Each stream has at most one request in the Raft node's
@@ -108,13 +105,13 @@ impl Sampler {
         }
         let api = Arc::clone(&self.api);
         let node = &*api.shared.node;
-        api.shared.access_of(&self.client).ok()?;
+        node.access_of(&self.client).ok()?;
         let raft = node.require_serving().ok().filter(|_| !node.is_stopping())?;
 
-        let core = &raft.handle.status().core;
+        let core = &raft.status().core;
         let mut events = self.new_role_events(node);
         if self.sent_positions.last() != Some(&core.last_entry) {
-            events.extend(self.new_entries_event(raft).await);
+            events.extend(self.new_entries_event().await);
         }
         let log_indexes = Some([core.last_entry.index, core.durable, core.committed, core.applied]);
         let has_changed = !events.is_empty() || self.log_indexes != log_indexes;
@@ -149,27 +146,22 @@ impl Sampler {
 
     /// An event with the newest log entries that were not sent yet. Compares positions (index and
     /// term) rather than indexes, because a new leader may have replaced entries.
-    async fn new_entries_event(&mut self, raft: &RunningRaft) -> Option<sse::Event> {
+    async fn new_entries_event(&mut self) -> Option<sse::Event> {
         // If the client disconnects, our request for the entries still stays in the Raft node's
         // queue. A client that reconnects again and again could fill that queue. So a separate task
         // holds the stream's permit until the request is answered, and the stream keeps counting
         // against `STREAMS_MAX` until then.
-        let (request, permit) =
-            (raft.handle.newest_entries(ENTRIES_PER_SAMPLE_MAX), self.permit.clone());
-        let (newest, _) = spawn::task(async move { (request.await, permit) }).await.ok()?;
-        let (newest, node) = (newest?, &self.api.shared.node);
-        if awaits_rights(&raft.store, node.has_certificates()) {
-            return None;
-        }
-        let access = self.api.shared.access_of(&self.client).ok()?;
+        let (node, client) = (Arc::clone(&self.api.shared.node), self.client.clone());
+        let (sent, permit) = (self.sent_positions.clone(), self.permit.clone());
+        let reading = spawn::task(async move {
+            let _permit = permit;
+            log_entries::newest(&node, &client, ENTRIES_PER_SAMPLE_MAX, &sent).await
+        });
+        let (positions, descriptions) = reading.await.ok()??;
         // An event with an empty list tells the client that a snapshot has replaced the entries
         // sent earlier.
-        let was_log_emptied = newest.is_empty() && !self.sent_positions.is_empty();
-        let unsent_entries =
-            newest.iter().filter(|entry| !self.sent_positions.contains(&entry.position));
-        let descriptions: Vec<Value> =
-            unsent_entries.map(|it| entries::describe(it, access.as_deref())).collect();
-        self.sent_positions = newest.iter().map(|entry| entry.position).collect();
+        let was_log_emptied = positions.is_empty() && !self.sent_positions.is_empty();
+        self.sent_positions = positions;
         (was_log_emptied || !descriptions.is_empty())
             .then(|| sse_event("entries", &descriptions.into()))
     }

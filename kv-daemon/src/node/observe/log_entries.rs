@@ -2,13 +2,15 @@
 //! key. It contains the key itself only if the client is allowed to read that key.
 
 use bytes::Bytes;
-use raft_core::types::{self, Payload};
+use raft_core::types::{self, LogPosition, Payload};
 use serde_json::{Map, Value};
 
-use crate::front::access::{Access, Modes};
+use crate::node::KvNode;
+use crate::node::access::{Access, Modes};
+use crate::node::client::Client;
 use kv_client::json::insert_bytes;
-use kv_service::internal::Entry;
 use kv_service::internal::rights::Principal;
+use kv_service::internal::{Entry, Purpose};
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::files::FileCommand;
@@ -17,10 +19,37 @@ use kv_service::store::files::FileCommand;
 /// that this thread serves.
 const DECODED_BYTES_MAX: usize = 16 << 10;
 
+/// The newest entries of this node's log, as a client may see them. Those in `known` get no description.
+pub async fn newest(
+    node: &KvNode,
+    client: &Client,
+    count_max: usize,
+    known: &[LogPosition],
+) -> Option<(Vec<LogPosition>, Vec<Value>)> {
+    let raft = node.raft()?;
+    let mut entries = raft.handle.newest_entries(count_max).await?;
+    let applied = raft.status().core.applied;
+    node.check_readiness(Purpose::Keys).ok()?;
+    let access = node.access_of(client).ok()?;
+    // An entry with a user was made under rights that this node has only once it has applied that entry.
+    let is_ahead_of_rights = |entry: &types::Entry| {
+        applied < entry.position.index
+            && matches!(&entry.payload, Payload::Command(it) if Principal::unguard(it).is_some())
+    };
+    match entries.iter().position(is_ahead_of_rights).filter(|_| client.depends_on_rights()) {
+        Some(0) => return None,
+        Some(count) => entries.truncate(count),
+        None => {}
+    }
+    let unknown = entries.iter().filter(|entry| !known.contains(&entry.position));
+    let descriptions = unknown.map(|entry| describe(entry, access.as_deref())).collect();
+    Some((entries.iter().map(|entry| entry.position).collect(), descriptions))
+}
+
 /// Returns a JSON object with `index`, `term` and `kind`. If the entry is a command that the client
 /// may see, the object also has `bytes` (the command's size) and, for a put or delete of one key,
 /// `key`. `access` says what the client's token allows; it is `None` if clients need no token.
-pub fn describe(entry: &types::Entry, access: Option<&Access>) -> Value {
+fn describe(entry: &types::Entry, access: Option<&Access>) -> Value {
     let mut fields = Map::new();
     fields.insert("index".to_owned(), entry.position.index.0.into());
     fields.insert("term".to_owned(), entry.position.term.0.into());

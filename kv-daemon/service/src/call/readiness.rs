@@ -1,0 +1,136 @@
+//! Whether a node knows enough to answer: its store, its shard map and its rights. Requests, `/readyz` and
+//! `/health` all take their verdict and its reason from [`Readiness::verdict`].
+//!
+//! A missing leader or a full disk is no matter of knowledge: a request finds those out by trying.
+
+use std::fmt;
+
+use carp::ClusterName;
+
+use crate::admin::token_gate::TokenGate;
+use crate::request::Reason;
+use crate::rights::Refusal;
+use crate::store::Store;
+use crate::store::shared::SharedStore;
+
+/// What a node knows about itself, beyond its store. The default is a node without doubts.
+#[derive(Clone, Debug, Default)]
+pub struct Readiness {
+    /// Why its store is not that of its cluster: the node is starting, removed, or expected elsewhere.
+    pub lacks_store: Option<Box<Reason>>,
+    /// The name of this cluster in a shard map that it should have, but may lack.
+    pub awaits_map_as: Option<ClusterName>,
+    /// Whether a new cluster is about to rise to its first level.
+    pub is_raising_level: bool,
+    /// Whether nodes authenticate each other. Otherwise only a single node can have rights.
+    pub has_certificates: bool,
+    /// Whether it would be a way around the tokens of the other members.
+    pub token_gate: TokenGate,
+    /// Whether it is open to all clients by its flags, and rights may be on although its store does not say so.
+    pub may_lack_rights: bool,
+}
+
+/// What a node is about to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Use its store, for work between nodes or to report on its cluster. Such work ends the other waits.
+    Cluster,
+    /// Decide who a client is.
+    Entry,
+    /// Read or write keys, for a client that some node has let in.
+    Keys,
+    /// All of these.
+    All,
+}
+
+/// What a node lacks. `Display` says what it waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unready {
+    /// The store of its cluster.
+    Store(Box<Reason>),
+    /// The file of tokens that the voters have.
+    Tokens,
+    /// The answers of the voters, whether they have such a file.
+    TokensOfVoters,
+    /// The newest rights of its own cluster.
+    RightsOfCluster,
+    /// The rights of the other clusters.
+    RightsOfStore,
+    /// The shard map in which its cluster has this name.
+    Map(ClusterName),
+}
+
+impl Readiness {
+    /// The verdict by the present state of `store`; `None` until the node has one.
+    pub fn check(&self, store: Option<&SharedStore>, purpose: Purpose) -> Result<(), Unready> {
+        match store {
+            Some(store) => store.with_store(|it| self.verdict(Some(it), purpose)),
+            None => self.verdict(None, purpose),
+        }
+    }
+
+    /// Whether the node may go on.
+    pub fn verdict(&self, store: Option<&Store>, purpose: Purpose) -> Result<(), Unready> {
+        use Purpose::{All, Cluster, Entry, Keys};
+
+        // A node without a store still shows its settings, and can be told to join.
+        if let (Cluster | Keys | All, Some(reason)) = (purpose, &self.lacks_store) {
+            return Err(Unready::Store(reason.clone()));
+        }
+        // A node whose rights are on is no way around anything.
+        if matches!(purpose, Entry | All) && !store.is_some_and(|it| it.rights().is_enabled()) {
+            match self.token_gate {
+                _ if self.may_lack_rights => return Err(Unready::RightsOfCluster),
+                TokenGate::Asking => return Err(Unready::TokensOfVoters),
+                TokenGate::Closed => return Err(Unready::Tokens),
+                TokenGate::Open => {}
+            }
+        }
+        let Some(store) = store.filter(|_| purpose != Cluster) else { return Ok(()) };
+        // One key of another cluster would make this one refuse its map. A cluster that has keys serves them.
+        if let (Keys | All, Some(name)) = (purpose, &self.awaits_map_as)
+            && store.ownership().is_none()
+            && store.key_count() == 0
+        {
+            return Err(Unready::Map(name.clone()));
+        }
+        // A new cluster begins to wait only at the level that it is about to reach.
+        let is_new_member = self.is_raising_level && store.ownership().is_some();
+        if store.awaits_rights(self.has_certificates) || is_new_member && self.has_certificates {
+            return Err(Unready::RightsOfStore);
+        }
+        Ok(())
+    }
+}
+
+impl From<Unready> for Reason {
+    fn from(unready: Unready) -> Reason {
+        match unready {
+            Unready::Store(reason) => *reason,
+            Unready::Map(cluster) => Reason::MapMissing { cluster },
+            Unready::RightsOfStore => Refusal::Awaited.into(),
+            Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
+                Reason::NoLeader
+            }
+        }
+    }
+}
+
+impl fmt::Display for Unready {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Unready::Store(_) => f.write_str("this node does not have the store of its cluster"),
+            Unready::Tokens => f.write_str(
+                "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens",
+            ),
+            Unready::TokensOfVoters => {
+                f.write_str("this node waits for the other members, to learn whether they require tokens")
+            }
+            Unready::RightsOfCluster => {
+                f.write_str("this node waits for the other members, to learn the current rights")
+            }
+            Unready::RightsOfStore => f.write_str(Refusal::Awaited.to_string().trim_end_matches('.')),
+            Unready::Map(name) => write!(f, "this cluster is empty, and waits for its shard map as {name}"),
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Reads that are no [`Request`]: folders, streams, sizes, history, backups and watches.
+//!
+//! Only a [`Viewer`] opens them. It checks its node and its user on the very state that it hands out, and what
+//! it hands out reads no key beyond that check. How fresh the state is depends on a [`barrier`] before.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use carp::Ownership;
+
+use super::readiness::{Purpose, Readiness};
+use crate::fault::Fault;
+use crate::key_range::KeyRange;
+use crate::request::{ListQuery, ListResult, ReadLevel, Reason, Request};
+use crate::rights::{Access, Modes, Principal, Role};
+use crate::store::Store;
+use crate::store::folders::{FolderPage, size_of_range};
+use crate::store::pins::{Pinned, Pins};
+use crate::store::query::Query;
+use crate::store::revisions::{Summary, summarize};
+use crate::store::shared::SharedStore;
+use crate::store::undo::UndoPlan;
+
+/// A user at a node.
+#[derive(Clone, Debug, Default)]
+pub struct Viewer {
+    /// What the node knows.
+    pub readiness: Readiness,
+    /// Who asks.
+    pub user: Principal,
+}
+
+/// The keys of a range at one moment. Every read is cut to that range.
+#[derive(Clone)]
+pub struct View {
+    store: Store,
+    range: KeyRange,
+}
+
+/// The recent changes of those keys in a range that a user may read.
+pub struct Changes {
+    view: View,
+    access: Option<Arc<Access>>,
+}
+
+/// The keys of a revision that a user cannot take back.
+#[derive(Default)]
+pub struct Withheld {
+    /// Those that it may only read.
+    pub denied: Vec<Bytes>,
+    /// Whether there are any that it may not read. Their number is not its business.
+    pub has_hidden: bool,
+}
+
+/// A very cheap read, which a node sends to itself without a relay. Once it is answered, the node's store has
+/// the writes and the rights that `level` requires.
+pub fn barrier(level: ReadLevel) -> Request {
+    let query = ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() };
+    Request::List { query, revision: None, level }
+}
+
+impl Viewer {
+    /// The keys of a range, all of which the user has to be allowed to read.
+    pub fn view(&self, store: &SharedStore, range: KeyRange) -> Result<View, Reason> {
+        let store = copy_of(store)?;
+        self.check_range(&store, &range, Modes::READ)?;
+        Ok(View { store, range })
+    }
+
+    /// The changes in a range. A user that names no keys gets those that it may read.
+    pub fn changes(&self, store: &SharedStore, range: KeyRange) -> Result<Changes, Reason> {
+        let store = copy_of(store)?;
+        if range != KeyRange::default() {
+            self.check_range(&store, &range, Modes::READ)?;
+        }
+        Ok(Changes { access: self.access(&store)?.cloned(), view: View { store, range } })
+    }
+
+    /// The whole store with its rights, which is only for `root`.
+    pub fn whole(&self, store: &SharedStore) -> Result<Store, Reason> {
+        let store = copy_of(store)?;
+        self.access(&store)?.map_or(Ok(()), |it| it.check_role(Role::Admin))?;
+        Ok(store)
+    }
+
+    /// Whether the user may do this now.
+    pub fn check(&self, store: &SharedStore, range: &KeyRange, modes: Modes) -> Result<(), Reason> {
+        store.with_store(|it| self.check_range(it, range, modes))
+    }
+
+    fn check_range(&self, store: &Store, range: &KeyRange, modes: Modes) -> Result<(), Reason> {
+        Ok(self.access(store)?.map_or(Ok(()), |it| it.check_range(range, modes))?)
+    }
+
+    fn access<'a>(&'a self, store: &'a Store) -> Result<Option<&'a Arc<Access>>, Reason> {
+        self.readiness.verdict(Some(store), Purpose::Keys)?;
+        Ok(store.rights().access_of(&self.user)?)
+    }
+}
+
+impl View {
+    /// See [`Store::revision`].
+    pub fn revision(&self) -> u64 {
+        self.store.revision()
+    }
+
+    /// See [`Store::ownership`].
+    pub fn ownership(&self) -> Option<&Arc<Ownership>> {
+        self.store.ownership()
+    }
+
+    /// See [`Store::list`].
+    pub fn list(&self, query: &ListQuery) -> ListResult {
+        self.store.list(&ListQuery { range: self.cut(&query.range), ..query.clone() })
+    }
+
+    /// See [`Store::list_folder`].
+    pub fn list_folder(&self, query: &ListQuery, separator: u8) -> FolderPage {
+        self.store
+            .list_folder(&ListQuery { range: self.cut(&query.range), ..query.clone() }, separator)
+    }
+
+    /// The number of keys in a range, and the size of these keys and their values. The first call visits all
+    /// keys of the store.
+    pub fn size_of(&self, range: &KeyRange) -> (u64, u64) {
+        size_of_range(&self.store, &self.cut(range))
+    }
+
+    /// Whether a query is certain to take at most about a millisecond.
+    pub fn is_quick(&self, query: &Query) -> bool {
+        self.store.is_quick(query)
+    }
+
+    /// Runs a query without the size limits of a transaction. Waits for the disk if it sorts by value.
+    pub fn query(&self, query: Query) -> Result<ListResult, Fault> {
+        let query = Query { range: self.cut(&query.range), ..query };
+        let listed = self.store.read_query(&query, usize::MAX).map_err(Fault::of_reading)?;
+        Ok(listed.map_err(Reason::from)?)
+    }
+
+    /// The same keys, without what only reads at earlier revisions need.
+    pub fn without_history(self) -> View {
+        View { store: self.store.without_history(), ..self }
+    }
+
+    /// See [`Pins::view`].
+    pub fn pin<T: Send + 'static>(
+        self,
+        pins: &Arc<Pins>,
+        hold: impl FnOnce(View) -> T,
+    ) -> Pinned<T> {
+        pins.view(self.store, |store| hold(View { store, range: self.range }))
+    }
+
+    fn cut(&self, range: &KeyRange) -> KeyRange {
+        range.clone().intersection(self.range.clone())
+    }
+}
+
+impl Changes {
+    /// See [`Store::oldest_revision`].
+    pub fn oldest_revision(&self) -> u64 {
+        self.view.store.oldest_revision()
+    }
+
+    /// Whether the range has keys that the user may not read.
+    pub fn is_limited(&self) -> bool {
+        self.access
+            .as_ref()
+            .is_some_and(|it| it.check_range(&self.view.range, Modes::READ).is_err())
+    }
+
+    /// Up to `limit` revisions below `before`, the newest first, and the `before` of the next page.
+    pub fn summarize(&self, before: Option<u64>, limit: usize) -> (Vec<Summary>, Option<u64>) {
+        let is_selected =
+            |key: &[u8]| self.view.range.contains(key) && self.allows(key, Modes::READ);
+        summarize(&self.view.store, is_selected, before, limit)
+    }
+
+    /// Plans to take back what a revision has done to the keys that the user may read and write.
+    pub fn plan_undo(&self, revision: u64) -> Result<(UndoPlan, Withheld), Reason> {
+        let mut withheld = Withheld::default();
+        let plan = UndoPlan::new(&self.view.store, revision, |key| {
+            match (self.allows(key, Modes::READ), self.allows(key, Modes::WRITE)) {
+                _ if !self.view.range.contains(key) => {}
+                (false, _) => withheld.has_hidden = true,
+                (true, false) => withheld.denied.push(Bytes::copy_from_slice(key)),
+                (true, true) => return true,
+            }
+            false
+        })?;
+        Ok((plan, withheld))
+    }
+
+    /// Counts `held`, which has old values of these changes, among the readers in `pins`.
+    pub fn pin<T: Send + 'static>(self, pins: &Arc<Pins>, held: T) -> Pinned<T> {
+        self.view.pin(pins, |_| held)
+    }
+
+    fn allows(&self, key: &[u8], modes: Modes) -> bool {
+        self.access.as_ref().is_none_or(|it| it.allows(key, modes))
+    }
+}
+
+fn copy_of(store: &SharedStore) -> Result<Store, Reason> {
+    store.unless_vacated(SharedStore::view).ok_or(Reason::Restoring)
+}

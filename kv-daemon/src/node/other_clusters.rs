@@ -1,0 +1,49 @@
+//! Whether a request that has this node's address from a shard map has reached the cluster that it means.
+//! [`Sender`] has the rules.
+
+use std::sync::Once;
+use std::time::Instant;
+
+use kv_service::call::LEADER_WAIT_MAX;
+use kv_service::internal::sharding::{Sender, Verdict};
+use kv_service::request::{Failure, Reason, Request};
+
+use super::KvNode;
+
+impl KvNode {
+    /// Refuses a request that is meant for another store. The error names both.
+    pub fn check_store(&self, sender: Sender<'_>, is_for_keys: bool) -> Result<(), String> {
+        static WARNING: Once = Once::new();
+        let store = self.raft().map(|raft| &raft.store);
+        if sender.map_name.is_none() && sender.store_id.is_none() {
+            return Ok(());
+        }
+        if let Some(Err(why)) = store.map(|it| sender.check(it)) {
+            WARNING.call_once(|| log::warn!("{why}"));
+            return Err(why);
+        }
+        if is_for_keys { sender.check_client(store) } else { Ok(()) }
+    }
+
+    /// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
+    pub async fn judge(&self, sender: Sender<'_>, request: &Request, deadline: Instant) -> Verdict {
+        // A survey tells a cluster that is starting or electing from one that is down.
+        let not_ready = |reason| match matches!(request, Request::Shard(_)) && !request.is_write() {
+            true => Verdict::Refuse(Failure::from_reason(reason)),
+            false => Verdict::Misdirected,
+        };
+        let raft = match self.wait_for_raft(deadline).await {
+            Ok(raft) => raft,
+            Err(reason) => return not_ready(reason),
+        };
+        if Sender::needs_barrier(request, &raft.store) {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            self.wait_for_leader_change(raft, None, time_left.min(LEADER_WAIT_MAX)).await;
+            if raft.handle.read_barrier(Some(deadline)).await.is_err() {
+                return not_ready(Reason::NoLeader);
+            }
+        }
+        let (name, is_original) = (self.cluster_name(), self.require_original().is_ok());
+        sender.judge(request, &raft.store, name.as_ref(), is_original)
+    }
+}

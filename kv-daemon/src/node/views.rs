@@ -1,0 +1,131 @@
+//! Opens views of this node's store for a client. [`Viewer`] checks them, and this file does the waiting.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kv_service::internal::rights::{Access, Modes, Principal, Role};
+use kv_service::internal::{Changes, View, Viewer, barrier};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Failure, ReadLevel, Reason};
+use kv_service::store::shared::SharedStore;
+use kv_service::store::{SlotLoad, Store};
+
+use super::client::Client;
+use super::{KvNode, RequestOrigin};
+use crate::spawn;
+
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+impl KvNode {
+    /// Waits until the store has the writes and the rights that `level` requires.
+    pub async fn barrier(&self, level: ReadLevel, deadline: Instant) -> Result<(), Reason> {
+        let origin =
+            RequestOrigin { is_barrier: true, takes_references: true, ..RequestOrigin::of_node() };
+        let answer = self.serve_request(barrier(level), deadline, origin).await;
+        answer.map(drop).map_err(|it| Failure::from(it).reason)
+    }
+
+    /// The keys of a range, as fresh as `level` requires.
+    pub async fn view(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> Result<View, Reason> {
+        self.barrier(level, deadline).await?;
+        self.local_view_of(client, range)
+    }
+
+    /// The keys of a range, however stale.
+    pub fn local_view_of(&self, client: &Client, range: &KeyRange) -> Result<View, Reason> {
+        let (viewer, store) = self.viewer(client)?;
+        viewer.view(store, range.clone())
+    }
+
+    /// The acknowledged changes in a range.
+    pub async fn changes(
+        &self,
+        client: &Client,
+        range: KeyRange,
+        deadline: Instant,
+    ) -> Result<Changes, Reason> {
+        self.barrier(ReadLevel::Linearizable, deadline).await?;
+        let (viewer, store) = self.viewer(client)?;
+        viewer.changes(store, range)
+    }
+
+    /// Everything, for an administrator.
+    pub async fn whole_store(
+        &self,
+        client: &Client,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> Result<Store, Reason> {
+        self.barrier(level, deadline).await?;
+        let (viewer, store) = self.viewer(client)?;
+        viewer.whole(store)
+    }
+
+    /// The keys and bytes in each slot. `None` for a user that may not read all keys, because the size of a slot
+    /// would tell that of another team's tag.
+    pub async fn slot_loads(&self, client: &Client) -> Result<Option<Vec<SlotLoad>>, Reason> {
+        let store = self.require_serving()?.whole_view()?;
+        let is_user = matches!(client.principal(), Principal::User(_));
+        if self.access_of(client)?.is_some_and(|it| is_user && !it.readable.is_everything()) {
+            return Ok(None);
+        }
+        // It visits every key.
+        Ok(spawn::blocking(move || store.slot_loads()).await.ok())
+    }
+
+    /// Refuses a client before work that would be refused at its end. Catches up before it refuses.
+    pub async fn require_range(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        modes: Modes,
+    ) -> Result<(), Reason> {
+        let check = || self.access_of(client)?.map_or(Ok(()), |it| it.check_range(range, modes));
+        let may_be_outdated = check().is_err() && client.depends_on_rights();
+        if may_be_outdated && !Box::pin(self.catch_up(false)).await {
+            return Err(Reason::NoLeader);
+        }
+        Ok(check()?)
+    }
+
+    /// A client that may still use the keys with this prefix after `client` has lost that right, to clean up.
+    pub async fn cleaner_for(&self, client: &Client, prefix: Bytes) -> Result<Client, Reason> {
+        self.require_range(client, &KeyRange::with_prefix(&prefix), Modes::BOTH).await?;
+        let access = Access::of_line(String::new(), Role::Write, [0; 32], vec![prefix]);
+        Ok(Client::new(Principal::Declared(Arc::new(access)), None))
+    }
+
+    /// Whether a client may do this now, by this node's copy of the rights.
+    pub fn check_range(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        modes: Modes,
+    ) -> Result<(), Reason> {
+        let (viewer, store) = self.viewer(client)?;
+        viewer.check(store, range, modes)
+    }
+
+    /// Waits until a client has lost a right.
+    pub async fn revocation(&self, client: &Client, range: &KeyRange, modes: Modes) -> Reason {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if let Err(reason) = self.check_range(client, range, modes) {
+                return reason;
+            }
+        }
+    }
+
+    pub(super) fn viewer(&self, client: &Client) -> Result<(Viewer, &SharedStore), Reason> {
+        self.check_token(client)?;
+        let viewer = Viewer { readiness: self.readiness(), user: client.principal().clone() };
+        Ok((viewer, &self.require_raft()?.store))
+    }
+}
