@@ -93,10 +93,13 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         [UndoAction::ChangedSince, UndoAction::LeaseEnded, UndoAction::Denied].map(|action| {
             (report.items.iter().filter(|it| it.action == action).count() as u64, why_left(action))
         });
-    for (count, why) in reasons.into_iter().chain([(report.hidden, Some("not yours to read"))]) {
+    for (count, why) in reasons {
         if let (1.., Some(why)) = (count, why) {
             session.print_warning(format!("{left} {} alone: {why}", keys(count)));
         }
+    }
+    if report.hidden != 0 {
+        session.print_warning(format!("{left} other keys alone: not yours to read"));
     }
     if report.may_lack_ttl {
         session.print_warning(

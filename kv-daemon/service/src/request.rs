@@ -154,7 +154,7 @@ pub struct LeaseInfo {
     pub left_ms: Option<u64>,
     /// The keys attached to the lease, in order; at most the first 1000.
     pub keys: Vec<Bytes>,
-    /// The total number of keys attached to the lease.
+    /// The number of keys attached to the lease, without those that the client may neither read nor write.
     pub key_count: u64,
 }
 

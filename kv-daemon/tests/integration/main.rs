@@ -111,6 +111,7 @@ mod rights_cli;
 mod rights_clusters;
 mod rights_lagging;
 mod rights_table;
+mod rights_teams;
 mod secure;
 mod shutdown;
 mod signals;

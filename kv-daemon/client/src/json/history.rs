@@ -49,7 +49,7 @@ pub struct UndoReport {
     pub removed: u64,
     /// The number of keys that already were as before.
     pub unchanged: u64,
-    /// The number of keys that are left alone, and not named, because the caller may not read them.
+    /// Above 0 if keys are left alone that the caller may not read. They are neither named nor counted.
     pub hidden: u64,
     /// Whether a restored key may have had a time to live. The history does not record those.
     pub may_lack_ttl: bool,

@@ -357,7 +357,7 @@ impl Call {
             let info = timers.show_or_renew_lease(store, id, now, should_renew);
             let mut info = info.ok_or(Reason::NoLease { id })?;
             if let Some(access) = store.rights().access_of(&self.user)? {
-                info.keys.retain(|key| access.readable.range_of(key).is_some());
+                store.hide_keys_of_lease(access, &mut info);
             }
             Ok(Answer::Lease(info))
         })
@@ -672,7 +672,13 @@ impl Call {
                     None => self.wait_for_leader(now, view),
                 }
             }
-            ForwardResult::Answered(Ok(answer)) if is_answer_to(&self.request, &answer) => {
+            ForwardResult::Answered(Ok(mut answer)) if is_answer_to(&self.request, &answer) => {
+                // Below level 7, the leader does not know who asks.
+                if let (Principal::Declared(access), Answer::Lease(lease)) =
+                    (&self.user, &mut answer)
+                {
+                    access.hide_keys(lease);
+                }
                 self.finish(Ok(answer))
             }
             // The other node may have applied the write, but its answer does not belong to this

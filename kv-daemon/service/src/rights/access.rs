@@ -4,10 +4,12 @@ use std::ops::BitOr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use super::{Refusal, RightsCommand, Secret};
 use crate::key_range::KeyRange;
-use crate::request::{Condition, LeaseAction, Request};
+use crate::request::{Condition, LeaseAction, LeaseInfo, Request};
+use crate::store::codec;
 use crate::store::command::{Command, KeyOrRange, Operation};
 
 /// What a client may do at all. Each includes those before it. A user of the store is an `Admin` with the role
@@ -50,6 +52,9 @@ pub struct Access {
     /// For a line of the file: the digest of its token, and its prefixes.
     #[serde(skip)]
     pub line: Option<(Secret, Vec<Bytes>)>,
+    /// For a user: a hash of its name and of the keys that it may write.
+    #[serde(skip)]
+    pub(crate) stamp: u64,
 }
 
 #[expect(missing_docs, reason = "the names say it")]
@@ -121,7 +126,7 @@ impl Access {
             false => KeySet::new(prefixes.iter().map(|it| KeyRange::with_prefix(it))),
         };
         let writable = if role == Role::Read { KeySet::default() } else { readable.clone() };
-        Access { name, role, readable, writable, line: Some((digest, prefixes)) }
+        Access { name, role, readable, writable, line: Some((digest, prefixes)), stamp: 0 }
     }
 
     /// Somebody who may use no key.
@@ -139,13 +144,10 @@ impl Access {
             KeySet::new(grants.iter().filter(|it| has(it.1)).map(|it| it.0.clone()))
         };
         let role = if is_root { Role::Admin } else { Role::Write };
-        Access {
-            name,
-            role,
-            readable: keys(|it| it.read),
-            writable: keys(|it| it.write),
-            line: None,
-        }
+        let (readable, writable, mut encoded) =
+            (keys(|it| it.read), keys(|it| it.write), Vec::new());
+        codec::encode(&(&name, &writable), &mut encoded);
+        Access { name, role, readable, writable, line: None, stamp: XxHash64::oneshot(0, &encoded) }
     }
 
     /// Refuses a client with a lower role.
@@ -171,6 +173,18 @@ impl Access {
     pub fn allows(&self, key: &[u8], modes: Modes) -> bool {
         let has_key = |keys: &KeySet, is_needed: bool| !is_needed || keys.range_of(key).is_some();
         has_key(&self.readable, modes.read) && has_key(&self.writable, modes.write)
+    }
+
+    /// Whether the client may know that a key exists.
+    pub(crate) fn knows_of(&self, key: &[u8]) -> bool {
+        self.allows(key, Modes::READ) || self.allows(key, Modes::WRITE)
+    }
+
+    /// Takes the keys of others out of a lease's list, and out of its count.
+    pub(crate) fn hide_keys(&self, lease: &mut LeaseInfo) {
+        let foreign_count = lease.keys.iter().filter(|key| !self.knows_of(key)).count();
+        lease.key_count = lease.key_count.saturating_sub(foreign_count as u64);
+        lease.keys.retain(|key| self.allows(key, Modes::READ));
     }
 
     /// Refuses a client that may not do this to all keys of a range.

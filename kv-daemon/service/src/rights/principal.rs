@@ -85,8 +85,9 @@ impl Principal {
 
     /// Puts the guard for an allowed request in front of these parts.
     pub(crate) fn guard_for(&self, request: &Request, parts: &[&[u8]]) -> Bytes {
+        let shows_lease = matches!(request, Request::Lease { .. }) && !request.is_write();
         match self {
-            Principal::Declared(_) if !self.is_limited_revoker(request) => {
+            Principal::Declared(_) if !shows_lease && !self.is_limited_revoker(request) => {
                 Principal::Trusted.guard(parts)
             }
             _ => self.guard(parts),

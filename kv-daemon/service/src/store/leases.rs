@@ -115,6 +115,8 @@ pub(crate) struct Leases {
     attached_keys: OrderedMap<(u64, Key), ()>,
     /// Maps each key that has a lease to the internal number of that lease.
     number_by_key: OrderedMap<Key, u64>,
+    /// By internal number: the stamp of the user that has asked for a lease in this cluster.
+    pub(super) holders: OrderedMap<u64, u64>,
     /// The internal number of the newest lease.
     last_number: u64,
     /// The last id that the store has chosen. The store never chooses an id twice. Otherwise a
@@ -244,6 +246,11 @@ impl Leases {
         (self.last_number, self.last_generated_id) != (0, 0)
     }
 
+    /// Rises with each new lease.
+    pub fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
     /// Whether a lease or a time to live has ever existed here.
     pub fn has_had_any(&self) -> bool {
         self.last_number != 0
@@ -357,6 +364,7 @@ impl Leases {
         keys.iter().for_each(|key| self.detach(key.as_bytes()));
         if let Some(lease) = self.by_number.remove(&number) {
             self.number_by_id.remove(&lease.id);
+            self.holders.remove(&number);
             self.key_bytes -= lease.routing_key_bytes();
         }
     }

@@ -38,6 +38,7 @@ pub mod folders;
 mod history;
 #[doc(hidden)]
 pub mod imported;
+mod lease_rights;
 pub(crate) mod leases;
 #[doc(hidden)]
 pub mod legacy;

@@ -113,9 +113,8 @@ impl Store {
         }
         let Some(access) = self.rights().access_of(who)? else { return Ok(()) };
         match request {
-            // Or a user that has lost its right could keep a lock.
             Request::Lease { action: LeaseAction::Renew { id }, .. } => {
-                self.check_lease(access, *id)
+                self.check_renewal(access, *id)
             }
             _ => access.check_request(request),
         }
@@ -181,21 +180,6 @@ impl Store {
         lease_ids.sort_unstable();
         lease_ids.dedup();
         lease_ids.into_iter().try_for_each(|id| self.check_lease(access, id))
-    }
-
-    /// Visits one key of the lease for each writable range that has any.
-    fn check_lease(&self, access: &Access, id: u64) -> Result<(), Refusal> {
-        let Some(number) = self.leases.number_of(id) else { return Ok(()) };
-        let mut from = &[][..];
-        while let Some(key) = self.leases.keys_from(number, from).next() {
-            let why = || format!("The lease {id} has keys that this client may not write.");
-            let range = access.writable.range_of(key.as_bytes());
-            from = &range.ok_or_else(|| Refusal::Forbidden(why()))?.end;
-            if from.is_empty() {
-                break;
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn apply_rights(&mut self, command: RightsCommand) -> Reply {

@@ -377,7 +377,7 @@ impl SharedStore {
                 if self.pins.is_store_large() {
                     super::record::copy_values_of_smaller_class(&mut command, self.layout());
                 }
-                return Ok(self.apply_decoded(position, command));
+                return Ok(self.apply_decoded(position, command, guard));
             }
             Entry::File(command) => {
                 // Hashing takes too long for the lock.
@@ -417,14 +417,19 @@ impl SharedStore {
         Reply::Transaction(TransactionResult { succeeded, revision, operations })
     }
 
-    fn apply_decoded(&mut self, position: LogPosition, command: LogCommand) -> Reply {
+    fn apply_decoded(
+        &mut self,
+        position: LogPosition,
+        command: LogCommand,
+        guard: Option<&Principal>,
+    ) -> Reply {
         if command == LogCommand::Checkpoint {
             let mut checkpoint = self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
             *checkpoint = Some((position.index, self.pins.view(self.view(), |view| view)));
             return Reply::Checkpoint;
         }
         if command.is_quick() {
-            let reply = self.write().apply_at(position, command);
+            let reply = self.write().apply_for(guard, position, command);
             self.notify(StoreNotice::Changed);
             return reply;
         }
@@ -435,7 +440,7 @@ impl SharedStore {
         if is_compaction {
             self.notify(StoreNotice::Compacting(&next_store));
         }
-        let reply = next_store.apply_at(position, command);
+        let reply = next_store.apply_for(guard, position, command);
         if is_compaction {
             self.pins.record_compaction(&self.view(), &next_store);
             self.pins.enforce_limit(&next_store);

@@ -27,7 +27,7 @@
 //! | 4 | length of the ownership, which says which keys this cluster owns (0 without a shard map) |
 //! | 4 | length of the leases, answers and moves (0 if there are none) |
 //! | n | the `carp::Ownership` as JSON |
-//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode; from level 6 on, followed by the ids and keys of departed leases, if there are any |
+//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode; from level 8 on, followed by the holders of leases; from level 6 on, by the ids and keys of departed leases, if there are any |
 //! | | the records, in strictly ascending order of their keys |
 //! | | the changes, the newest first |
 //!
@@ -387,6 +387,7 @@ fn put_extras(out: &mut Vec<u8>, store: &Store) {
         codec::encode(&leases.to_stored(), out);
         saved_answers.encode(out);
         codec::encode(moves, out);
+        store.put_holders(out);
         store.put_departed_leases(out);
     }
 }
@@ -458,6 +459,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
         &mut out,
     );
+    store.put_holders(&mut out);
     store.put_departed_leases(&mut out);
     put_version(&mut out, store);
     put_ownership(&mut out, store);

@@ -41,6 +41,7 @@ impl Store {
             + stored(self.moved_history_bytes_max(), self.history.written_filed)
             + (CHUNK_BYTES + 20) * self.files.as_ref().map_or(0, Files::staged_count)
             + self.leases.bytes()
+            + 18 * self.leases.holders.len() as u64
             + self.rights().bytes
             + self.saved_answers.snapshot_bytes()
             + (head_bytes + map_bytes) as u64;

@@ -17,7 +17,7 @@ use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
-use crate::node::access::{Access, Denied, Exemption, Modes, Role, Sender};
+use crate::node::access::{Denied, Exemption, Modes, Role, Sender};
 use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
@@ -147,11 +147,6 @@ impl Context {
             ));
         }
         Ok(Arc::new(context))
-    }
-
-    /// What the client may do now; `None` if that is everything.
-    pub fn access(&self) -> Result<Option<Arc<Access>>, Status> {
-        self.shared.node.access_of(&self.client).map_err(status_from_refusal)
     }
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {

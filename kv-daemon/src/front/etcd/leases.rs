@@ -109,16 +109,11 @@ pub async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let lease = renew_or_show(&context, LeaseAction::Show { id: request.id as u64 }).await?;
     let (header, id) = (context.response_header(), request.id);
-    let Some(LeaseInfo { ttl_ms, left_ms, mut keys, .. }) = lease else {
+    let Some(LeaseInfo { ttl_ms, left_ms, keys, .. }) = lease else {
         // In this response, a TTL of -1 tells the client that the lease does not exist.
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
-    // Other clients may have attached keys to this lease. Show only the keys this client may read.
-    // `request.keys` says whether the client has asked for the keys at all.
-    let access = context.access()?;
-    keys.retain(|key| {
-        request.keys && access.as_ref().is_none_or(|it| it.readable.range_of(key).is_some())
-    });
+    let keys = if request.keys { keys } else { Vec::new() };
     let (ttl, granted_ttl) = (ms_to_seconds(left_ms.unwrap_or(ttl_ms)), ms_to_seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }

@@ -69,15 +69,10 @@ async fn respond_with_lease_info(
     context: RequestContext<'_>,
     action: LeaseAction,
 ) -> Result<Response, HttpError> {
-    let (pretty, shared, client) = (context.pretty, &context.api.shared, context.client.clone());
-    let Answer::Lease(mut info) = run_action(context, action).await? else {
+    let pretty = context.pretty;
+    let Answer::Lease(info) = run_action(context, action).await? else {
         return Err(internal_error());
     };
-    if let Some(access) = shared.node.access_of(&client)? {
-        // A lease may have keys of other clients. Hide the keys that this client is not allowed to
-        // read.
-        info.keys.retain(|key| access.readable.range_of(key).is_some());
-    }
     Ok(reply::json(StatusCode::OK, &LeaseJson::from(info), pretty))
 }
 

@@ -93,8 +93,8 @@ function remarks({ items, unchanged, hidden, may_lack_ttl }) {
   return el("div",
     0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),
     0 < may_lack_ttl && el("p.warn", "A key that had a time to live of its own comes back permanent."),
-    0 < left.length + hidden && el("p.warn", `Left alone: ${count(left.length + hidden, "key")}.`,
-      0 < hidden && ` You may not read ${hidden}.`,
+    0 < hidden && el("p.warn", "Keys that you may not read are left alone."),
+    0 < left.length && el("p.warn", `Left alone: ${count(left.length, "key")}.`,
       NAMED_KEYS_MAX < left.length && ` These are the first ${NAMED_KEYS_MAX}; kv undo names all.`),
     el("div.left", left.slice(0, NAMED_KEYS_MAX).map(it =>
       el("div", el("code", keyText(keyOfItem(it))), `: ${REASONS[it.action]}`))));

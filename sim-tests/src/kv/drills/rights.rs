@@ -60,7 +60,7 @@ pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
         story.change(grant)?;
         (story.user, story.phase) = (user, Phase::Granted);
         if number == 0 {
-            story.check_leases()?;
+            story.check_leases(RIGHTS_LEVEL < level)?;
         }
         let revocation = story.bed.rng.pick(&revocations).clone();
         story.take_right(vec![revocation])?;
@@ -160,8 +160,8 @@ impl Story<'_, '_> {
         }
     }
 
-    /// A lease is open to whoever may write all its keys.
-    fn check_leases(&mut self) -> Option<()> {
+    /// A lease is open to whoever may write all its keys. The key of another is hidden, and ends no renewals.
+    fn check_leases(&mut self, knows_holder: bool) -> Option<()> {
         let (user, node) = (self.user.clone(), Principal::Trusted);
         let line = Access::of_line("file".into(), Role::Write, [0; 32], vec!["team/".into()]);
         let revoker =
@@ -180,16 +180,30 @@ impl Story<'_, '_> {
             ];
             Command { then, ..Command::default() }.into_request()
         };
-        let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"their/")))];
+        let delete = |prefix: &str| {
+            let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(
+                prefix.as_bytes(),
+            )))];
+            Command { then, ..Command::default() }.into_request()
+        };
+        let (grant, colleague, _) = life_of_user(USER_COUNT, KeyRange::with_prefix(b"team/"));
+        self.change(grant)?;
         for (who, request, is_allowed) in [
+            (&node, attach("other/b"), true),
+            (&user, lease(LeaseAction::Renew { id }), knows_holder),
+            (&colleague, lease(LeaseAction::Renew { id }), false),
+            (&node, delete("other/"), true),
             (&user, attach("team/a"), true),
-            (&user, lease(LeaseAction::Renew { id }), true),
+            (&node, attach("other/b"), true),
+            (&colleague, lease(LeaseAction::Renew { id }), true),
+            (&node, delete("other/"), true),
             (&node, attach("their/b"), true),
-            (&user, lease(LeaseAction::Renew { id }), false),
+            (&user, lease(LeaseAction::Renew { id }), true),
+            (&revoker, lease(LeaseAction::Show { id }), true),
             (&user, attach("team/c"), false),
             (&revoker, lease(LeaseAction::Revoke { id }), false),
-            (&user, Command { then: then.clone(), ..Command::default() }.into_request(), false),
-            (&node, Command { then, ..Command::default() }.into_request(), true),
+            (&user, delete("their/"), false),
+            (&node, delete("their/"), true),
             (&revoker, lease(LeaseAction::Revoke { id }), true),
         ] {
             // After a second attempt, the first one could still take effect.
@@ -197,8 +211,11 @@ impl Story<'_, '_> {
             let Some(result) = self.wait_for(&response)?.filter(is_decided) else {
                 return Some(());
             };
-            self.bed
-                .require(result.is_ok() == is_allowed, || format!("{request:?} gets {result:?}"))?;
+            let shows_others = matches!(&result, Ok(Answer::Lease(it))
+if it.key_count != it.keys.len() as u64 || it.keys.iter().any(|key| key != "team/a"));
+            self.bed.require(result.is_ok() == is_allowed && !shows_others, || {
+                format!("{request:?} gets {result:?}")
+            })?;
         }
         self.bed.hit(AddedMark::LeaseOfOthersRefused);
         Some(())

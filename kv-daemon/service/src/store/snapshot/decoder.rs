@@ -365,10 +365,11 @@ impl SnapshotDecoder {
                     codec::decode_start(&field).map_err(|why| invalid_extras(&why))?;
                 extras.moves.validate().map_err(|why| invalid_extras(&why))?;
                 self.store.moves = extras.moves;
-                self.store.read_departed_leases(rest).map_err(|why| invalid_extras(&why))?;
                 self.hold_references(&mut extras.answers)?;
                 self.store.leases =
                     Leases::restore(extras.leases).map_err(|why| invalid_extras(&why))?;
+                let rest = self.store.read_holders(rest).map_err(|why| invalid_extras(&why))?;
+                self.store.read_departed_leases(rest).map_err(|why| invalid_extras(&why))?;
                 self.store.saved_answers =
                     SavedAnswers::restore(extras.answers).map_err(|why| invalid_extras(&why))?;
                 self.expect_record();

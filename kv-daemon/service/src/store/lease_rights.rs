@@ -1,0 +1,99 @@
+//! Who may do what with a lease. That follows from its keys, which several teams may have attached.
+
+use raft_core::types::LogPosition;
+
+use super::command::Reply;
+use super::level::LEASE_HOLDER_LEVEL;
+use super::record::Key;
+use super::{LogCommand, Store, codec};
+use crate::request::LeaseInfo;
+use crate::rights::{Access, Principal, Refusal};
+
+impl Store {
+    /// Whoever may write all keys of a lease may revoke it, and attach a key.
+    /// Visits one key of the lease for each writable range that has any.
+    pub(super) fn check_lease(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+        let Some(number) = self.leases.number_of(id) else { return Ok(()) };
+        let mut from = &[][..];
+        while let Some(key) = self.leases.keys_from(number, from).next() {
+            let why = || format!("The lease {id} has keys that this client may not write.");
+            let range = access.writable.range_of(key.as_bytes());
+            from = &range.ok_or_else(|| Refusal::Forbidden(why()))?.end;
+            if from.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Nobody loses a lease through the key of another, so one writable key is enough to renew it. Without any, a user
+    /// has either lost its right and must not keep its lock, or has attached nothing. The latter is certain for the
+    /// holder of the lease, as long as it may write just what it might when it got the lease.
+    pub(super) fn check_renewal(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+        let Some(number) = self.leases.number_of(id) else { return Ok(()) };
+        if self.leases.holders.get(&number) == Some(&access.stamp) {
+            return Ok(());
+        }
+        // Skips in turn over ranges without a key, and over keys without a range.
+        let (ranges, mut next_key) = (access.writable.ranges(), self.leases.keys(number).next());
+        while let Some(key) = next_key.map(Key::as_bytes)
+            && let Some(range) = ranges.get(ranges.partition_point(|it| !it.ends_after(key)))
+        {
+            if range.contains(key) {
+                return Ok(());
+            }
+            next_key = self.leases.keys_from(number, &range.start).next();
+        }
+        self.check_lease(access, id)
+    }
+
+    /// Leaves the keys of others out of what a client learns about a lease.
+    pub(crate) fn hide_keys_of_lease(&self, access: &Access, lease: &mut LeaseInfo) {
+        access.hide_keys(lease);
+        // The list may end before the last of them.
+        if !access.readable.is_everything() && self.check_lease(access, lease.id).is_err() {
+            let keys =
+                self.leases.number_of(lease.id).into_iter().flat_map(|it| self.leases.keys(it));
+            lease.key_count = keys.filter(|key| access.knows_of(key.as_bytes())).count() as u64;
+        }
+    }
+
+    /// Like [`Store::apply_at`], and notes the holder of a new lease. The saved answer to a retry makes none.
+    pub(super) fn apply_for(
+        &mut self,
+        guard: Option<&Principal>,
+        position: LogPosition,
+        command: LogCommand,
+    ) -> Reply {
+        let number = self.leases.last_number() + 1;
+        let reply = self.apply_at(position, command);
+        if let (Reply::Granted { .. }, Some(who)) = (&reply, guard)
+            && LEASE_HOLDER_LEVEL <= self.level
+            && self.leases.last_number() == number
+            && let Ok(Some(access)) = self.rights.rights.access_of(who)
+        {
+            self.leases.holders.insert(number, access.stamp);
+        }
+        reply
+    }
+
+    pub(super) fn put_holders(&self, out: &mut Vec<u8>) {
+        if LEASE_HOLDER_LEVEL <= self.level {
+            codec::encode(&Vec::from_iter(self.leases.holders.iter()), out);
+        }
+    }
+
+    /// Reads what `put_holders` has written, and returns the rest.
+    pub(super) fn read_holders<'a>(&mut self, bytes: &'a [u8]) -> Result<&'a [u8], String> {
+        if self.level < LEASE_HOLDER_LEVEL {
+            return Ok(bytes);
+        }
+        let (holders, rest): (Vec<(u64, u64)>, _) = codec::decode_start(bytes)?;
+        let is_valid = holders.is_sorted_by(|a, b| a.0 < b.0)
+            && holders.iter().all(|it| self.leases.get(it.0).is_some());
+        holders
+            .into_iter()
+            .for_each(|(number, stamp)| _ = self.leases.holders.insert(number, stamp));
+        is_valid.then_some(rest).ok_or("the holders do not fit the leases".to_owned())
+    }
+}
