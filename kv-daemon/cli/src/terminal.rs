@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 use std::sync::LazyLock;
 
+use kv_service::internal::rights::mask_tokens;
+
 pub static IS_STDOUT: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
 /// Whether this character changes the direction of text, or breaks a line in some programs.
@@ -36,8 +38,9 @@ pub fn complete_length(bytes: &[u8]) -> usize {
     }
 }
 
-/// Prints a line to stderr. If that is closed, there is nobody to inform.
+/// Prints a line to stderr, without tokens. If that is closed, there is nobody to inform.
 pub fn print_message(line: &str) {
+    let line = &*mask_tokens(line);
     let line = if io::stderr().is_terminal() { &sanitize(line.as_bytes()) } else { line };
     let _ = writeln!(io::stderr(), "{line}");
 }

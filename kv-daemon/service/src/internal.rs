@@ -79,6 +79,7 @@ pub mod rights {
     pub use crate::call::rights::*;
     pub use crate::rights::*;
     pub use crate::store::rights::{awaits_rights, import_rights, renew_rights, with_rights};
+    pub use crate::text::tokens::*;
 }
 
 /// What recent revisions have changed, and how to take one back.

@@ -6,6 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kv_client::json::{ItemJson, ValueEncoding};
 use kv_service::internal::Entry;
+use kv_service::internal::rights::mask_tokens;
 use kv_service::reference::Records;
 use kv_service::request::ListQuery;
 use kv_service::store::files::FileCommand;
@@ -51,7 +52,7 @@ pub fn show_log(
                 Payload::Membership(membership) => format!("{membership}"),
                 Payload::Command(command) => describe_command(command),
             };
-            writeln!(out, "{}\t{payload}", entry.position)?;
+            writeln!(out, "{}\t{}", entry.position, mask_tokens(&payload))?;
         }
         Ok(())
     };
@@ -132,6 +133,8 @@ fn describe_command(command: &Bytes) -> String {
         }
         Err(why) => format!("not a valid command: {why}"),
     };
+    // Half a token would no longer be recognized.
+    let text = mask_tokens(&text).into_owned();
     match text.char_indices().nth(DESCRIPTION_CHARS_MAX) {
         Some((cut_offset, _)) => format!("{}... ({} bytes)", &text[..cut_offset], command.len()),
         None => text,

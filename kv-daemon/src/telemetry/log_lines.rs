@@ -3,8 +3,8 @@
 //!
 //! The server never waits for a log line to be written, because stderr can block: after Ctrl-S in a
 //! terminal, if nobody reads a pipe, or if a file is on a disk that hangs. Lines are queued, and a
-//! separate thread writes them, replacing node ids with node names. Lines that do not fit into the
-//! queue are dropped and counted.
+//! separate thread writes them, replacing node ids with node names and masking tokens. Lines that do not
+//! fit into the queue are dropped and counted.
 
 pub mod node_names;
 
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use env_logger::fmt::ConfigurableFormat;
 use env_logger::{Builder, Target, TimestampPrecision};
+use kv_service::internal::rights::mask_tokens;
 use serde::Serialize;
 
 use crate::config::LogFormat;
@@ -72,7 +73,7 @@ pub fn start(format: LogFormat, filter: Option<&str>) -> io::Result<()> {
 /// Writes the reason for an exit where the log cannot be used.
 pub fn print_error(text: &str) {
     let prefix = if is_journal() { journal_prefix(log::Level::Error) } else { "" };
-    for line in text.lines() {
+    for line in mask_tokens(text).lines() {
         let _ = writeln!(io::stderr(), "{prefix}{line}");
     }
 }
@@ -149,7 +150,7 @@ fn write_lines(lines: &Receiver<Vec<u8>>) {
     for line in lines {
         let line = String::from_utf8_lossy(&line);
         // Ignore write errors: a broken stderr must not stop the server.
-        let _ = io::stderr().write_all(node_names::replace_ids(&line).as_bytes());
+        let _ = io::stderr().write_all(node_names::replace_ids(&mask_tokens(&line)).as_bytes());
         WRITTEN_LINES.fetch_add(1, Ordering::Relaxed);
         let dropped = dropped_line_count();
         if reported_drops < dropped {

@@ -110,6 +110,7 @@ mod rights;
 mod rights_cli;
 mod rights_clusters;
 mod rights_lagging;
+mod rights_secrets;
 mod rights_table;
 mod rights_teams;
 mod secure;

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::Method;
 use kv_client::internal::rights::{User, path_of};
-use kv_service::internal::rights::TokenId;
+use kv_service::internal::rights::{TOKEN_PREFIX, TokenId, mask_tokens};
 use serde_json::json;
 
 use super::{change, read, report};
@@ -25,6 +25,20 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<(), CliError
         UserCommand::List => return list(session).await,
         UserCommand::Show(user) => return show(session, &user.name).await,
         UserCommand::Token { user, ttl } => return add_token(session, &user.name, ttl).await,
+        // etcdctl takes the rest for a password, unless that is given in another way.
+        UserCommand::Add { user, password_stdin: false, .. } if user.name.contains(':') => {
+            return Err(CliError::usage(
+                "a password is no part of the name: use kv user add NAME --password-stdin. With that option, \
+                 a name may have a colon",
+            ));
+        }
+        UserCommand::Revoke { role, .. }
+            if role.starts_with(TOKEN_PREFIX) && mask_tokens(&role) != role =>
+        {
+            return Err(CliError::usage(
+                "this takes a role away. For a token, use kv user revoke-token with the id that kv user show prints",
+            ));
+        }
         UserCommand::Add { user: Name { name }, roles, password_stdin } => {
             let password = password_stdin.then(read_password).transpose()?;
             let body = json!({ "name": name, "roles": roles, "password": password });

@@ -5,9 +5,7 @@
 use twox_hash::XxHash64;
 
 use super::{Proof, Rights, Secret, User};
-
-/// The beginning of such a token.
-pub const LOGIN_PREFIX: &str = "kvl.";
+use crate::text::tokens::LOGIN_PREFIX;
 
 /// Not all clients log in again when their token is refused, so it lasts long.
 const LOGIN_SECONDS: u64 = 24 * 3600;

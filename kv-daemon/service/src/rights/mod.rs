@@ -26,7 +26,6 @@ use serde::{Deserialize, Serialize};
 pub use self::access::{Access, KeySet, Modes, Role, describe_range};
 pub use self::audit::{describe_result, describe_write};
 pub use self::change::{Change, check_name};
-pub use self::login::LOGIN_PREFIX;
 pub(crate) use self::principal::GUARD_TAG;
 pub use self::principal::{Principal, Proof};
 pub use self::refusal::Refusal;
@@ -35,9 +34,6 @@ use crate::key_range::KeyRange;
 
 /// From this level on, the store has rights, and requests and commands can say who has sent them.
 pub const RIGHTS_LEVEL: u32 = 7;
-
-/// The beginning of a token of the store.
-pub const TOKEN_PREFIX: &str = "kvt.";
 
 /// The name of the role that may do everything, and of the first user.
 pub const ROOT: &str = "root";

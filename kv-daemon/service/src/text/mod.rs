@@ -6,6 +6,7 @@ mod encoding;
 pub mod env;
 pub(crate) mod foreign;
 pub mod json;
+pub(crate) mod tokens;
 
 use std::fmt::Display;
 use std::io::{self, BufRead, Read};
@@ -129,7 +130,7 @@ pub fn bare_address(text: &str) -> &str {
 }
 
 /// Removes what a message must not repeat from an argument: PEM text, or a key in base64 or hex, that
-/// was given in place of a path, and the password in a URL.
+/// was given in place of a path, the password in a URL, and tokens.
 pub fn without_secrets(message: &str) -> String {
     if let Some(start) = ["-----BEGIN", "LS0tLS1CRUdJTi"].iter().find_map(|it| message.find(it)) {
         return format!(
@@ -150,6 +151,7 @@ pub fn without_secrets(message: &str) -> String {
         let is_key = 32 <= key.len() && (is_base64 || key.bytes().all(|it| it.is_ascii_hexdigit()));
         is_key.then(|| word.replace(key, "(hidden, since it looks like a key and not like a path)"))
     };
+    let message = tokens::mask_tokens(message);
     let words = message.split_inclusive(char::is_whitespace);
     words
         .map(|word| {

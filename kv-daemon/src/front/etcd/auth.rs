@@ -26,9 +26,24 @@ use crate::node::rights::{random_secret, unix_time};
 
 type Done = Result<HeaderResponse, Status>;
 
-/// A token is also the password of its owner, and comes back as it is.
 pub async fn authenticate(
     context: Arc<Context>,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse, Status> {
+    let name = request.name.clone();
+    let result = log_in(&context, request).await;
+    if result.as_ref().is_err_and(|it| *it == Status::AUTH_FAILED) {
+        // A name that no user has may be a password in the wrong field.
+        let is_known = context.shared.node.rights().user(&name).is_ok();
+        let who = if is_known { format!("{name:?}") } else { "an unknown user".to_owned() };
+        context.client.write_audit_log(format_args!("log in as {who}: refused"));
+    }
+    result
+}
+
+/// A token is also the password of its owner, and comes back as it is.
+async fn log_in(
+    context: &Context,
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let (shared, credentials) =

@@ -33,6 +33,7 @@ use crate::front::shared::Shared;
 use crate::spawn;
 use kv_proto::encoding::{Encoding, take_json_message};
 use kv_proto::status::{Code, Status};
+use kv_service::internal::rights::mask_tokens;
 
 const QUIET_STREAM_DELAY: Duration = Duration::from_millis(250);
 
@@ -172,6 +173,7 @@ impl Transport for JsonTransport {
 }
 
 fn error_response(Status { code, message }: Status) -> Response {
+    let message = mask_tokens(&message);
     let json = json!({ "error": message, "message": message, "code": code as u16 });
     let mut response = Response::new(json.to_string().into());
     *response.status_mut() = http_status(code);
@@ -184,7 +186,7 @@ fn error_chunk(Status { code, message }: &Status) -> Bytes {
     let error = json!({
         "grpc_code": *code as u16,
         "http_code": status_code.as_u16(),
-        "message": message,
+        "message": mask_tokens(message),
         "http_status": status_code.canonical_reason(),
     });
     format!("{}\n", json!({ "error": error })).into()

@@ -29,6 +29,7 @@ use crate::spawn;
 use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
 use kv_proto::encoding::{Encoding, take_frame};
 use kv_proto::status::{Code, Status};
+use kv_service::internal::rights::mask_tokens;
 
 /// The approximate memory for a call's task, its stream and a short response. The memory for the
 /// call's request messages is reserved separately.
@@ -227,6 +228,8 @@ impl ResponseSender {
     /// Sends the call's final status. Errors are ignored, because they only mean that the client
     /// has disconnected.
     fn finish(mut self, result: Result<(), Status>) {
+        let result =
+            result.map_err(|it| Status::new(it.code, mask_tokens(&it.message).into_owned()));
         if let Some(mut body) = self.body {
             let mut trailers = HeaderMap::new();
             insert_status(&mut trailers, result);

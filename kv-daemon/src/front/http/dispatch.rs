@@ -27,7 +27,7 @@ use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_client::pool::HttpRequest;
 use kv_service::internal::Unready;
-use kv_service::internal::rights::{Principal, TOKEN_PREFIX};
+use kv_service::internal::rights::Principal;
 use kv_service::params::{BadParam, Params};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::units::parse_duration;
@@ -123,8 +123,6 @@ async fn handle_request<'a>(
     });
     if route_match.is_some_and(|(route, _)| is_audited(route, method)) {
         let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
-        // A token in the place of its id must not get into the log.
-        let path = path.find(TOKEN_PREFIX).map_or(path, |start| &path[..start]);
         let revision = api.shared.node.revision();
         client.unwrap_or_else(|| sender.stranger()).write_audit_log(format_args!(
             "{method} {path}{separator}{query}: {status}, revision {revision}"

@@ -16,6 +16,7 @@ use crate::node::access::Refusal as RightsRefusal;
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
+use kv_service::internal::rights::mask_tokens;
 use kv_service::internal::{Fault, Unready};
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
@@ -116,7 +117,7 @@ impl Problem {
     }
 
     pub fn no_route(path: &str) -> Box<Problem> {
-        let path: String = path.chars().take(100).collect();
+        let path: String = mask_tokens(path).chars().take(100).collect();
         let detail = format!("`{path}` does not exist; GET / lists all paths.");
         Problem::new(StatusCode::NOT_FOUND, "no-route", "no such path", detail)
     }
@@ -195,7 +196,7 @@ impl Problem {
             r#type: format!("urn:kv:{}", self.kind),
             title: self.title.to_owned(),
             status: self.status.as_u16(),
-            detail: self.detail,
+            detail: mask_tokens(&self.detail).into_owned(),
             outcome: self.outcome.map(|outcome| match outcome {
                 Outcome::NotApplied => WriteOutcome::NotApplied,
                 Outcome::Unknown => WriteOutcome::Unknown,
