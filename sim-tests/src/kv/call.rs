@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
 use kv_service::internal::rights::{Principal, request_to_forward, with_user};
-use kv_service::internal::{Fault, can_stream, failure_of_loading, pause_before_resending};
+use kv_service::internal::{
+    Fault, barrier, can_stream, failure_of_loading, pause_before_resending,
+};
 use kv_service::quota::Meter;
 use kv_service::reference::Records;
-use kv_service::request::{Failure, Reason, Request};
+use kv_service::request::{Failure, ReadLevel, Reason, Request};
 use kv_service::store::command::Command;
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::StreamedPut;
@@ -61,9 +63,10 @@ impl Call<Kv> for KvCall {
         // redirect it.
         let client_epoch = follows_redirects.then_some(1);
         let (user, request) = Principal::open(request);
+        let may_use_relay = request != barrier(ReadLevel::Linearizable);
         let call =
             with_user(call::Call::new(request, deadline, hops, Limits::default()), user.clone());
-        let call = call.with_client_epoch(client_epoch).with_relay(true);
+        let call = call.with_client_epoch(client_epoch).with_relay(may_use_relay);
         let conditions = NodeConditions::default();
         KvCall {
             call,

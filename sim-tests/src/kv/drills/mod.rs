@@ -4,6 +4,7 @@ mod locks;
 mod reservations;
 mod rights;
 mod stores;
+mod views;
 
 use super::Kv;
 use crate::plan::Drill;

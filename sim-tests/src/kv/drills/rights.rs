@@ -1,12 +1,14 @@
 //! An administrator turns rights on, gives users their rights and takes them away, while faults strike and the
 //! users go on asking any member. Nothing succeeds by a right that was taken before it began, and no write
-//! takes effect behind the change in the log. A right that was given is refused by no member.
+//! takes effect behind the change in the log. A right that was given is refused by no member. No view, backup or
+//! watch shows a key that was written after the change, at any member.
 
 use bytes::Bytes;
 use kv_service::internal::rights::{
     Access, Change, Modes, Principal, Proof, RIGHTS_LEVEL, Refusal, RightsCommand, Role, Token,
     TokenId,
 };
+use kv_service::internal::{Viewer, barrier};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Condition, Expiry, Failure, LeaseAction, ReadLevel, Request};
 use kv_service::store::command::{Command, KeyOrRange, Operation};
@@ -15,9 +17,10 @@ use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
 
+use super::views::{is_open_in_doubt, visible_keys};
 use crate::kv::Kv;
 use crate::observers::marks::AddedMark;
-use crate::world::{Response, Testbed};
+use crate::world::{ProcessId, Response, Testbed};
 
 const USER_COUNT: u8 = 2;
 const REQUESTS_MAX: usize = 4;
@@ -38,8 +41,10 @@ struct Story<'a, 'b> {
     change_count: u32,
     user: Principal,
     phase: Phase,
-    /// With the phase in which each began.
-    requests: Vec<(Phase, Response<Kv>)>,
+    /// With the phase in which each began. After a barrier, the user opens a view at that member.
+    requests: Vec<(Phase, Response<Kv>, Option<ProcessId>)>,
+    /// The key that is written once the user has lost its right.
+    secret: Option<Bytes>,
     /// The highest revision of the user's writes.
     written_at: u64,
 }
@@ -52,13 +57,26 @@ pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     let mut courier = SharedStore::new();
     courier.apply(LogPosition::ORIGIN, &encode_raise(RIGHTS_LEVEL));
     let (user, phase) = (Principal::Anonymous, Phase::Granted);
-    let mut story =
-        Story { bed, courier, change_count: 0, user, phase, requests: Vec::new(), written_at: 0 };
+    let mut story = Story {
+        bed,
+        courier,
+        change_count: 0,
+        user,
+        phase,
+        requests: Vec::new(),
+        secret: None,
+        written_at: 0,
+    };
     story.take_right(vec![Change::EnsureRoot, Change::Enable([1; 32])])?;
     for number in 0..USER_COUNT {
         let (grant, user, revocations) = life_of_user(number, KeyRange::with_prefix(b"team/"));
-        story.change(grant)?;
-        (story.user, story.phase) = (user, Phase::Granted);
+        let (role, range) = (format!("user-{number}"), KeyRange::with_prefix(b"shared/"));
+        story.change(
+            [grant, vec![Change::Grant { role, range, modes: Modes::READ, replaces: false }]]
+                .concat(),
+        )?;
+        (story.user, story.phase, story.secret) = (user, Phase::Granted, None);
+        story.write("shared/key".into())?;
         if number == 0 {
             story.check_leases(RIGHTS_LEVEL < level)?;
         }
@@ -102,6 +120,9 @@ impl Story<'_, '_> {
         if self.bed.rng.coin() {
             self.bed.inject_fault();
         }
+        let secret = Bytes::from(format!("team/secret-{}", self.change_count));
+        self.secret = Some(secret.clone());
+        self.write(secret)?;
         self.use_right_for_a_while()?;
         while !self.requests.is_empty() {
             self.tick("the requests of a user have ended")?;
@@ -115,6 +136,7 @@ impl Story<'_, '_> {
     fn use_right_for_a_while(&mut self) -> Option<()> {
         for _ in 0..self.bed.rng.range(2..10) {
             self.use_right();
+            self.look_around()?;
             self.tick("a user has asked")?;
         }
         Some(())
@@ -131,10 +153,44 @@ impl Story<'_, '_> {
             },
             _ => Request::Put { key, value: "value".into(), condition },
         };
-        if self.requests.len() < REQUESTS_MAX {
-            let response = self.send(&self.user.clone(), &request);
-            self.requests.push((self.phase, response));
+        if REQUESTS_MAX <= self.requests.len() {
+            return;
         }
+        let viewed_at = (self.bed.rng.below(4) == 0).then(|| self.bed.any_member());
+        let response = match viewed_at {
+            Some(member) => {
+                let barrier = barrier(ReadLevel::Linearizable);
+                self.bed
+                    .send(member, Principal::Trusted.enclose(&barrier, &self.courier).into_owned())
+            }
+            None => self.send(&self.user.clone(), &request),
+        };
+        self.requests.push((self.phase, response, viewed_at));
+    }
+
+    /// The user opens views at a member without waiting for it.
+    fn look_around(&mut self) -> Option<()> {
+        let member = self.bed.any_member();
+        let Some(store) = self.bed.state(member) else { return Some(()) };
+        let keys = visible_keys(&self.viewer(), store, &KeyRange::with_prefix(b"team/"));
+        self.bed
+            .require(!is_open_in_doubt(store), || "a node in doubt lets anybody in".to_owned())?;
+        let is_granted = |key: &Bytes| {
+            self.user == Principal::Anonymous
+                || key.starts_with(b"team/")
+                || key.starts_with(b"shared/")
+        };
+        let leaked = keys.iter().find(|key| !is_granted(key) || self.secret.as_ref() == Some(key));
+        self.bed.require(leaked.is_none(), || format!("a view shows {leaked:?} to {:?}", self.user))
+    }
+
+    fn viewer(&self) -> Viewer {
+        Viewer { user: self.user.clone(), ..Viewer::default() }
+    }
+
+    fn write(&mut self, key: Bytes) -> Option<()> {
+        let put = Request::Put { key, value: Bytes::new(), condition: Condition::default() };
+        self.ask(&Principal::Trusted, &put).map(drop)
     }
 
     /// Makes changes once, whatever becomes of the attempts. Returns their revision, if an answer has told it.
@@ -249,10 +305,19 @@ if it.key_count != it.keys.len() as u64 || it.keys.iter().any(|key| key != "team
 
     fn tick(&mut self, goal: &str) -> Option<()> {
         self.bed.tick(goal)?;
-        for (began_in, response) in std::mem::take(&mut self.requests) {
+        for (began_in, response, viewed_at) in std::mem::take(&mut self.requests) {
             let Some(result) = response.take() else {
-                self.requests.push((began_in, response));
+                self.requests.push((began_in, response, viewed_at));
                 continue;
+            };
+            let result = match viewed_at {
+                None => result,
+                Some(member) => result.and_then(Result::ok).zip(self.bed.state(member)).map(
+                    |(answer, store)| {
+                        let view = self.viewer().view(store, KeyRange::with_prefix(b"team/"));
+                        view.map(|_| answer).map_err(Failure::from_reason)
+                    },
+                ),
             };
             let Some(result) = result.filter(is_decided) else { continue };
             if let Ok(Answer::Put { revision, .. }) = result {

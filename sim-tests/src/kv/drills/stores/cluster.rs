@@ -50,6 +50,10 @@ pub(super) struct Cluster {
     pub is_cut_off: Cell<bool>,
     /// Whether the machine is no member of its cluster.
     pub is_removed: Cell<bool>,
+    /// A change of the rights that gets into the log just before the next command that names a user.
+    pub overtaking: RefCell<Option<Bytes>>,
+    /// Whether it hears nothing of newer rights, although it reaches the others.
+    pub misses_rights: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
@@ -75,6 +79,8 @@ impl Cluster {
             url,
             elects_until,
             is_cut_off,
+            overtaking: RefCell::default(),
+            misses_rights: Cell::new(false),
             is_removed: Cell::new(false),
             problems,
             applied,
@@ -113,6 +119,9 @@ impl Cluster {
     async fn commit(&self, command: &Bytes) -> (LogPosition, Reply) {
         self.world.sleep(self.elects_until.get().since(self.world.now())).await;
         self.world.delay().await;
+        if let Some(change) = Principal::unguard(command).and_then(|_| self.overtaking.take()) {
+            self.apply(&change);
+        }
         self.apply(command)
     }
 
@@ -243,7 +252,8 @@ impl Cluster {
     async fn spread_rights(self: Rc<Self>) -> Checked {
         while self.is_running() {
             self.world.sleep(8 * TICK).await;
-            if let Some((members, request)) = poll(&self.store, true)
+            if !self.misses_rights.get()
+                && let Some((members, request)) = poll(&self.store, true)
                 && let Some(request) =
                     conclude_poll(&self.store, &self.ask_all(&members, &request).await)
             {

@@ -5,12 +5,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_service::admin::map_change::MapChange;
+use kv_service::internal::Viewer;
 use kv_service::internal::rights::{
-    Announcement, Change, Modes, Principal, Refusal, RightsCommand, awaits_rights, renew_rights,
-    with_rights,
+    Announcement, Change, Modes, Principal, RIGHTS_LEVEL, ROOT, Refusal, RightsCommand,
+    awaits_rights, renew_rights, with_rights,
 };
+use kv_service::internal::sharding::Intent;
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Condition, LeaseAction, ListQuery, ListShape, ReadLevel, Request};
+use kv_service::request::{
+    Condition, Failure, LeaseAction, ListQuery, ListShape, ReadLevel, Reason, Request,
+};
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::state_machine::{RestoreStep, StateMachine};
@@ -21,6 +26,7 @@ use super::executor::Checked;
 use super::operator::{members, name};
 use super::{Store, World};
 use crate::kv::drills::rights::{life_of_user, refusal_in};
+use crate::kv::drills::views::visible_keys;
 use crate::observers::marks::AddedMark;
 
 const USER_COUNT: u8 = 4;
@@ -31,11 +37,12 @@ type Backup = (Rc<Cluster>, Vec<Bytes>);
 pub(super) async fn run(world: Rc<World>) -> Checked {
     let has_file = world.below(2) == 0;
     let store = Store::new(&world, 0, has_file);
-    store.start(LEVEL_MAX, has_file).await?;
+    store.start(if world.below(4) == 0 { RIGHTS_LEVEL } else { LEVEL_MAX }, has_file).await?;
     store.await_ids().await?;
     store.await_same_rights().await?;
     let before_rights = store.back_up();
-    store.change_everywhere(vec![Change::EnsureRoot, Change::Enable([1; 32])]).await?;
+    let enable = vec![Change::EnsureRoot, Change::Enable([1; 32])];
+    store.depose(Principal::Anonymous, enable).await?;
     store.restore_one(&before_rights, &Principal::Anonymous).await?;
     for number in 0..USER_COUNT {
         let (mut grant, user, revocations) = life_of_user(number, KeyRange::with_prefix(b"key-"));
@@ -75,7 +82,11 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
         store.check_clients(&user, false).await?;
         store.await_same_rights().await?;
     }
-    Ok(())
+    let (mut grant, admin, [deletion, ..]) = life_of_user(USER_COUNT, KeyRange::default());
+    grant.push(Change::GrantRole { user: format!("user-{USER_COUNT}"), role: ROOT.into() });
+    store.change_everywhere(grant).await?;
+    store.depose(admin, vec![deletion]).await?;
+    store.ask_removed_machine().await
 }
 
 impl Store {
@@ -97,6 +108,50 @@ impl Store {
         match self.change_rights(&self.any_member(), changes).await? {
             0 => Ok(()),
             count => Err(format!("a change has missed {count} clusters that run")),
+        }
+    }
+
+    /// An administrator changes the map and takes backups, until `changes` end that. Then it changes the map neither
+    /// through a cluster that has missed them, nor with a request that they overtake.
+    async fn depose(&self, admin: Principal, changes: Vec<Change>) -> Checked {
+        self.settle().await?;
+        let map = self.map();
+        let [coordinator, other] = [0, 1].map(|it| self.cluster(&map.members()[it].id));
+        let limit = async |bytes_per_s| {
+            let intent = Intent::Change(MapChange::LimitCopyRate(bytes_per_s));
+            other.change_map_as(admin.clone(), intent, &self.first_map, false).await
+        };
+        let gets_backup = || {
+            Viewer { readiness: other.readiness(), user: admin.clone() }.whole(&other.store).is_ok()
+        };
+        let result = limit(1 << 30).await;
+        if result.is_err() || !gets_backup() {
+            return Err(format!("{admin:?} is refused: {:?}", result.err()));
+        }
+        other.misses_rights.set(true);
+        let change = Principal::Trusted.guard(&[&RightsCommand::Change(changes).encode()]);
+        match RIGHTS_LEVEL < coordinator.store.cluster_level() && self.world.below(2) == 0 {
+            true => drop(coordinator.overtaking.replace(Some(change))),
+            false => drop(coordinator.apply(&change)),
+        }
+        if limit(1 << 31).await.is_ok() || self.map().pace().limit_bytes_per_s != 1 << 30 {
+            return Err(format!("{admin:?} has changed the map without the right"));
+        }
+        other.misses_rights.set(false);
+        self.await_same_rights().await?;
+        if gets_backup() {
+            Err(format!("{admin:?} gets a backup without the right"))
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn ask_removed_machine(&self) -> Checked {
+        let (via, request) = (self.any_member(), self.any_request(key(0), true));
+        via.is_removed.set(true);
+        match via.serve(Principal::Trusted.enclose(&request, &via.store).into_owned(), 0).await {
+            Err(Failure { reason: Reason::Removed { .. }, .. }) => Ok(()),
+            result => Err(format!("a removed node answers {result:?}")),
         }
     }
 
@@ -165,6 +220,12 @@ impl Store {
     async fn restore_one(&self, backups: &[Backup], revoked: &Principal) -> Checked {
         let backup = self.world.pick(backups).ok_or("the store has no members")?;
         self.restore(&[&backup]).await;
+        let viewer = Viewer { readiness: backup.0.readiness(), user: revoked.clone() };
+        if let Some(key) =
+            visible_keys(&viewer, &backup.0.store, &KeyRange::with_prefix(b"key-")).first()
+        {
+            return Err(format!("a restored cluster shows {key:?} by the rights of its backup"));
+        }
         let own_key = (0..KEY_COUNT).map(key).find(|it| backup.0.store.get(it).is_ok());
         if let Some(key) = own_key {
             let get =
