@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
+use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::{Caller, SecuredStore};
+use crate::support::wait_until;
 
 /// The node used to check its client before it waited for the leader, and not after.
 #[test]
@@ -59,4 +61,49 @@ fn a_change_whose_body_arrives_after_the_rights_is_refused() {
         connection.send(body.as_bytes()).unwrap();
         assert_eq!(connection.receive("POST").unwrap().status, 401, "{line}");
     }
+}
+
+/// It used to answer 401, on which a client gives up.
+#[test]
+fn a_restored_cluster_asks_a_client_with_a_newer_token_to_wait() {
+    let mut store = SecuredStore::with_nodes(1);
+    let root = Caller::nobody(store.port(1)).enable();
+    root.expect(200, r#"PATCH /auth/users/root {"password":"old"}"#);
+    let (backup, pay) = (root.expect(200, "GET /backup").body, root.add_team("pay"));
+    store.restore_b_alone(&backup);
+    let login = r#"POST /v3/auth/authenticate {"name":"root","password":"old"}"#;
+    for line in ["GET /kv/pay/a", "GET /watch?key=pay/a", "GET /health", "GET /readyz", login] {
+        wait_until(&format!("{line} says what it waits for"), || {
+            pay.expect(503, line).text().contains("waits for the rights of the other clusters")
+        });
+    }
+    store.clusters[0].spawn_node(0);
+    pay.expect(404, "GET /kv/pay/a");
+}
+
+#[test]
+fn an_administrator_of_the_backup_can_end_the_wait_for_a_lost_cluster() {
+    let mut store = SecuredStore::with_nodes(1);
+    let root = Caller::nobody(store.port(1)).enable();
+    store.restore_b_alone(&root.expect(200, "GET /backup").body);
+    root.expect(200, "GET /carp");
+    Caller::nobody(root.port).expect(401, "DELETE /carp/members/a?accept_data_loss");
+    kv_ok(root.port, &format!("--token {} carp forget a --accept-data-loss --yes", root.token), "");
+    root.expect(201, "PUT /kv/a");
+    root.expect(200, "GET /readyz");
+}
+
+/// `kv doctor` used to ask for a file of tokens.
+#[test]
+fn the_first_node_to_start_says_that_it_waits_for_the_others() {
+    let mut store = SecuredStore::start();
+    let root = Caller::nobody(store.port(0)).enable();
+    let mark = store.clusters[0].node_setup_mut(0).data_dir.join("RIGHTS-ON");
+    wait_until("it is recorded", || mark.exists());
+    store.clusters.iter_mut().for_each(|it| it.kill_all());
+    store.clusters[0].spawn_node(0);
+    store.clusters[0].daemon(0).wait_problem("no-leader", "");
+    let output = kv_at(root.port, &format!("--token {} --timeout 10s doctor", root.token));
+    assert!(output.text().contains("rights: this node waits for the other members"), "{output:?}");
+    assert!(!output.text().contains("--auth-file"), "{output:?}");
 }

@@ -1,13 +1,22 @@
-//! Sends every route and every gRPC method as nobody, as a team and as `root`. One without a row fails the test.
+//! Sends every route and every gRPC method as nobody, as a deleted administrator, as a team and as `root`, to a
+//! node in each state. A route, a method or a reason for a node to wait that has no row fails the test.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::{fs, thread};
 
-use kv_proto::status::Status;
+use kv_proto::status::{Code, Status};
 use kv_proto::{AuthEmptyRequest, WatchResponse};
+use kv_service::internal::Unready;
 
 use self::Allowed::*;
+use crate::support::cluster::Cluster;
 use crate::support::one_node::OneNode;
-use crate::support::rights::Caller;
+use crate::support::rights::{Caller, SecuredStore};
+use crate::support::wait_until;
+
+/// Most requests to a node in doubt wait for seconds.
+const REQUESTS_AT_ONCE: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
 enum Allowed {
@@ -19,11 +28,101 @@ enum Allowed {
     Nodes,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Verdict {
+    Served,
+    /// The request has failed for a reason of its own.
     LetIn,
     Unknown,
     Forbidden,
+    Unavailable,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum State {
+    Serving,
+    /// It was down when rights were turned on, and has not found its leader yet.
+    Returning,
+    /// It has rights, but has missed their last changes, and reaches no leader.
+    CutOff,
+    /// It is new, and no member has answered.
+    Joining,
+    /// Its cluster has the rights of a backup, and reaches no other.
+    Restored,
+    /// Its cluster has a shard map, and not yet the rights.
+    BeingAdded,
+    /// Its cluster is told of no changes, since it has left the shard map.
+    Removed,
+}
+
+/// A new reason to wait does not compile without a state that shows it.
+const _: fn(Unready) -> State = |why| match why {
+    Unready::Store(_) | Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
+        State::Joining
+    }
+    Unready::RightsOfStore => State::Restored,
+    Unready::Map(_) => State::BeingAdded,
+};
+
+/// They tell why a node waits.
+const DIAGNOSES: &str = "GET /health, GET /metrics";
+
+/// An operator needs them to end the wait for clusters that are lost.
+const REMEDIES: &str =
+    "GET /cluster/status, GET /carp, GET /carp/moves, POST /carp/attach, DELETE /carp/members/{id}";
+
+/// Like stale reads, they need no leader, and show only what the node had before the change that it has missed.
+const OWN_COPY: &str = "GET /, GET /auth, GET /events, GET /openapi.json, GET /watch?key={key}, GET /cluster/status, \
+    GET /cluster/nodes, GET /carp, GET /carp.txt, GET /carp/route?key={key}, GET /carp/slots/{n}, GET /carp/stats, \
+    GET /carp/moves, Cluster/MemberList, Maintenance/Status, Maintenance/Alarm, Auth/AuthStatus, \
+    Lease/LeaseTimeToLive, Lease/LeaseKeepAlive";
+
+/// The same for an administrator, while the node takes rights to be off.
+const OWN_COPY_OF_OPEN_NODE: &str = "GET /config, GET /auth/users, GET /auth/roles, POST /carp/check, \
+    POST /cluster/snapshot, Maintenance/Defragment, Maintenance/Hash, Maintenance/HashKV";
+
+impl State {
+    /// What such a node serves by the rights that it has.
+    fn exceptions(self) -> &'static [&'static str] {
+        match self {
+            State::Serving => &[],
+            State::Returning => &[DIAGNOSES, OWN_COPY, OWN_COPY_OF_OPEN_NODE],
+            State::CutOff => &[DIAGNOSES, OWN_COPY],
+            State::Joining | State::Removed => &[DIAGNOSES],
+            State::Restored | State::BeingAdded => &[DIAGNOSES, REMEDIES],
+        }
+    }
+
+    /// `due` is the verdict by the rights of the store.
+    fn permits(self, row: &Row, due: Verdict, found: Verdict) -> bool {
+        use Verdict::*;
+        let name = row.name.replace("HEAD", "GET");
+        let is_exception =
+            self.exceptions().iter().flat_map(|it| it.split(", ")).any(|it| it == name);
+        match (self, found) {
+            (State::Serving, _) => due == found || (due, found) == (LetIn, Served),
+            (_, Unavailable) => true,
+            // After these, a client gives up.
+            (_, Unknown | Forbidden) => due != LetIn,
+            _ if is_exception || matches!(row.allowed, Everybody) => true,
+            (State::Joining | State::Restored | State::BeingAdded, _) => false,
+            (State::Returning | State::CutOff, LetIn) => true,
+            (State::Returning | State::CutOff | State::Removed, _) => due == LetIn,
+        }
+    }
+}
+
+/// One method of a route, or one method of gRPC with the fields that lead to its key.
+struct Row {
+    allowed: Allowed,
+    name: String,
+    fields: Option<&'static [u8]>,
+}
+
+struct Callers {
+    deleted: Caller,
+    team: Caller,
+    root: Caller,
 }
 
 /// Methods and a target. Without a body, or with `?unknown`, a request fails only after it was let in.
@@ -132,59 +231,21 @@ const METHODS: &[(Allowed, &str, &str, &[u8])] = &[
 ];
 
 #[test]
-fn every_route_and_method_lets_in_only_whom_its_row_names() {
+fn every_route_and_method_has_a_row() {
     let node = OneNode::start("");
-    let nobody = Caller::nobody(node.port());
-    let root = nobody.enable();
-    let team = root.add_team("pay");
-    let check = |allowed: Allowed, what: &str, send: &dyn Fn(&Caller, &str) -> Verdict| {
-        let callers = [
-            (&nobody, "pay/nobody"),
-            (&team, "other/team"),
-            (&team, "pay/team"),
-            (&root, "other/root"),
-        ];
-        let expected = match allowed {
-            Everybody => [Verdict::LetIn, Verdict::LetIn, Verdict::LetIn, Verdict::LetIn],
-            Users => [Verdict::Unknown, Verdict::LetIn, Verdict::LetIn, Verdict::LetIn],
-            Owners => [Verdict::Unknown, Verdict::Forbidden, Verdict::LetIn, Verdict::LetIn],
-            Root => [Verdict::Unknown, Verdict::Forbidden, Verdict::Forbidden, Verdict::LetIn],
-            Nodes => [(); 4].map(|()| Verdict::Forbidden),
-        };
-        assert_eq!(callers.map(|(caller, key)| send(caller, key)), expected, "{what}");
+    let short_name = |row: Row| match row.fields {
+        Some(_) => row.name.rsplit('.').next().unwrap().to_owned(),
+        None => row.name.split('?').next().unwrap().to_owned(),
     };
-
-    let mut sent = BTreeSet::new();
-    for (allowed, row) in
-        ROUTES.iter().flat_map(|(allowed, rows)| rows.iter().map(move |it| (*allowed, it)))
-    {
-        let (methods, target) = row.split_once(' ').unwrap();
-        for method in methods.replace("GET", "GET,HEAD").split(',') {
-            check(allowed, &format!("{method} {target}"), &|caller, key| {
-                send_http(caller, method, target, key)
-            });
-        }
-        let path = target.split('?').next().unwrap();
-        sent.extend(methods.split(',').map(|method| format!("{} {path}", method.to_lowercase())));
-    }
-    let openapi = root.expect(200, "GET /openapi.json").json();
-    let routes = openapi["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
-        let methods = item.as_object().unwrap().keys().filter(|it| *it != "parameters");
-        methods.map(move |method| format!("{method} {path}"))
-    });
-    assert_eq!(
-        Vec::from_iter(routes.filter(|it| !sent.contains(it))),
-        [""; 0],
-        "routes without a row"
-    );
-
-    let mut sent = BTreeSet::new();
-    for (allowed, service, names, fields) in METHODS {
-        for method in names.split(' ').map(|name| format!("{service}/{name}")) {
-            check(*allowed, &method, &|caller, key| {
-                send_grpc(caller, &method, fields, &format!("{key}-{service}"))
-            });
-            sent.insert(method.rsplit('.').next().unwrap().to_owned());
+    let mut listed =
+        BTreeSet::from_iter(rows().map(short_name).filter(|it| !it.starts_with("HEAD")));
+    let openapi = Caller::nobody(node.port()).expect(200, "GET /openapi.json").json();
+    for (path, item) in openapi["paths"].as_object().unwrap() {
+        for method in item.as_object().unwrap().keys().filter(|it| *it != "parameters") {
+            assert!(
+                listed.remove(&format!("{} {path}", method.to_uppercase())),
+                "{method} {path} has no row"
+            );
         }
     }
     let mut service = "";
@@ -192,12 +253,171 @@ fn every_route_and_method_lets_in_only_whom_its_row_names() {
         match Vec::from_iter(line.trim().split([' ', '(']))[..] {
             ["service", name, ..] => service = name,
             ["rpc", name, ..] => {
-                assert!(sent.remove(&format!("{service}/{name}")), "{name} has no row")
+                assert!(listed.remove(&format!("{service}/{name}")), "{name} has no row")
             }
             _ => {}
         }
     }
-    assert_eq!(sent, BTreeSet::new());
+    assert_eq!(listed, BTreeSet::new());
+}
+
+#[test]
+fn a_serving_node_lets_in_only_whom_a_row_names() {
+    let node = OneNode::start("");
+    let admin = enable(&Caller::nobody(node.port()));
+    check(State::Serving, node.port(), &replace(&admin));
+}
+
+#[test]
+fn a_returning_node_shows_nothing_new_and_changes_nothing() {
+    let mut store = SecuredStore::start();
+    let callers = store.miss(|nobody| replace(&enable(&nobody)));
+    check(State::Returning, store.port(1), &callers);
+}
+
+#[test]
+fn a_node_that_is_cut_off_shows_nothing_new_and_changes_nothing() {
+    let mut store = SecuredStore::start();
+    let admin = enable(&Caller::nobody(store.port(0)));
+    let callers = store.miss_as(&admin, |admin| replace(&admin));
+    check(State::CutOff, store.port(1), &callers);
+}
+
+#[test]
+fn a_joining_node_lets_nobody_in() {
+    let mut store = SecuredStore::with_nodes(1);
+    let callers = replace(&enable(&Caller::nobody(store.port(0))));
+    store.clusters[0].pause(0);
+    let joiner = start_node(&store, &[&format!("--join=127.0.0.1:{}", store.port(0))]);
+    check(State::Joining, joiner.ports()[0], &callers);
+}
+
+#[test]
+fn a_restored_cluster_lets_nobody_in() {
+    let mut store = SecuredStore::with_nodes(1);
+    let admin = enable(&Caller::nobody(store.port(1)));
+    let backup = admin.expect(200, "GET /backup").body;
+    let callers = replace(&admin);
+    store.restore_b_alone(&backup);
+    check(State::Restored, store.port(1), &callers);
+}
+
+#[test]
+fn a_cluster_that_is_being_added_lets_nobody_in() {
+    let mut store = SecuredStore::with_nodes(1);
+    let callers = replace(&enable(&Caller::nobody(store.port(0))));
+    store.clusters.iter_mut().for_each(Cluster::stop_all);
+    // With its file of the map, an empty `b` gets as far as a cluster does whose coordinator stops while it is added.
+    let b = &mut store.clusters[1];
+    fs::remove_dir_all(&b.node_setup_mut(0).data_dir).unwrap();
+    b.spawn_node(0);
+    b.daemon(0).wait_problem("rights", "waits for the rights");
+    check(State::BeingAdded, store.port(1), &callers);
+}
+
+#[test]
+fn a_cluster_that_was_removed_from_the_map_goes_by_the_rights_of_the_store() {
+    let mut store = SecuredStore::with_nodes(1);
+    let admin = enable(&Caller::nobody(store.port(0)));
+    admin.expect(200, r#"PATCH /carp/members/b {"state":"draining"}"#);
+    wait_until("b is removed", || {
+        [200, 404].contains(&admin.send("DELETE /carp/members/b", &[]).status)
+    });
+    let b = store.port(1);
+    wait_until("b knows it", || {
+        admin.at(b).expect(200, "GET /carp").json()["members"][1].is_null()
+    });
+    for _ in 0..3 {
+        let (next, revocation) = admin.new_token("ada");
+        next.at(b).expect(200, "GET /backup");
+        admin.expect(200, &revocation);
+        next.at(b).expect(401, "GET /history");
+    }
+    store.clusters[1].pause(0);
+    let callers = replace(&admin);
+    store.clusters[0].kill(0);
+    store.clusters[1].resume(0);
+    check(State::Removed, b, &callers);
+}
+
+/// Turns rights on, and returns the administrator `ada`.
+fn enable(nobody: &Caller) -> Caller {
+    let root = nobody.enable();
+    root.expect(200, r#"POST /auth/users {"name":"ada","roles":["root"]}"#);
+    root.new_token("ada").0
+}
+
+/// Makes new tokens for `root` and for a team, and deletes `ada`.
+fn replace(admin: &Caller) -> Callers {
+    let root = admin.new_token("root").0;
+    root.expect(200, "DELETE /auth/users/ada");
+    Callers { deleted: admin.clone(), team: root.add_team("pay"), root }
+}
+
+fn start_node(store: &SecuredStore, flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::prepare(1, flags);
+    cluster.node_setup_mut(0).flags.extend(store.flags.clone());
+    cluster.spawn_node(0);
+    cluster.daemon(0).wait_alive();
+    cluster
+}
+
+fn rows() -> impl Iterator<Item = Row> {
+    let routes =
+        ROUTES.iter().flat_map(|(allowed, rows)| rows.iter().map(move |it| (*allowed, it)));
+    let routes = routes.flat_map(|(allowed, row)| {
+        let (methods, target) = row.split_once(' ').unwrap();
+        let methods = methods.split(',').chain(methods.contains("GET").then_some("HEAD"));
+        methods.map(move |method| Row { allowed, name: format!("{method} {target}"), fields: None })
+    });
+    routes.chain(METHODS.iter().flat_map(|&(allowed, service, names, fields)| {
+        names.split(' ').map(move |name| Row {
+            allowed,
+            name: format!("{service}/{name}"),
+            fields: Some(fields),
+        })
+    }))
+}
+
+fn check(state: State, port: u16, Callers { deleted, team, root }: &Callers) {
+    use Verdict::{Forbidden, LetIn, Unknown};
+    let callers = [
+        (Caller::nobody(port), "pay/nobody"),
+        (deleted.at(port), "pay/deleted"),
+        (team.at(port), "other/team"),
+        (team.at(port), "pay/team"),
+        (root.at(port), "other/root"),
+    ];
+    let rows = Vec::from_iter(rows());
+    let requests = Mutex::new(rows.iter().flat_map(|row| {
+        let verdicts = match row.allowed {
+            Everybody => [LetIn; 5],
+            Users => [Unknown, Unknown, LetIn, LetIn, LetIn],
+            Owners => [Unknown, Unknown, Forbidden, LetIn, LetIn],
+            Root => [Unknown, Unknown, Forbidden, Forbidden, LetIn],
+            Nodes => [Forbidden; 5],
+        };
+        callers.iter().zip(verdicts).map(move |(caller, due)| (row, caller, due))
+    }));
+    let (next, mistakes) = (|| requests.lock().unwrap().next(), Mutex::new(Vec::new()));
+    let send_all = || {
+        while let Some((row, (caller, key), due)) = next() {
+            let found = match (row.fields, row.name.split_once([' ', '/']).unwrap()) {
+                (Some(fields), (service, _)) => {
+                    send_grpc(caller, &row.name, fields, &format!("{key}-{service}"))
+                }
+                (None, (method, target)) => send_http(caller, method, target, key),
+            };
+            if !state.permits(row, due, found) {
+                mistakes.lock().unwrap().push(format!("{} for {key}: {found:?}", row.name));
+            }
+        }
+    };
+    // At a serving node, requests depend on those before them.
+    let thread_count = if state == State::Serving { 1 } else { REQUESTS_AT_ONCE };
+    thread::scope(|scope| (0..thread_count).for_each(|_| _ = scope.spawn(send_all)));
+    let mistakes = mistakes.into_inner().unwrap();
+    assert!(mistakes.is_empty(), "{state:?}: {mistakes:#?}");
 }
 
 /// Reads only the head of the response, because some bodies have no end.
@@ -219,6 +439,8 @@ fn send_http(caller: &Caller, method: &str, target: &str, key: &str) -> Verdict 
         "401" => Verdict::Unknown,
         "403" => Verdict::Forbidden,
         "405" | "500" => panic!("{method} {target} is not served"),
+        "429" | "503" | "504" => Verdict::Unavailable,
+        status if status.starts_with('2') => Verdict::Served,
         _ => Verdict::LetIn,
     }
 }
@@ -228,7 +450,11 @@ fn send_grpc(caller: &Caller, method: &str, fields: &[u8], key: &str) -> Verdict
         |inner: Vec<u8>, field: &u8| [vec![field << 3 | 2, inner.len() as u8], inner].concat();
     let message =
         if fields.is_empty() { Vec::new() } else { fields.iter().rfold(key.into(), nest) };
-    let grpc = caller.grpc();
+    let mut grpc = caller.grpc();
+    // Otherwise an observer of an election would wait for a leader.
+    if method.ends_with("Observe") {
+        grpc.channel.metadata.insert("hasleader", "true".parse().unwrap());
+    }
     let mut call = grpc.open_stream(method);
     call.send_bytes([vec![0, 0, 0, 0, message.len() as u8], message].concat().into(), true);
     let error = match method {
@@ -237,9 +463,14 @@ fn send_grpc(caller: &Caller, method: &str, fields: &[u8], key: &str) -> Verdict
         }
         _ => grpc.block_on(call.receive::<AuthEmptyRequest>()).map(|_| String::new()),
     };
-    match error.unwrap_or_else(|status| status.message.into_owned()) {
-        text if text == Status::NO_TOKEN.message => Verdict::Unknown,
-        text if text.ends_with(&*Status::PERMISSION_DENIED.message) => Verdict::Forbidden,
+    match error {
+        Ok(reason) if reason.is_empty() => Verdict::Served,
+        Ok(reason) if reason.ends_with(&*Status::PERMISSION_DENIED.message) => Verdict::Forbidden,
+        Err(status) if [Status::NO_TOKEN, Status::INVALID_TOKEN].contains(&status) => {
+            Verdict::Unknown
+        }
+        Err(status) if status == Status::PERMISSION_DENIED => Verdict::Forbidden,
+        Err(status) if status.code == Code::Unavailable => Verdict::Unavailable,
         _ => Verdict::LetIn,
     }
 }

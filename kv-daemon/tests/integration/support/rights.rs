@@ -163,9 +163,22 @@ impl SecuredStore {
         b.at(cluster.ports()[1]).expect(200, "GET /kv?count");
         let result = change(a);
         [1, 2].into_iter().for_each(|i| cluster.pause(i));
-        cluster.start_node(0);
+        cluster.spawn_node(0);
         cluster.daemon(0).wait_for_log_text("restored the snapshot");
         result
+    }
+
+    /// Stops both clusters of one node each, and starts only `b` again, from this backup.
+    pub fn restore_b_alone(&mut self, backup: &[u8]) {
+        let file = self.path("backup");
+        std::fs::write(&file, backup).unwrap();
+        self.sharded.clusters.iter_mut().for_each(|it| it.stop_all());
+        let b = &mut self.sharded.clusters[1];
+        let setup = b.node_setup_mut(0);
+        setup.data_dir.set_file_name("restored");
+        setup.flags = [self.flags.clone(), vec![format!("--restore={}", file.display())]].concat();
+        b.spawn_node(0);
+        b.daemon(0).wait_for_log_text("restored the snapshot");
     }
 
     pub fn resume(&mut self) {
