@@ -356,14 +356,15 @@ fn users_and_tokens_of_the_file_stay_within_their_keys_and_are_audited() {
     let root = admin.enable();
     let (pay, drop_box) = (root.add_team("pay"), root.add_team("box"));
 
-    // Whoever may write all keys of a lease may revoke it, and attach a key. The file's tokens attach to any.
+    // Whoever may write all keys of a lease may revoke it. To attach a key, a user needs one of them.
     for (id, caller) in [(1, &pay), (2, &declared)] {
         let (grant, revoke) =
             (format!(r#"POST /leases {{"ttl":"1h","id":{id}}}"#), format!("DELETE /leases/{id}"));
         caller.expect(201, &grant);
         caller.expect(201, &format!("PUT /kv/pay/mine?lease={id}"));
         root.expect(201, &format!("PUT /kv/theirs?lease={id}"));
-        caller.expect(if id == 1 { 403 } else { 200 }, &format!("PUT /kv/pay/mine?lease={id}"));
+        caller.expect(200, &format!("PUT /kv/pay/mine?lease={id}"));
+        drop_box.expect(403, &format!("PUT /kv/box/a?lease={id}"));
         assert!(!caller.expect(403, &revoke).text().contains("theirs"));
         assert_eq!(
             caller.expect(200, &format!("GET /leases/{id}")).json()["keys"],

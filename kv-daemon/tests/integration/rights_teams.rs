@@ -37,7 +37,12 @@ fn the_key_of_another_team_ends_no_renewals() {
         pay.expect(200, &renew(id));
         shop.expect(403, &renew(id));
     }
+    pay.expect(201, "PUT /kv/pay/other-lock?lease=1");
+    pay.expect(201, r#"POST /leases {"ttl":"1h","id":3}"#);
     root.change_role("pay", "grant", "more/", "read write");
+    pay.expect(201, "PUT /kv/more/lock?lease=3");
+    root.change_role("pay", "revoke", "more/", "read write");
+    pay.expect(403, &renew(3));
     pay.expect(200, &renew(1));
     root.change_role("pay", "revoke", "pay/", "write");
     pay.expect(403, &renew(1));
@@ -49,13 +54,16 @@ fn a_lease_counts_no_keys_of_others() {
     root.expect(200, r#"POST /auth/users {"name":"idle"}"#);
     pay.expect(201, r#"POST /leases {"ttl":"1h","id":1}"#);
     // More than a lease lists.
-    for batch in 0..11 {
-        let put =
-            |it| json!({ "put": { "key": format!("pay/{batch}/{it}"), "value": "", "lease": 1 } });
-        pay.expect(
-            200,
-            &format!("POST /txn {}", json!({ "success": Vec::from_iter((0..100).map(put)) })),
-        );
+    for batch in 0..22 {
+        let keys = (0..50).map(|it| format!("pay/{batch}/{it}"));
+        let attach = |key: String| {
+            [
+                json!({ "put": { "key": key, "value": "" } }),
+                json!({ "expire": { "key": key, "lease": 1 } }),
+            ]
+        };
+        let body = json!({ "success": Vec::from_iter(keys.flat_map(attach)) });
+        pay.expect(200, &format!("POST /txn {body}"));
     }
     web.expect(201, "PUT /kv/web/a?lease=1");
     for (caller, count) in [(&root, 1101), (&pay, 1100), (&web, 1), (&root.new_token("idle").0, 0)]

@@ -176,7 +176,7 @@ impl Access {
     }
 
     /// Whether the client may know that a key exists.
-    pub(crate) fn knows_of(&self, key: &[u8]) -> bool {
+    fn knows_of(&self, key: &[u8]) -> bool {
         self.allows(key, Modes::READ) || self.allows(key, Modes::WRITE)
     }
 

@@ -163,10 +163,18 @@ impl Rights {
                 )),
                 Proof::Token { .. } | Proof::Login(_) => Refusal::UnknownToken,
             })?;
-        Ok(Some(user.access.0.get_or_init(|| {
+        Ok(Some(self.access_of_user(&claim.name, user)))
+    }
+
+    pub(crate) fn stamps_of_users(&self) -> BTreeSet<u64> {
+        self.users.iter().map(|(name, user)| self.access_of_user(name, user).stamp).collect()
+    }
+
+    fn access_of_user<'a>(&self, name: &str, user: &'a User) -> &'a Arc<Access> {
+        user.access.0.get_or_init(|| {
             let grants = user.roles.iter().filter_map(|role| self.grants(role).ok()).flatten();
-            Arc::new(Access::of_user(claim.name.clone(), user.is_root(), grants.collect()))
-        })))
+            Arc::new(Access::of_user(name.to_owned(), user.is_root(), grants.collect()))
+        })
     }
 }
 

@@ -7,10 +7,10 @@ use super::level::LEASE_HOLDER_LEVEL;
 use super::record::Key;
 use super::{LogCommand, Store, codec};
 use crate::request::LeaseInfo;
-use crate::rights::{Access, Principal, Refusal};
+use crate::rights::{Access, KeySet, Modes, Principal, Refusal};
 
 impl Store {
-    /// Whoever may write all keys of a lease may revoke it, and attach a key.
+    /// Whoever may write all keys of a lease may revoke it.
     /// Visits one key of the lease for each writable range that has any.
     pub(super) fn check_lease(&self, access: &Access, id: u64) -> Result<(), Refusal> {
         let Some(number) = self.leases.number_of(id) else { return Ok(()) };
@@ -52,9 +52,37 @@ impl Store {
         access.hide_keys(lease);
         // The list may end before the last of them.
         if !access.readable.is_everything() && self.check_lease(access, lease.id).is_err() {
-            let keys =
-                self.leases.number_of(lease.id).into_iter().flat_map(|it| self.leases.keys(it));
-            lease.key_count = keys.filter(|key| access.knows_of(key.as_bytes())).count() as u64;
+            let Some(number) = self.leases.number_of(lease.id) else { return };
+            let count = |set: &KeySet, is_readable: bool| {
+                let keys = set.ranges().iter().flat_map(|range| {
+                    self.leases
+                        .keys_from(number, &range.start)
+                        .map(Key::as_bytes)
+                        .take_while(|it| range.contains(it))
+                });
+                keys.filter(|key| access.allows(key, Modes::READ) == is_readable).count() as u64
+            };
+            lease.key_count = count(&access.readable, true) + count(&access.writable, false);
+        }
+    }
+
+    /// Whoever may renew a lease may attach a key, or a session would live on without being of any use.
+    pub(super) fn check_attachment(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+        match LEASE_HOLDER_LEVEL <= self.level {
+            true => self.check_renewal(access, id),
+            false => self.check_lease(access, id),
+        }
+    }
+
+    /// Called when the rights have changed. A stamp that returns must not bring back a lock that was taken in between.
+    pub(super) fn forget_changed_holders(&mut self) {
+        if self.leases.holders.len() == 0 {
+            return;
+        }
+        let stamps = self.rights().stamps_of_users();
+        let changed = self.leases.holders.iter().filter(|(_, stamp)| !stamps.contains(stamp));
+        for number in Vec::from_iter(changed.map(|(number, _)| *number)) {
+            self.leases.holders.remove(&number);
         }
     }
 

@@ -179,7 +179,7 @@ impl Store {
         let mut lease_ids = command.lease_ids();
         lease_ids.sort_unstable();
         lease_ids.dedup();
-        lease_ids.into_iter().try_for_each(|id| self.check_lease(access, id))
+        lease_ids.into_iter().try_for_each(|id| self.check_attachment(access, id))
     }
 
     pub(super) fn apply_rights(&mut self, command: RightsCommand) -> Reply {
@@ -202,6 +202,7 @@ impl Store {
             }
             RightsCommand::Fetch { .. } => Report::default(),
         };
+        self.forget_changed_holders();
         Reply::Transaction(report.into_result(self.revision))
     }
 

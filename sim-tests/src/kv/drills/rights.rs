@@ -256,7 +256,7 @@ impl Story<'_, '_> {
             (&node, attach("their/b"), true),
             (&user, lease(LeaseAction::Renew { id }), true),
             (&revoker, lease(LeaseAction::Show { id }), true),
-            (&user, attach("team/c"), false),
+            (&user, attach("team/c"), knows_holder),
             (&revoker, lease(LeaseAction::Revoke { id }), false),
             (&user, delete("their/"), false),
             (&node, delete("their/"), true),
@@ -267,8 +267,13 @@ impl Story<'_, '_> {
             let Some(result) = self.wait_for(&response)?.filter(is_decided) else {
                 return Some(());
             };
-            let shows_others = matches!(&result, Ok(Answer::Lease(it))
-if it.key_count != it.keys.len() as u64 || it.keys.iter().any(|key| key != "team/a"));
+            let shows_others = match &result {
+                Ok(Answer::Lease(it)) => {
+                    it.key_count != it.keys.len() as u64
+                        || it.keys.iter().any(|key| key != "team/a")
+                }
+                _ => false,
+            };
             self.bed.require(result.is_ok() == is_allowed && !shows_others, || {
                 format!("{request:?} gets {result:?}")
             })?;
