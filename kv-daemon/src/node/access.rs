@@ -17,7 +17,7 @@ use kv_service::internal::{Purpose, TokenGate, Unready};
 use sha2::{Digest, Sha256};
 
 use super::client::Client;
-use super::rights::{digest_of, unix_time};
+use super::rights::{CATCH_UP_TIMEOUT, digest_of, unix_time};
 use super::{KvNode, RECHECK_INTERVAL};
 use crate::connection::tls::Caller;
 
@@ -90,7 +90,12 @@ impl KvNode {
         }
         let (has_token, tells_why) =
             (sender.has_token_of_store(), exemption == Exemption::TellsWhy);
-        let is_current = self.catch_up(has_token && !tells_why).await;
+        let is_current = match tells_why {
+            true => self.catch_up_with_leader(false, CATCH_UP_TIMEOUT).await,
+            false => self.catch_up(has_token).await,
+        };
+        let has_name = sender.caller.is_some_and(|it| it.common_name.is_some());
+        let may_be_user = has_token || has_name && self.may_have_rights_on();
         if exemption == Exemption::None {
             self.await_rights_of_store().await;
         }
@@ -112,7 +117,7 @@ impl KvNode {
                 Err(Denied::Unready(doubt))
             }
             // Newer rights may let the client in, and after a refusal it would give up.
-            (Err(Denied::Refused(client, _)), Some(doubt)) if has_token || is_user(&client) => {
+            (Err(Denied::Refused(client, _)), Some(doubt)) if may_be_user || is_user(&client) => {
                 Err(Denied::Unready(doubt))
             }
             (result, _) => result,

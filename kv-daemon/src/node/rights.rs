@@ -26,7 +26,7 @@ pub const ON_FILE: &str = "RIGHTS-ON";
 pub const UNKNOWN_FILE: &str = "RIGHTS-UNKNOWN";
 
 /// How long a client waits while its node catches up.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct RightsState {
@@ -90,6 +90,10 @@ impl KvNode {
         self.raft().is_some_and(|raft| with_rights(&raft.store, |it| it.is_enabled()))
     }
 
+    pub fn may_have_rights_on(&self) -> bool {
+        self.has_rights_on() || self.rights.is_unsure.load(Ordering::Relaxed)
+    }
+
     /// Tries to get all acknowledged changes of the rights into that copy, and returns whether it has them.
     pub async fn catch_up(&self, waits_for_leader: bool) -> bool {
         self.catch_up_within(waits_for_leader, CATCH_UP_TIMEOUT).await
@@ -97,7 +101,14 @@ impl KvNode {
 
     pub(super) async fn catch_up_within(&self, waits_for_leader: bool, timeout: Duration) -> bool {
         self.catch_up_with_leader(waits_for_leader, timeout).await
-            && (!self.is_outside_map() || Box::pin(self.poll_rights(1, timeout)).await)
+            && (!self.is_outside_map() || Box::pin(self.catch_up_with_store()).await)
+    }
+
+    /// Without the coordinator, any member of the map will do. A store without rights works without both.
+    async fn catch_up_with_store(&self) -> bool {
+        self.poll_rights(1, CATCH_UP_TIMEOUT).await
+            || self.poll_rights(usize::MAX, CATCH_UP_TIMEOUT).await
+            || !self.has_rights_on()
     }
 
     pub(super) async fn catch_up_with_leader(
@@ -124,7 +135,7 @@ impl KvNode {
     }
 
     /// Takes newer rights from the first other clusters of the map, which begins with the coordinator. Returns whether
-    /// this node now has theirs.
+    /// this node now has those of one of them.
     pub(super) async fn poll_rights(&self, clusters_max: usize, timeout: Duration) -> bool {
         let Some(raft) = self.raft() else { return false };
         let Some((members, request)) = poll(&raft.store, self.has_certificates()) else {
@@ -133,7 +144,7 @@ impl KvNode {
         let (asked, unasked) = members.split_at(members.len().min(clusters_max));
         let mut results =
             clusters::send_to_all(self, asked, &request, Instant::now() + timeout).await;
-        let has_answers = results.iter().all(Result::is_ok);
+        let has_answers = results.iter().any(Result::is_ok);
         results.extend(unasked.iter().map(|_| Err(Failure::from_reason(Reason::Deadline))));
         let Some(adoption) = conclude_poll(&raft.store, &results) else { return has_answers };
         let deadline = Instant::now() + timeout;

@@ -77,6 +77,7 @@ fn a_restored_cluster_asks_a_client_with_a_newer_token_to_wait() {
             pay.expect(503, line).text().contains("waits for the rights of the other clusters")
         });
     }
+    pay.expect(200, "GET /readyz?exclude=storage");
     store.clusters[0].spawn_node(0);
     pay.expect(404, "GET /kv/pay/a");
 }

@@ -204,6 +204,12 @@ impl MapChanger {
             self.order(now, store, current.coordinator(), &current)??;
             self.is_first = false;
         }
+        // The coordinator checks the operator before a new member takes the map.
+        let has_rights =
+            self.attempt.findings.get(&current.coordinator().id).is_some_and(|it| it.has_rights);
+        if has_rights && !joining.is_empty() {
+            self.order(now, store, current.coordinator(), &current)?.map_err(refused)?;
+        }
         joining.iter().try_for_each(|member| self.admit(now, store, member, &next))?;
         leaving.iter().try_for_each(|member| self.check_removal(now, store, member))?;
         let coordinator = self.coordinator_for(&next)?;

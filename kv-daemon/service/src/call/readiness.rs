@@ -71,16 +71,17 @@ impl Readiness {
 
     /// Whether the node may go on.
     pub fn verdict(&self, store: Option<&Store>, purpose: Purpose) -> Result<(), Unready> {
-        use Purpose::{All, Cluster, Entry, Keys};
+        use Purpose::{All, Cluster, Keys};
 
         // A node without a store still shows its settings, and can be told to join.
         if let (Cluster | Keys | All, Some(reason)) = (purpose, &self.lacks_store) {
             return Err(Unready::Store(reason.clone()));
         }
         // A node whose rights are on is no way around anything.
-        if matches!(purpose, Entry | All) && !store.is_some_and(|it| it.rights().is_enabled()) {
+        if purpose != Cluster && !store.is_some_and(|it| it.rights().is_enabled()) {
             match self.token_gate {
                 _ if self.may_lack_rights => return Err(Unready::RightsOfCluster),
+                _ if purpose == Keys => {}
                 TokenGate::Asking => return Err(Unready::TokensOfVoters),
                 TokenGate::Closed => return Err(Unready::Tokens),
                 TokenGate::Open => {}

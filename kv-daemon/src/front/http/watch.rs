@@ -54,6 +54,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let from_revision = context.params.take_number("from")?;
     let with_previous = context.params.take_flag("prev")?;
     context.refuse_unknown_params_and_conditions()?;
+    context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
     if raft.status().is_restoring {
         return Err(Failure::from_reason(Reason::Restoring).into());
@@ -200,6 +201,10 @@ impl EventStream {
         self.driver.subscription.on_sent(self.api.shared.node.raft()?.now());
         loop {
             if let Some(event) = self.unsent.next() {
+                // A slow reader may have lost its right since the event was read.
+                if self.driver.is_refused() {
+                    return None;
+                }
                 let id = event.id;
                 match self.load_and_encode(event).await {
                     Ok(encoded) => return Some((encoded, Some(self))),

@@ -84,16 +84,16 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     let status = raft.handle.status();
     let is_stopping = node.is_stopping() || status.is_stop_requested;
-    let (node_code, node_problem) = match node.check_readiness(Purpose::All) {
+    let verdict = node.check_readiness(Purpose::All);
+    let (node_code, node_problem) = match &verdict {
         _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),
-        Ok(()) => (Code::NotServing, wrong_cluster_problem(raft, &status)),
+        Ok(()) | Err(Unready::RightsOfStore | Unready::Map(_)) => {
+            (Code::NotServing, wrong_cluster_problem(raft, &status))
+        }
         Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
         Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
         Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),
-        Err(why @ (Unready::RightsOfCluster | Unready::RightsOfStore)) => {
-            (Code::Rights, Some(why.to_string()))
-        }
-        Err(why @ Unready::Map(_)) => (Code::ShardMap, Some(why.to_string())),
+        Err(why @ Unready::RightsOfCluster) => (Code::Rights, Some(why.to_string())),
     };
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
@@ -101,6 +101,12 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         (None, true) => Some(disk_wait(&raft.handle))
             .filter(|it| DISK_WAIT_MAX < *it)
             .map(|it| format!("the disk has not finished a write for {} s", it.as_secs())),
+    };
+    // Only other clusters can end these waits. They may come through a Service, whose probe excludes this check.
+    let (storage_code, storage_problem) = match (storage_problem, verdict) {
+        (None, Err(why @ Unready::RightsOfStore)) => (Code::Rights, Some(why.to_string())),
+        (None, Err(why @ Unready::Map(_))) => (Code::ShardMap, Some(why.to_string())),
+        (problem, _) => (Code::Storage, problem),
     };
     let leader_problem = status.leader().is_none().then(|| explain_no_leader(node, raft, &status));
     let (membership, me) = (&status.core.committed_membership, node.me.node_id);
@@ -138,7 +144,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     };
     vec![
         new_check("node", node_code, node_problem),
-        new_check("storage", Code::Storage, storage_problem),
+        new_check("storage", storage_code, storage_problem),
         new_check("leader", Code::NoLeader, leader_problem),
         new_check("applied", Code::Behind, applied_problem),
     ]

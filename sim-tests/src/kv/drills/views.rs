@@ -82,6 +82,8 @@ pub(super) fn is_open_in_doubt(store: &SharedStore) -> bool {
         let readiness = Readiness { may_lack_rights, token_gate, ..Readiness::default() };
         let is_let_in =
             [None, Some(store)].iter().any(|it| readiness.check(*it, Purpose::Entry).is_ok());
-        is_let_in && Viewer { readiness, ..Viewer::default() }.whole(store).is_ok()
+        // Another node may have let the client in, and left the keys to this one.
+        (is_let_in || may_lack_rights)
+            && Viewer { readiness, ..Viewer::default() }.whole(store).is_ok()
     })
 }
