@@ -64,6 +64,8 @@ fn a_password_after_a_colon_makes_no_user() {
     assert!(!root.expect(200, "GET /auth/users").text().contains("bob"));
     kv_ok(root.port, &format!("--token {} user add system:bob --password-stdin", root.token), "x");
     root.expect(200, "GET /auth/users/system:bob");
+    kv_ok(root.port, &format!("--token {} user add system:node --no-password", root.token), "");
+    root.expect(200, "GET /auth/users/system:node");
 }
 
 #[test]

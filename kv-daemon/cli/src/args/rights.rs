@@ -73,6 +73,9 @@ pub enum UserCommand {
         /// Read a password for etcd's API from standard input
         #[arg(long)]
         password_stdin: bool,
+        /// Take a colon as a part of the name
+        #[arg(long, conflicts_with = "password_stdin")]
+        no_password: bool,
     },
     /// Delete a user and its tokens
     Delete(Name),

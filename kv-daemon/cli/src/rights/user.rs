@@ -26,10 +26,12 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<(), CliError
         UserCommand::Show(user) => return show(session, &user.name).await,
         UserCommand::Token { user, ttl } => return add_token(session, &user.name, ttl).await,
         // etcdctl takes the rest for a password, unless that is given in another way.
-        UserCommand::Add { user, password_stdin: false, .. } if user.name.contains(':') => {
+        UserCommand::Add { user, password_stdin: false, no_password: false, .. }
+            if user.name.contains(':') =>
+        {
             return Err(CliError::usage(
-                "a password is no part of the name: use kv user add NAME --password-stdin. With that option, \
-                 a name may have a colon",
+                "a password is no part of the name: use kv user add NAME --password-stdin. With that option \
+                 or --no-password, a name may have a colon",
             ));
         }
         UserCommand::Revoke { role, .. }
@@ -39,7 +41,7 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<(), CliError
                 "this takes a role away. For a token, use kv user revoke-token with the id that kv user show prints",
             ));
         }
-        UserCommand::Add { user: Name { name }, roles, password_stdin } => {
+        UserCommand::Add { user: Name { name }, roles, password_stdin, .. } => {
             let password = password_stdin.then(read_password).transpose()?;
             let body = json!({ "name": name, "roles": roles, "password": password });
             ((Method::POST, "/auth/users".into(), Some(body)), format!("added the user {name:?}"))
