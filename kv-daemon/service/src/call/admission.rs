@@ -7,6 +7,7 @@ use std::time::Duration;
 use carp::ShardMap;
 use raft_core::types::Time;
 
+use super::kind::purpose_of;
 use super::readiness::{Purpose, Readiness};
 use super::{
     Call, Input, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
@@ -154,34 +155,6 @@ impl Admission<'_> {
             )
         })
     }
-}
-
-fn purpose_of(request: &Request) -> Purpose {
-    match request {
-        Request::SetMap { .. } | Request::Shard(_) => Purpose::Cluster,
-        Request::Transaction { command, .. } if RightsCommand::is_spreading(command) => {
-            Purpose::Cluster
-        }
-        _ => Purpose::Keys,
-    }
-}
-
-/// Whether a command goes through an [`Upload`](crate::upload::turns::Upload). `call` is `None` for
-/// the command of a task.
-pub fn needs_upload(command: &[u8], call: Option<&Call>, layout: Layout) -> bool {
-    Proposal::is_large(command, layout)
-        || call.is_some_and(|call| call.reads_files() || call.request.is_part_of_upload())
-}
-
-/// Like [`Call::read`].
-pub fn read_answer(call: &Call, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
-    let result = store.unless_vacated(|store| call.read_store(now, store));
-    result.unwrap_or_else(|| Some(Err(Reason::Restoring.into())))
-}
-
-/// The failure of a request that was carried out, but whose values could not be loaded.
-pub fn failure_of_loading(request: &Request, fault: Fault) -> Fault {
-    if request.is_write() { fault.after_write() } else { fault }
 }
 
 impl Call {

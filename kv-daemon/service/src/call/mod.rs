@@ -43,10 +43,13 @@
 //! ```
 
 pub(crate) mod admission;
+mod answer;
 pub(crate) mod contention;
 mod interface;
+pub(crate) mod kind;
 mod moved_leases;
 pub(crate) mod own_writes;
+pub(crate) mod read;
 pub(crate) mod readiness;
 mod relay;
 pub(crate) mod rights;
@@ -62,6 +65,8 @@ use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::types::{Index, NodeId, Term, Time};
 
+pub use self::answer::answer_of;
+use self::answer::is_answer_to;
 use self::contention::{Claim, UNPREPARED_MAX};
 pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 use self::moved_leases::{Validity, key_of_departed_lease};
@@ -267,157 +272,6 @@ impl Call {
         }
     }
 
-    /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
-    /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
-    pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
-        Some(admission::read_answer(self, now, store)?.map_err(Failure::from))
-    }
-
-    /// Checks the user on the very state that it reads.
-    fn read_store(&self, now: Time, shared: &SharedStore) -> Option<Result<Answer, Fault>> {
-        let refusal = |store: &Store| {
-            let refusal = self.check_user(store).err()?;
-            Some(Err(Reason::from(refusal).into()))
-        };
-        match &self.request {
-            Request::Get { key, revision: None, .. } => shared.with_store(|store| {
-                refusal(store).or_else(|| {
-                    Some(Ok(Answer::Got {
-                        record: store.get(key).ok()?,
-                        revision: store.revision(),
-                    }))
-                })
-            }),
-            Request::Lease {
-                action: action @ (LeaseAction::Renew { id } | LeaseAction::Show { id }),
-                key,
-                ..
-            } => {
-                let owns_key = || match key {
-                    Some(key) => shared.get(key).is_ok(),
-                    None => key_of_departed_lease(action, shared).is_none(),
-                };
-                let should_renew = matches!(action, LeaseAction::Renew { .. });
-                // The lease might move to another cluster while it is read, so ownership is checked
-                // afterwards too.
-                let answer = owns_key().then(|| self.read_lease(*id, should_renew, now, shared))?;
-                owns_key().then_some(answer.map_err(Fault::from))
-            }
-            // The others take too long for the lock.
-            _ => {
-                let store = shared.view();
-                refusal(&store).or_else(|| self.read_copy(store))
-            }
-        }
-    }
-
-    fn read_copy(&self, store: Store) -> Option<Result<Answer, Fault>> {
-        if let Request::Get { key, .. } | Request::Lease { key: Some(key), .. } = &self.request {
-            // This only checks that this cluster owns the key.
-            store.get(key).ok()?;
-        }
-        Some(match &self.request {
-            Request::Lease { action: LeaseAction::List { after }, .. } => {
-                Ok(Answer::Leases(store.lease_ids(*after, LIST_ITEMS_MAX as usize)))
-            }
-            Request::Shard(request) => {
-                request.read(&store).map(Answer::Shard).map_err(Fault::of_reading)
-            }
-            Request::List { query, revision: None, .. } => Ok(listed(&store, store.list(query))),
-            Request::Get { revision: Some(revision), .. }
-            | Request::List { revision: Some(revision), .. } => {
-                self.read_at_revision(&store, *revision).map_err(Fault::from)
-            }
-            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
-                Ok(Answer::Transaction(store.report_rights(command)))
-            }
-            Request::Transaction { command, only_reads: true, .. } => {
-                match store.read_transaction(command) {
-                    Ok(Reply::WrongCluster(_)) => return None,
-                    Ok(reply) => answer_of(&self.request, reply).map_err(Fault::from),
-                    Err(reason) => Err(Fault::of_reading(reason)),
-                }
-            }
-            _ => unreachable!("a write is never answered from the store"),
-        })
-    }
-
-    /// Only for the leader, which knows how much time a lease has left; see [`crate::upkeep`].
-    fn read_lease(
-        &self,
-        id: u64,
-        should_renew: bool,
-        now: Time,
-        store: &SharedStore,
-    ) -> Result<Answer, Reason> {
-        let mut timers = store.leader_timers();
-        timers.begin_term(self.barrier_term);
-        store.with_store(|store| {
-            self.check_user(store)?;
-            let info = timers.show_or_renew_lease(store, id, now, should_renew);
-            let mut info = info.ok_or(Reason::NoLease { id })?;
-            if let Some(access) = store.rights().access_of(&self.user)? {
-                store.hide_keys_of_lease(access, &mut info);
-            }
-            Ok(Answer::Lease(info))
-        })
-    }
-
-    /// The answer from the state at an older revision.
-    fn read_at_revision(&self, store: &Store, revision: u64) -> Result<Answer, Reason> {
-        if store.revision() < revision {
-            return Err(Reason::FutureRevision { current: store.revision() });
-        }
-        let answer = match &self.request {
-            Request::Get { key, .. } => {
-                store.get_at(key, revision).map(|record| Answer::Got { record, revision })
-            }
-            Request::List { query, .. } => {
-                store.list_at(query, revision).map(|page| listed(store, page))
-            }
-            _ => unreachable!("only a get or a list has a revision"),
-        };
-        answer
-            .map_err(|Compacted { oldest_revision }| Reason::Compacted { oldest: oldest_revision })
-    }
-
-    /// Refuses an invalid or oversized request before anything is sent. The leader would refuse it
-    /// too.
-    fn validate(&mut self) -> Result<(), Reason> {
-        self.request.validate().map_err(Reason::invalid)?;
-        let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
-        let largest_value_bytes = match &self.request {
-            Request::Put { value, .. } => value.len(),
-            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
-                return upload::validate(command);
-            }
-            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
-                let decoded = RightsCommand::decode(command).and_then(Result::ok);
-                return match decoded.is_some_and(|it| it.into_request() == self.request) {
-                    true => Ok(()),
-                    false => Err(Reason::invalid("the request about rights is malformed")),
-                };
-            }
-            Request::Transaction { command, only_reads, .. } => {
-                let decoded =
-                    Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
-                decoded.validate(command.len())?;
-                if decoded.only_reads() != *only_reads {
-                    return Err(Reason::invalid(
-                        "the request's read-only flag does not match its operations",
-                    ));
-                }
-                self.orders_values = decoded.orders_values();
-                decoded.largest_value_bytes()
-            }
-            _ => 0,
-        };
-        match bytes_max < largest_value_bytes as u64 {
-            true => Err(Reason::TooLarge { bytes_max }),
-            false => Ok(()),
-        }
-    }
-
     /// Chooses the first step of a new call or of a retry. The caller must ensure that every
     /// earlier attempt has ended without being applied.
     fn attempt(&mut self, now: Time, view: &LocalView<'_>) -> Step {
@@ -464,42 +318,6 @@ impl Call {
         }
         self.stage = Stage::Proposing;
         Step::Propose(self.encode_command())
-    }
-
-    fn encode_command(&self) -> Bytes {
-        let command = match &self.request {
-            Request::SetMap { cluster, map_json: text } => {
-                let (cluster, map_json) = (cluster.clone(), text.clone());
-                SetMap { cluster, map_json }.encode()
-            }
-            Request::Shard(request) => match &**request {
-                ShardRequest::Export(id, step) => {
-                    MoveCommand::Export(id.clone(), step.clone()).encode()
-                }
-                _ => unreachable!("only writes are proposed"),
-            },
-            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
-                return command.clone();
-            }
-            Request::Transaction { command, .. } => command.clone(),
-            Request::Compact { revision } => encode_compact(*revision),
-            Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
-                let key = key.clone().unwrap_or_default();
-                LeaseCommand::Grant { id: *id, ttl_ms: *ttl_ms, key }.encode()
-            }
-            Request::Lease { action: LeaseAction::Revoke { id }, key, .. } => {
-                LeaseCommand::Revoke { id: *id, key: key.clone().unwrap_or_default() }.encode()
-            }
-            request => {
-                return Command::encode_request(request).expect("only writes are proposed");
-            }
-        };
-        match self.request.idempotency_key() {
-            Some(idempotency_key) => {
-                encode_with_idempotency_key(idempotency_key, &command, ValuesInAnswer::Keep)
-            }
-            None => command,
-        }
     }
 
     fn read_stale(&mut self, now: Time, view: &LocalView<'_>, max_stale: Option<Duration>) -> Step {
@@ -784,11 +602,6 @@ impl Call {
     }
 }
 
-fn listed(store: &Store, page: ListResult) -> Answer {
-    let slots_digest = store.ownership().map_or(0, |it| it.slots_digest());
-    Answer::Listed(ListResult { slots_digest, ..page })
-}
-
 /// Whether the refusal is due to the state of the refusing node, so that another node may accept
 /// the request.
 fn another_node_may_accept(reason: &Reason) -> bool {
@@ -801,103 +614,4 @@ fn another_node_may_accept(reason: &Reason) -> bool {
             | Reason::ExpectedByOtherCluster { .. }
             | Reason::Removed { .. }
     )
-}
-
-/// Converts the store's reply to the answer for `request`, or to the reason why nothing changed.
-///
-/// # Panics
-/// If `reply` is not a possible reply to `request`.
-pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
-    match reply {
-        Reply::Transaction(result) => {
-            answer_of_transaction(request, result).ok_or(Reason::IdempotencyKeyReused)
-        }
-        Reply::Refused(refusal) => Err(refusal.into()),
-        Reply::NoLease { id } => Err(Reason::NoLease { id }),
-        Reply::Granted { id, ttl_ms } => Ok(Answer::LeaseGranted { id, ttl_ms }),
-        Reply::LeasesEnded { deleted, revision } => Ok(Answer::LeaseRevoked { deleted, revision }),
-        Reply::LeaseExists { id } => Err(Reason::LeaseExists { id }),
-        Reply::IdempotencyKeyReused => Err(Reason::IdempotencyKeyReused),
-        Reply::TooManyIdempotencyKeys => Err(Reason::TooManyIdempotencyKeys),
-        Reply::NoRoomForLeases => Err(Reason::Quota),
-        Reply::Malformed(why) => Err(Reason::Invalid { why: why.0 }),
-        Reply::WrongCluster(WrongCluster::SeveralClusters(owners)) => {
-            Err(Reason::SeveralClusters { owners })
-        }
-        Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
-            unreachable!("the caller retries after these replies")
-        }
-        Reply::ExportStep(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
-        Reply::MapSet { epoch, changed } => Ok(Answer::MapSet { epoch: epoch.0, changed }),
-        Reply::MapRefused(why) => Err(Reason::MapRefused { why: why.to_string() }),
-        Reply::Compacted { oldest } => Ok(Answer::Compacted { oldest }),
-        Reply::AnswersForgotten | Reply::Checkpoint | Reply::ImportStep { .. } => {
-            unreachable!("no client request produces this reply")
-        }
-    }
-}
-
-/// Converts the result of a transaction to the answer for `request`. Returns `None` if the result
-/// does not fit the request, for example the result of a delete for a put.
-///
-/// Such a mismatch needs a hash collision. The store saves the result of each write that has an
-/// idempotency key. If a later write has the same idempotency key and the same command hash,
-/// the store takes that write for a retry, and replies with the saved result.
-fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
-    let TransactionResult { succeeded, revision, operations } = &result;
-    Some(match (request, *succeeded, &operations[..]) {
-        (Request::Transaction { .. }, ..) => Answer::Transaction(result),
-        (Request::Put { .. }, true, &[OperationResult::Put { created, version }]) => {
-            Answer::Put { revision: *revision, created, version }
-        }
-        (Request::Delete { .. }, true, &[OperationResult::Deleted { deleted }]) => {
-            Answer::Deleted { deleted, revision: *revision }
-        }
-        (Request::Put { .. } | Request::Delete { .. }, false, [OperationResult::Got(record)]) => {
-            let current = record.as_ref().map(|record| record.mod_revision);
-            Answer::ConditionFailed { current, revision: *revision }
-        }
-        _ => return None,
-    })
-}
-
-/// Whether `answer` is the right kind of answer for `request`.
-fn is_answer_to(request: &Request, answer: &Answer) -> bool {
-    match (request, answer) {
-        (Request::Get { .. }, Answer::Got { .. })
-        | (Request::Put { .. }, Answer::Put { .. })
-        | (Request::Delete { .. }, Answer::Deleted { .. })
-        | (Request::Put { .. } | Request::Delete { .. }, Answer::ConditionFailed { .. })
-        | (Request::Transaction { .. }, Answer::Transaction(_))
-        | (Request::Lease { action: LeaseAction::Grant { .. }, .. }, Answer::LeaseGranted { .. })
-        | (
-            Request::Lease { action: LeaseAction::Revoke { .. }, .. },
-            Answer::LeaseRevoked { .. },
-        )
-        | (
-            Request::Lease { action: LeaseAction::Renew { .. } | LeaseAction::Show { .. }, .. },
-            Answer::Lease(_),
-        )
-        | (Request::Lease { action: LeaseAction::List { .. }, .. }, Answer::Leases(_))
-        | (Request::List { .. }, Answer::Listed(_))
-        | (Request::SetMap { .. }, Answer::MapSet { .. })
-        | (Request::Shard(_), Answer::Shard(_))
-        | (Request::Compact { .. }, Answer::Compacted { .. }) => true,
-        (
-            _,
-            Answer::Got { .. }
-            | Answer::Put { .. }
-            | Answer::Deleted { .. }
-            | Answer::ConditionFailed { .. }
-            | Answer::Transaction(_)
-            | Answer::LeaseGranted { .. }
-            | Answer::LeaseRevoked { .. }
-            | Answer::Lease(_)
-            | Answer::Leases(_)
-            | Answer::Listed(_)
-            | Answer::MapSet { .. }
-            | Answer::Shard(_)
-            | Answer::Compacted { .. },
-        ) => false,
-    }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_core::proposals::Outcome::Applied;
 use raft_core::types::{Term, Time};
 
-use super::admission::read_answer;
+use super::read::read_answer;
 use super::{Call, Input, LocalView, Preparation, Step};
 use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
 use crate::store::Store;
