@@ -1,29 +1,26 @@
-//! The rules of a call that depend on its node and its store, above all whether a write may be
-//! proposed now. They refuse or delay, and never change what a command does.
+//! The checks of a call that depend on its node and its store. `checked_step` lists them in order.
+//! They refuse or delay, and never change what a command does.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use carp::ShardMap;
 use raft_core::types::Time;
 
 use super::kind::purpose_of;
-use super::readiness::{Purpose, Readiness};
+use super::readiness::{Purpose, Readiness, Unready};
 use super::{
-    Call, Input, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
+    Call, Input, Intent, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
 };
-use crate::fault::Fault;
-use crate::quota::{Meter, Shortage, needs_more_memory};
-use crate::request::{Answer, LeaseAction, Outcome, Reason, Request};
-use crate::rights::RightsCommand;
-use crate::store::files::Layout;
+use crate::quota::{Meter, Reservation, Shortage, needs_more_memory};
+use crate::request::{LeaseAction, Outcome, Reason, Request};
 use crate::store::shared::SharedStore;
-use crate::upload::Proposal;
 
 /// How often a call looks at a state that lasts for a few commits.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How often a write looks for room that other writes have taken. Each look encodes its command.
+/// How often a write looks for room that other writes have taken.
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What a node knows beyond its [`LocalView`].
@@ -42,93 +39,137 @@ pub struct Admission<'a> {
     pub readiness: Readiness,
 }
 
+/// Why a call does not go on.
+pub(super) enum Halt {
+    /// It tries again soon, for as long as it would wait for a leader.
+    Wait(Reason),
+    /// It tries again at that time, until its deadline.
+    Poll(Time, Reason),
+    /// It tries again once its node has all acknowledged writes.
+    CatchUp,
+    Refuse(Reason),
+}
+
+pub(super) type Checked<T = ()> = Result<T, Halt>;
+
 impl Admission<'_> {
-    /// Like [`Call::step`], with these rules.
+    /// Like [`Call::step`], with these checks.
     pub fn step(&self, call: &mut Call, now: Time, view: &LocalView<'_>, input: Input) -> Step {
         call.reservation = None;
-        // Nothing is under way, and a removed node will never learn of a leader.
-        if matches!(call.stage, Stage::New | Stage::Waiting | Stage::Probing)
-            && let Err(unready) = self.readiness.verdict(None, Purpose::Cluster)
-        {
-            return call.fail(unready.into(), Outcome::NotApplied);
-        }
-        if matches!(input, Input::Begin)
-            && let Err(refusal) = self.check_new_call(call)
-        {
-            return call.fail(refusal.into(), Outcome::NotApplied);
-        }
-        // Each attempt during the pause of a backup would only lengthen the log.
-        if matches!(input, Input::Waited)
-            && call.has_waited_for_move()
-            && call.request.is_write()
-            && view.phase != Phase::Stopping
-            && self.store.paused_at().is_some()
-        {
-            if !mem::replace(&mut call.has_met_pause, true) {
-                call.wait_deadline = call.deadline.min(now + LEADER_WAIT_MAX);
-            }
-            if now < call.wait_deadline {
-                return call.poll(now + POLL_INTERVAL);
-            }
+        self.checked_step(call, now, view, input).unwrap_or_else(|halt| {
+            let intent = match halt {
+                Halt::Wait(reason) => call.wait(now, RETRY_PAUSE, reason),
+                Halt::Poll(until, reason) => call.wait_until(until, reason),
+                Halt::CatchUp => call.pass_barrier(),
+                Halt::Refuse(reason) => call.fail(reason, Outcome::NotApplied),
+            };
+            call.step_for(intent)
+        })
+    }
+
+    fn checked_step(
+        &self,
+        call: &mut Call,
+        now: Time,
+        view: &LocalView<'_>,
+        input: Input,
+    ) -> Checked<Step> {
+        self.check_standing(call)?;
+        match input {
+            Input::Begin => self.check_token_of_file(call)?,
+            Input::Waited => self.check_pause(call, now, view)?,
+            _ => {}
         }
         let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
-        let step = moved_leases::step(call, (now, view, input), self.store);
-        if matches!(step, Step::Propose(_) | Step::Read)
-            && let Err(unready) = self.readiness.check(Some(self.store), purpose_of(&call.request))
-        {
-            return call.wait(now, RETRY_PAUSE, unready.into());
-        }
-        let step = self.check_rights(call, now, step);
-        let own_writes = self.store.own_writes();
-        match &step {
-            Step::Propose(_) => {}
-            Step::Answer(Ok(answer)) if is_from_this_cluster => {
-                own_writes.note(&call.request, answer, view, self.store);
-                return step;
+        match moved_leases::advance(call, (now, view, input), self.store) {
+            Intent::Forward(step) => {
+                self.check_level(call)?;
+                Ok(step)
             }
-            Step::Read
-                if view.leader.is_some() && own_writes.delay(call, now, view, self.store) =>
-            {
-                call.wait_reason = Reason::Deadline;
-                return call.poll(now + POLL_INTERVAL);
+            Intent::Read => {
+                self.check_readiness(call)?;
+                self.check_own_writes(call, now, view)?;
+                // Its rights are checked on the state that it reads.
+                Ok(Step::Read)
             }
-            _ => return step,
-        }
-        // A new cluster moves its lease ids when it rises.
-        if self.readiness.is_raising_level
-            && let Request::Lease { action: LeaseAction::Grant { .. }, .. } = call.request
-        {
-            call.wait_reason = Reason::Deadline;
-            return call.poll(now + POLL_INTERVAL);
-        }
-        if self.store.claims().delays(call, now) {
-            call.wait_reason = Reason::Busy;
-            return call.poll(now + POLL_INTERVAL);
-        }
-        if let Some(reason) = self.refusal(&call.request) {
-            return call.fail(reason, Outcome::NotApplied);
-        }
-        match self.quota.reserve(&call.request, self.store) {
-            Ok(reservation) => {
-                call.reservation = reservation;
-                step
+            Intent::Propose => {
+                self.check_readiness(call)?;
+                self.check_level(call)?;
+                let needs_guard = self.check_rights(call)?;
+                self.check_lease_ids(call, now)?;
+                self.check_claims(call, now)?;
+                self.check_memory(&call.request)?;
+                self.check_map(&call.request)?;
+                call.reservation = self.reserve_quota(call, now)?;
+                let command = call.encode_command();
+                Ok(Step::Propose(if needs_guard {
+                    call.user.guard_for(&call.request, &[&command])
+                } else {
+                    command
+                }))
             }
-            Err(Shortage::Full) => call.fail(Reason::Quota, Outcome::NotApplied),
-            Err(Shortage::Taken) => {
-                call.wait_reason = Reason::Busy;
-                call.poll(call.deadline.min(now + ROOM_POLL_INTERVAL))
+            Intent::Other(step) => {
+                if let (Step::Answer(Ok(answer)), true) = (&step, is_from_this_cluster) {
+                    self.store.own_writes().note(&call.request, answer, view, self.store);
+                }
+                Ok(step)
             }
         }
     }
 
-    fn refusal(&self, request: &Request) -> Option<Reason> {
+    /// A removed node will never learn of a leader. What is under way still gets its outcome.
+    fn check_standing(&self, call: &Call) -> Checked {
+        if !matches!(call.stage, Stage::New | Stage::Waiting | Stage::Probing) {
+            return Ok(());
+        }
+        self.readiness.verdict(None, Purpose::Cluster).map_err(|it| Halt::Refuse(it.into()))
+    }
+
+    /// Each attempt during the pause of a backup would only lengthen the log.
+    fn check_pause(&self, call: &mut Call, now: Time, view: &LocalView<'_>) -> Checked {
+        let is_paused = call.has_waited_for_move()
+            && call.request.is_write()
+            && view.phase != Phase::Stopping
+            && self.store.paused_at().is_some();
+        if is_paused && !mem::replace(&mut call.has_met_pause, true) {
+            call.wait_deadline = call.deadline.min(now + LEADER_WAIT_MAX);
+        }
+        poll_if(is_paused && now < call.wait_deadline, now, &call.wait_reason)
+    }
+
+    fn check_readiness(&self, Call { user, request, .. }: &Call) -> Checked {
+        let verdict = self.store.with_store(|store| {
+            self.readiness.verdict(Some(store), purpose_of(request))?;
+            if store.rights().is_behind(user) { Err(Unready::RightsOfStore) } else { Ok(()) }
+        });
+        verdict.map_err(|it| Halt::Wait(it.into()))
+    }
+
+    fn check_own_writes(&self, call: &mut Call, now: Time, view: &LocalView<'_>) -> Checked {
+        let lacks_write =
+            view.leader.is_some() && self.store.own_writes().delay(call, now, view, self.store);
+        poll_if(lacks_write, now, &Reason::Deadline)
+    }
+
+    /// A new cluster moves its lease ids when it rises.
+    fn check_lease_ids(&self, call: &Call, now: Time) -> Checked {
+        let is_grant =
+            matches!(call.request, Request::Lease { action: LeaseAction::Grant { .. }, .. });
+        poll_if(is_grant && self.readiness.is_raising_level, now, &Reason::Deadline)
+    }
+
+    fn check_claims(&self, call: &mut Call, now: Time) -> Checked {
+        poll_if(self.store.claims().delays(call, now), now, &Reason::Busy)
+    }
+
+    fn check_memory(&self, request: &Request) -> Checked {
         let store = self.store;
         let is_retry = || request.idempotency_key().is_some_and(|key| store.has_answer(key));
         if request.idempotency_key().is_some()
             && self.answer_bytes_max < store.answer_bytes()
             && !is_retry()
         {
-            return Some(Reason::TooManyIdempotencyKeys);
+            return Err(Halt::Refuse(Reason::TooManyIdempotencyKeys));
         }
         // Even a value that replaces a larger one needs memory first.
         let allocates = || match request {
@@ -136,11 +177,24 @@ impl Admission<'_> {
             _ => needs_more_memory(request, store),
         };
         if self.is_out_of_memory && allocates() {
-            return Some(Reason::Quota);
+            return Err(Halt::Refuse(Reason::Quota));
         }
-        let Request::SetMap { map_json, .. } = request else { return None };
-        let why = self.map_refusal(map_json)?;
-        Some(Reason::MapRefused { why })
+        Ok(())
+    }
+
+    fn check_map(&self, request: &Request) -> Checked {
+        let Request::SetMap { map_json, .. } = request else { return Ok(()) };
+        self.map_refusal(map_json)
+            .map_or(Ok(()), |why| Err(Halt::Refuse(Reason::MapRefused { why })))
+    }
+
+    fn reserve_quota(&self, call: &Call, now: Time) -> Checked<Option<Arc<Reservation>>> {
+        self.quota.reserve(&call.request, self.store).map_err(|shortage| match shortage {
+            Shortage::Full => Halt::Refuse(Reason::Quota),
+            Shortage::Taken => {
+                Halt::Poll(call.deadline.min(now + ROOM_POLL_INTERVAL), Reason::Busy)
+            }
+        })
     }
 
     /// Why a cluster that comes from ac9c422 must not take this map; `None` if it may. Visits all keys.
@@ -157,9 +211,6 @@ impl Admission<'_> {
     }
 }
 
-impl Call {
-    fn poll(&mut self, until: Time) -> Step {
-        self.stage = Stage::Waiting;
-        Step::WaitToRetry { until }
-    }
+fn poll_if(must_wait: bool, now: Time, reason: &Reason) -> Checked {
+    if must_wait { Err(Halt::Poll(now + POLL_INTERVAL, reason.clone())) } else { Ok(()) }
 }

@@ -158,6 +158,14 @@ enum Preparation {
     IdIsFree(Validity),
 }
 
+/// What a call is about to do. Each of the first three has a list of checks in `admission`.
+enum Intent {
+    Read,
+    Propose,
+    Forward(Step),
+    Other(Step),
+}
+
 /// The step whose result is expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -239,6 +247,19 @@ impl Call {
     /// # Panics
     /// If `input` is not a result of the last step, or if the call has already returned its answer.
     pub fn step(&mut self, now: Time, view: &LocalView<'_>, input: Input) -> Step {
+        let intent = self.advance(now, view, input);
+        self.step_for(intent)
+    }
+
+    fn step_for(&self, intent: Intent) -> Step {
+        match intent {
+            Intent::Read => Step::Read,
+            Intent::Propose => Step::Propose(self.encode_command()),
+            Intent::Forward(step) | Intent::Other(step) => step,
+        }
+    }
+
+    fn advance(&mut self, now: Time, view: &LocalView<'_>, input: Input) -> Intent {
         match (self.stage, input) {
             (Stage::New, Input::Begin) => match self.validate() {
                 Ok(()) => self.attempt(now, view),
@@ -274,7 +295,7 @@ impl Call {
 
     /// Chooses the first step of a new call or of a retry. The caller must ensure that every
     /// earlier attempt has ended without being applied.
-    fn attempt(&mut self, now: Time, view: &LocalView<'_>) -> Step {
+    fn attempt(&mut self, now: Time, view: &LocalView<'_>) -> Intent {
         if self.deadline <= now {
             return self.fail(Reason::Deadline, Outcome::NotApplied);
         }
@@ -310,17 +331,26 @@ impl Call {
         }
         if !self.request.is_write() && (leader == view.me || !self.request.is_leader_only_read()) {
             self.barrier_term = view.leader_term.unwrap_or_default();
-            self.stage = Stage::AtBarrier;
-            return Step::ReadBarrier;
+            return self.pass_barrier();
         }
         if leader != view.me {
             return self.forward(None, |hops| Step::Forward { to: leader, hops });
         }
         self.stage = Stage::Proposing;
-        Step::Propose(self.encode_command())
+        Intent::Propose
     }
 
-    fn read_stale(&mut self, now: Time, view: &LocalView<'_>, max_stale: Option<Duration>) -> Step {
+    fn pass_barrier(&mut self) -> Intent {
+        self.stage = Stage::AtBarrier;
+        Intent::Other(Step::ReadBarrier)
+    }
+
+    fn read_stale(
+        &mut self,
+        now: Time,
+        view: &LocalView<'_>,
+        max_stale: Option<Duration>,
+    ) -> Intent {
         if view.phase == Phase::Restoring {
             return self.fail(Reason::Restoring, Outcome::NotApplied);
         }
@@ -331,7 +361,7 @@ impl Call {
                 .fail(Reason::TooStale { last_contact: time_since_contact }, Outcome::NotApplied);
         }
         self.stage = Stage::Reading;
-        Step::Read
+        Intent::Read
     }
 
     /// Forwards the request to another cluster, or to the leader of this one if `cluster` is
@@ -340,13 +370,13 @@ impl Call {
         &mut self,
         cluster: Option<ClusterName>,
         make_step: impl FnOnce(u8) -> Step,
-    ) -> Step {
+    ) -> Intent {
         if HOPS_MAX <= self.hops {
             return self.fail(Reason::TooManyHops, Outcome::NotApplied);
         }
         self.target_cluster = cluster.map(Box::new);
         self.stage = Stage::Forwarding;
-        make_step(self.hops + 1)
+        Intent::Forward(make_step(self.hops + 1))
     }
 
     fn on_proposal_outcome(
@@ -354,7 +384,7 @@ impl Call {
         now: Time,
         view: &LocalView<'_>,
         outcome: proposals::Outcome<Reply>,
-    ) -> Step {
+    ) -> Intent {
         match outcome {
             proposals::Outcome::Applied { reply, .. } => match reply.into() {
                 // The chunks are gone, or in the wrong cluster, and only the client can send them
@@ -419,7 +449,7 @@ impl Call {
         now: Time,
         view: &LocalView<'_>,
         refusal: ProposalRefusal,
-    ) -> Step {
+    ) -> Intent {
         let reason = match refusal {
             ProposalRefusal::NotLeader { leader: Some(leader) } if leader != view.me => {
                 return self.forward(None, |hops| Step::Forward { to: leader, hops });
@@ -441,7 +471,7 @@ impl Call {
         now: Time,
         view: &LocalView<'_>,
         result: Result<Index, ReadRefusal>,
-    ) -> Step {
+    ) -> Intent {
         let reason = match result {
             // Only the leader may serve this request. This node has lost or gained the leadership
             // since the barrier began, so another leader may have confirmed it. Start over.
@@ -457,7 +487,7 @@ impl Call {
             }
             Ok(_) => {
                 self.stage = Stage::Reading;
-                return Step::Read;
+                return Intent::Read;
             }
             Err(ReadRefusal::NotLeader { .. }) => {
                 return self.wait_for_leader(now, view);
@@ -474,7 +504,7 @@ impl Call {
         now: Time,
         view: &LocalView<'_>,
         result: ForwardResult,
-    ) -> Step {
+    ) -> Intent {
         match result {
             ForwardResult::Unanswered if self.request.is_write() => {
                 let is_past_deadline = self.deadline <= now;
@@ -533,7 +563,7 @@ impl Call {
     }
 
     /// Waits for a leader and then retries. No earlier attempt is still in flight.
-    fn wait_for_leader(&mut self, now: Time, view: &LocalView<'_>) -> Step {
+    fn wait_for_leader(&mut self, now: Time, view: &LocalView<'_>) -> Intent {
         if view.leader.is_none() && self.can_use_relay() {
             return self.wait_for_leader_or_relay(now, view);
         }
@@ -544,7 +574,7 @@ impl Call {
     }
 
     /// Pauses so that the handover of the key's slot can finish, and then retries.
-    fn wait_for_move(&mut self, now: Time) -> Step {
+    fn wait_for_move(&mut self, now: Time) -> Intent {
         if self.move_pause_count == MOVE_PAUSES_MAX {
             return self.wait_for_other_cluster(now, Reason::Moving);
         }
@@ -553,31 +583,34 @@ impl Call {
     }
 
     /// Retries after a short pause, because another cluster is unreachable or slow.
-    fn wait_for_other_cluster(&mut self, now: Time, reason: Reason) -> Step {
+    fn wait_for_other_cluster(&mut self, now: Time, reason: Reason) -> Intent {
         self.wait(now, RETRY_PAUSE, reason)
     }
 
     /// Waits for `pause` and then retries. If [`LEADER_WAIT_MAX`] has passed since the call first
     /// waited, the call fails with `reason` instead.
-    fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Step {
+    fn wait(&mut self, now: Time, pause: Duration, reason: Reason) -> Intent {
         let wait_deadline = self.deadline.min(now + LEADER_WAIT_MAX).min(self.wait_deadline);
         self.wait_deadline = wait_deadline;
         if wait_deadline <= now {
             return self.fail(reason, Outcome::NotApplied);
         }
-        self.wait_reason = reason;
-        self.stage = Stage::Waiting;
-        Step::WaitToRetry { until: wait_deadline.min(now + pause) }
+        self.wait_until(wait_deadline.min(now + pause), reason)
     }
 
-    fn on_wait_over(&mut self, now: Time, view: &LocalView<'_>) -> Step {
+    fn wait_until(&mut self, until: Time, reason: Reason) -> Intent {
+        (self.stage, self.wait_reason) = (Stage::Waiting, reason);
+        Intent::Other(Step::WaitToRetry { until })
+    }
+
+    fn on_wait_over(&mut self, now: Time, view: &LocalView<'_>) -> Intent {
         if self.deadline <= now {
             return self.fail(self.wait_reason.clone(), Outcome::NotApplied);
         }
         self.attempt(now, view)
     }
 
-    fn on_applied(&mut self, mut reply: Reply) -> Step {
+    fn on_applied(&mut self, mut reply: Reply) -> Intent {
         // The client of a streamed put learns only the revision at which its condition has failed.
         if let Reply::Transaction(result @ TransactionResult { succeeded: false, .. }) = &mut reply
             && self.request.is_part_of_upload()
@@ -591,14 +624,14 @@ impl Call {
     }
 
     /// Ends the call with a failure. `outcome` is reported only for writes.
-    fn fail(&mut self, reason: Reason, outcome: Outcome) -> Step {
+    fn fail(&mut self, reason: Reason, outcome: Outcome) -> Intent {
         let outcome = self.request.is_write().then_some(outcome);
         self.finish(Err(Failure { reason, outcome }))
     }
 
-    fn finish(&mut self, result: Result<Answer, Failure>) -> Step {
+    fn finish(&mut self, result: Result<Answer, Failure>) -> Intent {
         (self.stage, self.claim) = (Stage::Finished, None);
-        Step::Answer(result)
+        Intent::Other(Step::Answer(result))
     }
 }
 

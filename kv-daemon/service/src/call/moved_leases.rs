@@ -11,7 +11,7 @@ use raft_core::proposals::Outcome::Applied;
 use raft_core::types::{Term, Time};
 
 use super::read::read_answer;
-use super::{Call, Input, LocalView, Preparation, Step};
+use super::{Call, Input, Intent, LocalView, Preparation, Step};
 use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
 use crate::store::Store;
 use crate::store::command::Reply;
@@ -30,14 +30,14 @@ pub(super) fn key_of_departed_lease(action: &LeaseAction, store: &SharedStore) -
     store.with_store(|store| store.key_of_departed_lease(*id))
 }
 
-/// Like [`Call::step`], with these rules.
-pub(super) fn step(
+/// Like `Call::advance`, with these rules.
+pub(super) fn advance(
     call: &mut Call,
     (now, view, input): (Time, &LocalView<'_>, Input),
     store: &SharedStore,
-) -> Step {
+) -> Intent {
     let Request::Lease { action, key, .. } = &mut call.request else {
-        return call.step(now, view, input);
+        return call.advance(now, view, input);
     };
     if key.is_none()
         && let Input::WrongCluster | Input::Proposed(Applied { reply: Reply::WrongCluster(_), .. }) =
@@ -48,13 +48,13 @@ pub(super) fn step(
         call.client_epoch = None;
     }
     let is_lookup = matches!(call.preparation.as_deref(), Some(Preparation::LookingUpId(..)));
-    let result = match call.step(now, view, input) {
-        Step::Answer(result) if is_lookup => result,
-        Step::Read if is_lookup => match read_answer(call, now, store) {
+    let result = match call.advance(now, view, input) {
+        Intent::Other(Step::Answer(result)) if is_lookup => result,
+        Intent::Read if is_lookup => match read_answer(call, now, store) {
             Some(result) => result.map_err(Failure::from),
-            None => return step(call, (now, view, Input::WrongCluster), store),
+            None => return advance(call, (now, view, Input::WrongCluster), store),
         },
-        step => return unless_id_is_used(call, step, (now, view), store),
+        intent => return unless_id_is_used(call, intent, (now, view), store),
     };
     let Some(Preparation::LookingUpId(grant, begun_in)) = call.preparation.take().map(|it| *it)
     else {
@@ -69,30 +69,30 @@ pub(super) fn step(
         }
         (Err(failure), _) => return call.fail(failure.reason, Outcome::NotApplied),
     }
-    let step = call.attempt(now, view);
-    unless_id_is_used(call, step, (now, view), store)
+    let intent = call.attempt(now, view);
+    unless_id_is_used(call, intent, (now, view), store)
 }
 
 /// Turns the proposal of a grant into a lookup of its id, if that is due.
 fn unless_id_is_used(
     call: &mut Call,
-    step: Step,
+    intent: Intent,
     (now, view): (Time, &LocalView<'_>),
     store: &SharedStore,
-) -> Step {
-    let is_proposal = matches!(step, Step::Propose(_)) && view.ownership.is_some();
-    let Some(id) = is_proposal.then(|| unknown_id(call, store)).flatten() else { return step };
+) -> Intent {
+    let is_proposal = matches!(intent, Intent::Propose) && view.ownership.is_some();
+    let Some(id) = is_proposal.then(|| unknown_id(call, store)).flatten() else { return intent };
     let valid_in = validity(view, store);
     if matches!(call.preparation.take().as_deref(), Some(Preparation::IdIsFree(it)) if *it == valid_in)
     {
-        return step;
+        return intent;
     }
     let show =
         Request::Lease { action: LeaseAction::Show { id }, key: None, idempotency_key: None };
     let lookup = Call { user: call.user.clone(), ..Call::new(show, call.deadline, 0, call.limits) };
     let grant = Box::new(mem::replace(call, lookup));
     call.preparation = Some(Box::new(Preparation::LookingUpId(grant, valid_in)));
-    self::step(call, (now, view, Input::Begin), store)
+    advance(call, (now, view, Input::Begin), store)
 }
 
 /// The id that a client has chosen for a new lease, unless the store has the answer for a retry.

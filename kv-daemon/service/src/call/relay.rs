@@ -10,7 +10,9 @@ use std::time::Duration;
 use raft_core::membership::Membership;
 use raft_core::types::{NodeId, Time};
 
-use super::{Call, ForwardResult, HOPS_MAX, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step};
+use super::{
+    Call, ForwardResult, HOPS_MAX, Intent, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step,
+};
 use crate::key_range::KeyRange;
 use crate::request::{ListQuery, ListShape, ReadLevel, Reason, Request};
 use crate::store::command::{Command, Operation, routing_key};
@@ -65,7 +67,7 @@ impl Call {
         self.may_use_relay && !is_for_sharding && self.hops <= HOPS_MAX - 2
     }
 
-    pub(super) fn wait_for_leader_or_relay(&mut self, now: Time, view: &LocalView<'_>) -> Step {
+    pub(super) fn wait_for_leader_or_relay(&mut self, now: Time, view: &LocalView<'_>) -> Intent {
         if !is_cut_off(now, view) {
             return self.wait(now, cut_off_at(view).since(now), Reason::NoLeader);
         }
@@ -74,11 +76,11 @@ impl Call {
         {
             return self.wait(now, LEADER_WAIT_MAX, Reason::NoLeader);
         }
-        let step = self.wait(now, PROBE_TIMEOUT, Reason::NoLeader);
+        let intent = self.wait(now, PROBE_TIMEOUT, Reason::NoLeader);
         if self.stage == Stage::Waiting {
             self.stage = Stage::Probing;
         }
-        step
+        intent
     }
 
     pub(super) fn on_probe_result(
@@ -86,7 +88,7 @@ impl Call {
         now: Time,
         view: &LocalView<'_>,
         result: &ForwardResult,
-    ) -> Step {
+    ) -> Intent {
         if view.leader.is_some() || view.phase == Phase::Stopping || self.deadline <= now {
             return self.on_wait_over(now, view);
         }

@@ -9,11 +9,9 @@
 
 use std::borrow::Cow;
 
-use raft_core::types::Time;
-
-use super::admission::Admission;
-use super::{Call, RETRY_PAUSE, Stage, Step};
-use crate::request::{Outcome, Request};
+use super::Call;
+use super::admission::{Admission, Checked, Halt};
+use crate::request::Request;
 use crate::rights::{Principal, Refusal, RightsCommand};
 use crate::store::Store;
 use crate::store::shared::SharedStore;
@@ -41,67 +39,64 @@ pub fn probe_to_forward<'a>(
 }
 
 impl Admission<'_> {
-    /// What a node refuses at once.
-    pub(super) fn check_new_call(&self, Call { user, request, .. }: &Call) -> Result<(), Refusal> {
+    pub(super) fn check_token_of_file(&self, Call { user, request, .. }: &Call) -> Checked {
         if let Principal::Declared(access) = user {
-            access.check_request(request)?;
+            access.check_request(request).map_err(|it| Halt::Refuse(it.into()))?;
         }
         if user.is_limited_revoker(request) && !self.store.carries_users() {
             let why = "A token with prefixes can revoke a lease only once all clusters are at level 7; see \
                        kv upgrade status. Delete your keys and let the lease expire.";
-            return Err(Refusal::Forbidden(why.to_owned()));
+            return Err(Halt::Refuse(Refusal::Forbidden(why.to_owned()).into()));
         }
         Ok(())
     }
 
-    /// The step that takes the place of one that serves or forwards the request.
-    pub(super) fn check_rights(&self, call: &mut Call, now: Time, step: Step) -> Step {
-        let is_served_here = match step {
-            Step::Read | Step::Propose(_) => true,
-            Step::Forward { .. } | Step::ForwardToCluster { .. } => false,
-            _ => return step,
-        };
-        let is_map = matches!(call.request, Request::SetMap { .. });
-        if is_map && call.user != Principal::Trusted && !call.has_caught_up {
-            call.stage = Stage::AtBarrier;
-            return Step::ReadBarrier;
-        }
-        let verdict = check_level(&call.request, self.store).and_then(|()| match is_served_here {
-            true => self.store.with_store(|store| self.judge(call, store)),
-            false => Ok(false),
-        });
-        match (verdict, step) {
-            (Ok(true), Step::Propose(command)) => {
-                Step::Propose(call.user.guard_for(&call.request, &[&command]))
+    /// Whether the clusters are at a level that can take the request.
+    pub(super) fn check_level(&self, call: &Call) -> Checked {
+        match &call.request {
+            Request::SetMap { .. } if call.user != Principal::Trusted && !call.has_caught_up => {
+                Err(Halt::CatchUp)
             }
-            (Ok(_), step) => step,
-            (Err(Refusal::Awaited), _) => call.wait(now, RETRY_PAUSE, Refusal::Awaited.into()),
-            (Err(_), _) if call.request.is_write() && !call.has_caught_up => {
-                call.stage = Stage::AtBarrier;
-                Step::ReadBarrier
+            // An older program would stop at such a command, and could not tell a client why it refuses one.
+            Request::Transaction { command, only_reads: false, .. }
+                if RightsCommand::is_kind_of(command) =>
+            {
+                let is_known = if call.request.is_between_nodes() {
+                    Store::knows_rights
+                } else {
+                    Store::carries_users
+                };
+                if self.store.with_store(is_known) {
+                    return Ok(());
+                }
+                let why = "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
+                Err(call.refuse_write(Refusal::NotPossible(why.to_owned())))
             }
-            (Err(refusal), _) => call.fail(refusal.into(), Outcome::NotApplied),
+            _ => Ok(()),
         }
     }
 
-    /// Whether the command needs a guard.
-    fn judge(&self, call: &Call, store: &Store) -> Result<bool, Refusal> {
+    /// Returns whether the command needs a guard, by which it is checked again when it is applied.
+    pub(super) fn check_rights(&self, call: &Call) -> Checked<bool> {
         let Call { user, request, .. } = call;
-        match request {
-            _ if request.is_between_nodes() => Ok(false),
-            _ if store.rights().is_behind(user) => Err(Refusal::Awaited),
-            _ if !request.is_write() => Ok(false),
-            Request::SetMap { .. } => {
-                call.check_user(store).map(|()| *user != Principal::Trusted && store.knows_rights())
-            }
-            _ => call
-                .check_user(store)
-                .map(|()| store.rights().is_enabled || user.is_limited_revoker(request)),
+        if request.is_between_nodes() {
+            return Ok(false);
         }
+        self.store.with_store(|store| {
+            call.check_user(store).map_err(|it| call.refuse_write(it))?;
+            Ok(match request {
+                Request::SetMap { .. } => *user != Principal::Trusted && store.knows_rights(),
+                _ => store.rights().is_enabled || user.is_limited_revoker(request),
+            })
+        })
     }
 }
 
 impl Call {
+    fn refuse_write(&self, refusal: Refusal) -> Halt {
+        if self.has_caught_up { Halt::Refuse(refusal.into()) } else { Halt::CatchUp }
+    }
+
     /// Decides the request by the rights in `store`.
     pub(super) fn check_user(&self, store: &Store) -> Result<(), Refusal> {
         match self.user {
@@ -111,17 +106,4 @@ impl Call {
             Principal::Trusted | Principal::Declared(_) => Ok(()),
         }
     }
-}
-
-/// An older program would stop at a command about rights, and could not tell a client why it refuses one.
-fn check_level(request: &Request, store: &SharedStore) -> Result<(), Refusal> {
-    let Request::Transaction { command, only_reads: false, .. } = request else { return Ok(()) };
-    let is_known =
-        if request.is_between_nodes() { Store::knows_rights } else { Store::carries_users };
-    if !RightsCommand::is_kind_of(command) || store.with_store(is_known) {
-        return Ok(());
-    }
-    let why =
-        "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
-    Err(Refusal::NotPossible(why.to_owned()))
 }
