@@ -15,7 +15,7 @@ struct Layers {
     independent_pairs: &'static [(&'static str, &'static str)],
 }
 
-const LAYERS: [Layers; 3] = [
+const LAYERS: [Layers; 4] = [
     Layers {
         source_dir: "raft-core/src",
         modules: &[
@@ -77,6 +77,45 @@ const LAYERS: [Layers; 3] = [
             ("bin", 12),
         ],
         independent_pairs: &[("cluster", "sharding")],
+    },
+    Layers {
+        source_dir: "kv-daemon/service/src",
+        modules: &[
+            ("request", 0),
+            ("shard_messages", 0),
+            ("key", 0),
+            ("key_range", 0),
+            ("legacy_map", 0),
+            ("codec", 1),
+            ("frame", 1),
+            ("params", 1),
+            ("reader", 1),
+            ("reference", 1),
+            ("units", 1),
+            ("text", 1),
+            // The shared store also holds what a leader keeps beside it: timers, claims and its own writes.
+            ("store", 2),
+            ("rights", 2),
+            ("retention", 2),
+            ("upkeep", 2),
+            ("call::contention", 2),
+            ("call::own_writes", 2),
+            ("destination", 2),
+            ("admin::token_gate", 3),
+            ("fault", 3),
+            ("lock", 3),
+            ("quota", 3),
+            ("watch", 3),
+            ("backup", 3),
+            ("call", 4),
+            ("upload", 4),
+            ("admin", 5),
+            ("sharding", 5),
+            ("internal", 6),
+            ("lib", 6),
+            ("tests", 6),
+        ],
+        independent_pairs: &[],
     },
     Layers {
         source_dir: "sim-tests/src",
@@ -223,18 +262,6 @@ fn fronts_use_neither_each_other_nor_other_nodes() {
                 "{}: must not use {used_module}",
                 file.display()
             );
-        }
-    }
-}
-
-#[test]
-fn the_request_types_use_nothing_of_the_store() {
-    let modules = ["request", "shard_messages", "key", "key_range", "legacy_map"];
-    for module in modules {
-        let file = workspace_root().join(format!("kv-daemon/service/src/{module}.rs"));
-        for used in used_modules(&names_in_file(&file)) {
-            let root = used.split("::").next().unwrap_or_default();
-            assert!(modules.contains(&root), "{module} must not use {used}");
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::request::{Answer, LeaseAction, OperationResult, Reason, Request, TransactionResult};
-use crate::sharding::{ShardAnswer, ShardRequest};
+use crate::shard_messages::{ShardAnswer, ShardRequest};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::command::{Command, Reply, encode_compact};

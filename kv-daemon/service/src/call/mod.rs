@@ -59,7 +59,6 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use carp::ClusterName;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownOutcomeCause};
@@ -72,23 +71,14 @@ pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 use self::moved_leases::{Validity, key_of_departed_lease};
 pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
-use crate::fault::Fault;
 use crate::quota::Reservation;
 use crate::reference::Records;
-use crate::request::{
-    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListResult, OperationResult, Outcome, ReadLevel,
-    Reason, Request, TransactionResult, VALUE_BYTES_MAX,
-};
-use crate::rights::{Principal, Refusal, RightsCommand};
-use crate::sharding::{ShardAnswer, ShardRequest};
-use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{Command, Reply, encode_compact};
+use crate::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request, TransactionResult};
+use crate::rights::{Principal, Refusal};
+use crate::shard_messages::ShardRequest;
+use crate::store::command::Reply;
 use crate::store::files::Applied;
-use crate::store::moves::MoveCommand;
-use crate::store::ownership::{SetMap, WrongCluster};
-use crate::store::shared::SharedStore;
-use crate::store::{Compacted, LeaseCommand, Store};
-use crate::upload;
+use crate::store::ownership::WrongCluster;
 
 /// The maximum number of times that a request is forwarded between nodes. While the leader changes,
 /// two nodes may each take the other for the leader, and send a request back and forth. This limit

@@ -11,13 +11,9 @@ use crate::request::{Failure, Request};
 use crate::rights::RIGHTS_LEVEL;
 use crate::store::Store;
 use crate::store::level::STORE_ID_LEVEL;
+pub use crate::store::rights::REVISION_BUMP;
 use crate::store::shared::SharedStore;
 use crate::store::store_id::StoreId;
-
-/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
-/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
-/// client saw in the old cluster.
-pub const REVISION_BUMP: u64 = 1 << 32;
 
 /// What a client or a cluster says about the map from which it has the address.
 #[derive(Clone, Copy, Debug, Default)]

@@ -18,7 +18,11 @@ use crate::rights::spread::{Report, other_coordinator};
 use crate::rights::{
     Access, Change, Principal, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, Role, Secret,
 };
-use crate::sharding::gate::REVISION_BUMP;
+
+/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
+/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
+/// client saw in the old cluster.
+pub const REVISION_BUMP: u64 = 1 << 32;
 
 /// A cluster that begins to order changes may not know the last ones of the cluster before it. It skips this
 /// many versions, so that its own prevail.
