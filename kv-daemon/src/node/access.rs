@@ -74,7 +74,8 @@ impl Sender<'_> {
 impl KvNode {
     /// Lets a client in if this node's copy of the rights suffices for that. Otherwise, call [`KvNode::admit`].
     pub fn admit_at_once(&self, sender: Sender<'_>, role: Role) -> Option<Client> {
-        let is_open = !self.must_catch_up(role) && self.check_readiness(Purpose::Entry).is_ok();
+        let is_open = !self.must_catch_up(role, Exemption::None)
+            && self.check_readiness(Purpose::Entry).is_ok();
         is_open.then(|| self.check(sender, role, false).ok())?
     }
 
@@ -91,7 +92,9 @@ impl KvNode {
         let (has_token, tells_why) =
             (sender.has_token_of_store(), exemption == Exemption::TellsWhy);
         let is_current = match tells_why {
-            true => self.catch_up_with_leader(false, CATCH_UP_TIMEOUT).await,
+            true => {
+                self.catch_up_with_leader(false, CATCH_UP_TIMEOUT).await && !self.is_outside_map()
+            }
             false => self.catch_up(has_token).await,
         };
         let has_name = sender.caller.is_some_and(|it| it.common_name.is_some());
@@ -112,7 +115,7 @@ impl KvNode {
             |it: &Client| matches!(it.principal(), Principal::User(_)) && self.has_rights_on();
         match (self.check(sender, role, is_current || tells_why), doubt) {
             (Ok(client), Some(doubt))
-                if !is_current && !tells_why && self.must_catch_up(role) && is_user(&client) =>
+                if !is_current && self.must_catch_up(role, exemption) && is_user(&client) =>
             {
                 Err(Denied::Unready(doubt))
             }
@@ -144,8 +147,13 @@ impl KvNode {
         true
     }
 
-    fn must_catch_up(&self, role: Role) -> bool {
-        role == Role::Admin || self.is_outside_map()
+    fn must_catch_up(&self, role: Role, exemption: Exemption) -> bool {
+        match exemption {
+            Exemption::TellsWhy => false,
+            // After a restart, the copy may be older than one that this node has already had.
+            Exemption::None if self.rights.is_unsure.load(Ordering::Relaxed) => true,
+            _ => role == Role::Admin || self.is_outside_map(),
+        }
     }
 
     fn check(&self, sender: Sender<'_>, role: Role, is_current: bool) -> Result<Client, Denied> {

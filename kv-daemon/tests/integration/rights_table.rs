@@ -11,9 +11,10 @@ use kv_service::internal::Unready;
 
 use self::Allowed::*;
 use crate::support::cluster::Cluster;
+use crate::support::http::Response;
 use crate::support::one_node::OneNode;
 use crate::support::rights::{Caller, SecuredStore};
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 /// Most requests to a node in doubt wait for seconds.
 const REQUESTS_AT_ONCE: usize = 64;
@@ -45,6 +46,8 @@ enum State {
     Returning,
     /// It has rights, but has missed their last changes, and reaches no leader.
     CutOff,
+    /// The same after a restart, so that it has only the rights of its snapshot.
+    Restarted,
     /// It is new, and no member has answered.
     Joining,
     /// Its cluster has the rights of a backup, and reaches no other.
@@ -89,7 +92,7 @@ impl State {
             State::Returning => &[DIAGNOSES, OWN_COPY, OWN_COPY_OF_OPEN_NODE],
             State::CutOff => &[DIAGNOSES, OWN_COPY],
             State::Joining | State::Removed => &[DIAGNOSES],
-            State::Restored | State::BeingAdded => &[DIAGNOSES, REMEDIES],
+            State::Restarted | State::Restored | State::BeingAdded => &[DIAGNOSES, REMEDIES],
         }
     }
 
@@ -105,7 +108,7 @@ impl State {
             // After these, a client gives up.
             (_, Unknown | Forbidden) => due != LetIn,
             _ if is_exception || matches!(row.allowed, Everybody) => true,
-            (State::Joining | State::Restored | State::BeingAdded, _) => false,
+            (State::Restarted | State::Joining | State::Restored | State::BeingAdded, _) => false,
             (State::Returning | State::CutOff, LetIn) => true,
             (State::Returning | State::CutOff | State::Removed, _) => due == LetIn,
         }
@@ -279,8 +282,22 @@ fn a_returning_node_shows_nothing_new_and_changes_nothing() {
 fn a_node_that_is_cut_off_shows_nothing_new_and_changes_nothing() {
     let mut store = SecuredStore::start();
     let admin = enable(&Caller::nobody(store.port(0)));
+    admin.at(store.port(1)).expect(200, "GET /kv?count");
+    [1, 2].into_iter().for_each(|i| store.clusters[1].kill(i));
+    wait_until("it has no leader", || {
+        admin.at(store.port(1)).send("GET /readyz", &[]).status == 503
+    });
+    check(State::CutOff, store.port(1), &replace(&admin));
+}
+
+#[test]
+fn a_restarted_node_lets_nobody_in_by_the_rights_of_its_snapshot() {
+    let mut store = SecuredStore::start();
+    let admin = enable(&Caller::nobody(store.port(0)));
+    let mark = store.clusters[1].node_setup_mut(0).data_dir.join("RIGHTS-ON");
+    wait_until("it is recorded", || mark.exists());
     let callers = store.miss_as(&admin, |admin| replace(&admin));
-    check(State::CutOff, store.port(1), &callers);
+    check(State::Restarted, store.port(1), &callers);
 }
 
 #[test]
@@ -349,9 +366,23 @@ fn enable(nobody: &Caller) -> Caller {
 
 /// Makes new tokens for `root` and for a team, and deletes `ada`.
 fn replace(admin: &Caller) -> Callers {
-    let root = admin.new_token("root").0;
-    root.expect(200, "DELETE /auth/users/ada");
-    Callers { deleted: admin.clone(), team: root.add_team("pay"), root }
+    let change = |line: &str| {
+        // 202 says that a cluster has missed it.
+        let is_final = |it: &Response| ![503, 504].contains(&it.status);
+        let response = wait_for(line, || Some(admin.send(line, &[])).filter(is_final));
+        assert!([200, 202].contains(&response.status), "{line}: {}", response.text());
+        response.json()
+    };
+    change(
+        r#"PATCH /auth/roles/pay {"grant":[{"keys":{"prefix":"pay/"},"read":true,"write":true}]}"#,
+    );
+    change(r#"POST /auth/users {"name":"pay","roles":["pay"]}"#);
+    let [team, root] = ["pay", "root"].map(|user| {
+        let made = change(&format!(r#"POST /auth/tokens {{"user":"{user}"}}"#));
+        admin.with_token(made["token"].as_str().unwrap())
+    });
+    change("DELETE /auth/users/ada");
+    Callers { deleted: admin.clone(), team, root }
 }
 
 fn start_node(store: &SecuredStore, flags: &[&str]) -> Cluster {

@@ -55,7 +55,7 @@ async fn log_in(
     // A client that hears that rights are off goes on without a token.
     let may_have_users =
         shared.node.may_have_rights_on() || shared.node.check_readiness(Purpose::Entry).is_err();
-    let is_current = shared.node.catch_up(may_have_users).await;
+    let is_current = shared.node.catch_up(true).await;
     if may_have_users && !is_current {
         return Err(Status::NO_LEADER);
     }
