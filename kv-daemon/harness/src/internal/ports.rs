@@ -8,9 +8,12 @@
 //! that UDP port, while the TCP port stays free for the node.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
+
+use socket2::{Domain, Socket, Type};
 
 use super::wait::wait_until;
 
@@ -49,11 +52,18 @@ impl Ports {
         let Ok(sockets) = ports.iter().map(reserve).collect::<Result<Vec<_>, _>>() else {
             return false;
         };
-        let are_free =
-            ports.iter().all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+        let are_free = ports.iter().all(|port| probe(*port).is_ok());
         if are_free {
             self.0.lock().unwrap().extend(sockets);
         }
         are_free
     }
+}
+
+/// Binds without listening. A process that another thread starts has a copy of the socket until its `exec`, and a
+/// listening copy would keep the node from its port.
+fn probe(port: u16) -> io::Result<()> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())
 }
