@@ -21,7 +21,7 @@ pub fn with_user(call: Call, user: Principal) -> Call {
     Call { user, ..call }
 }
 
-/// What to send for [`Step::Forward`] and [`Step::ForwardToCluster`].
+/// What to send for `Step::Forward` and `Step::ForwardToCluster`.
 pub fn request_to_forward<'a>(call: &'a Call, store: &SharedStore) -> Cow<'a, Request> {
     call.user.enclose(&call.request, store)
 }
