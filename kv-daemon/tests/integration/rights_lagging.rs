@@ -6,7 +6,7 @@ use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::{Caller, SecuredStore};
 use crate::support::wait_until;
 
-/// The node used to check its client before it waited for the leader, and not after.
+/// The rights arrive while the request waits for the leader.
 #[test]
 fn a_returning_node_gives_no_backup_by_the_rights_that_it_had() {
     let mut store = SecuredStore::start();
@@ -26,7 +26,7 @@ fn a_returning_node_gives_no_backup_by_the_rights_that_it_had() {
     assert!(refusal.contains("user name is empty"), "{refusal}");
 }
 
-/// The node used to send the new map to the coordinator in its own name.
+/// The new map goes to the coordinator in the name of its client.
 #[test]
 fn a_returning_node_changes_no_map_by_the_rights_that_it_had() {
     let mut store = SecuredStore::start();
@@ -40,7 +40,6 @@ fn a_returning_node_changes_no_map_by_the_rights_that_it_had() {
     assert_eq!(root.expect(200, "GET /carp").json()["members"][1]["weight"], 7);
 }
 
-/// A client without a token used to be checked only before its body.
 #[test]
 fn a_change_whose_body_arrives_after_the_rights_is_refused() {
     let store = SecuredStore::with_nodes(1);
@@ -63,7 +62,7 @@ fn a_change_whose_body_arrives_after_the_rights_is_refused() {
     }
 }
 
-/// It used to answer 401, on which a client gives up.
+/// After a 401, a client would give up.
 #[test]
 fn a_restored_cluster_asks_a_client_with_a_newer_token_to_wait() {
     let mut store = SecuredStore::with_nodes(1);
@@ -94,7 +93,6 @@ fn an_administrator_of_the_backup_can_end_the_wait_for_a_lost_cluster() {
     root.expect(200, "GET /readyz");
 }
 
-/// `kv doctor` used to ask for a file of tokens.
 #[test]
 fn the_first_node_to_start_says_that_it_waits_for_the_others() {
     let mut store = SecuredStore::start();
