@@ -34,8 +34,8 @@ pub struct Sender<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Exemption {
     None,
-    /// An operator needs it to end the wait of a cluster for the others.
-    EndsWait,
+    /// It shows the nodes and clusters, which an operator needs to know while one waits for the others.
+    ShowsLayout,
     /// It tells what the node waits for.
     TellsWhy,
 }

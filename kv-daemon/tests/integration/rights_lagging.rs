@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::kv::{kv_at, kv_ok};
+use crate::support::kv::{kv, kv_at, kv_ok};
 use crate::support::rights::{Caller, SecuredStore};
 use crate::support::wait_until;
 
@@ -81,16 +81,35 @@ fn a_restored_cluster_asks_a_client_with_a_newer_token_to_wait() {
     pay.expect(404, "GET /kv/pay/a");
 }
 
+/// The cluster cannot tell who has been deleted since its backup, or whether rights were turned on.
 #[test]
-fn an_administrator_of_the_backup_can_end_the_wait_for_a_lost_cluster() {
-    let mut store = SecuredStore::with_nodes(1);
-    let root = Caller::nobody(store.port(1)).enable();
-    store.restore_b_alone(&root.expect(200, "GET /backup").body);
-    root.expect(200, "GET /carp");
-    Caller::nobody(root.port).expect(401, "DELETE /carp/members/a?accept_data_loss");
-    kv_ok(root.port, &format!("--token {} carp forget a --accept-data-loss --yes", root.token), "");
-    root.expect(201, "PUT /kv/a");
-    root.expect(200, "GET /readyz");
+fn only_a_token_of_the_file_ends_the_wait_for_a_lost_cluster() {
+    for has_rights_in_backup in [true, false] {
+        let mut store = SecuredStore::with_nodes(1);
+        let nobody = Caller::nobody(store.port(1));
+        let admin = if has_rights_in_backup { nobody.enable() } else { nobody };
+        store.restore_b_alone(&admin.expect(200, "GET /backup").body);
+        admin.expect(200, "GET /carp");
+        for line in ["DELETE /carp/members/a?accept_data_loss", "POST /carp/attach"] {
+            let response = admin.send(line, &[]);
+            assert_eq!(response.status, 503, "{line}");
+            assert!(response.text().contains("--auth-file"), "{}", response.text());
+        }
+
+        let file = store.path("tokens").display().to_string();
+        let made = kv(&["token", "new", "ada", "--role", "admin", "--file", &file]);
+        let ada = admin.with_token(made.text().trim());
+        let b = &mut store.clusters[1];
+        b.stop(0);
+        b.node_setup_mut(0).flags.push(format!("--auth-file={file}"));
+        b.spawn_node(0);
+        b.daemon(0).wait_for_log_text("restored the snapshot");
+        ada.expect(200, "GET /carp");
+        let forget = format!("--token {} carp forget a --accept-data-loss --yes", ada.token);
+        kv_ok(ada.port, &forget, "");
+        ada.expect(201, "PUT /kv/a");
+        ada.expect(200, "GET /readyz");
+    }
 }
 
 #[test]

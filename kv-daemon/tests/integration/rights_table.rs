@@ -70,9 +70,8 @@ const _: fn(Unready) -> State = |why| match why {
 /// They tell why a node waits.
 const DIAGNOSES: &str = "GET /health, GET /metrics";
 
-/// An operator needs them to end the wait for clusters that are lost.
-const REMEDIES: &str =
-    "GET /cluster/status, GET /carp, GET /carp/moves, POST /carp/attach, DELETE /carp/members/{id}";
+/// They tell which clusters it waits for.
+const LAYOUT: &str = "GET /cluster/status, GET /carp, GET /carp/moves";
 
 /// Like stale reads, they need no leader, and show only what the node had before the change that it has missed.
 const OWN_COPY: &str = "GET /, GET /auth, GET /events, GET /openapi.json, GET /watch?key={key}, GET /cluster/status, \
@@ -92,7 +91,7 @@ impl State {
             State::Returning => &[DIAGNOSES, OWN_COPY, OWN_COPY_OF_OPEN_NODE],
             State::CutOff => &[DIAGNOSES, OWN_COPY],
             State::Joining | State::Removed => &[DIAGNOSES],
-            State::Restarted | State::Restored | State::BeingAdded => &[DIAGNOSES, REMEDIES],
+            State::Restarted | State::Restored | State::BeingAdded => &[DIAGNOSES, LAYOUT],
         }
     }
 

@@ -68,8 +68,9 @@ impl fmt::Display for Refusal {
             Refusal::Forbidden(why) | Refusal::Invalid(why) | Refusal::NotPossible(why) => why,
             Refusal::Awaited => {
                 "This cluster is new or restored, and waits for the rights of the other clusters. Start \
-                 them, or give up those that are lost with kv carp forget. To serve a backup by itself, restore \
-                 it with --restore-alone."
+                 them. If they are lost, restart this node with an --auth-file from `kv token new NAME --role \
+                 admin`, and use that token to give up their keys with kv carp forget, or to attach their \
+                 backups. To serve a backup by itself, restore it with --restore-alone."
             }
             Refusal::NoUser(name) => return write!(f, "There is no user {name:?}; see kv user list."),
             Refusal::UserExists(name) => return write!(f, "The user {name:?} exists already."),

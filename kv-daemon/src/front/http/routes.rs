@@ -187,7 +187,7 @@ pub static ROUTES: &[Route] = &[
         "the members",
         &[(api::GET_STATUS, |it| Box::pin(admin::cluster_status(it)))],
     )
-    .exempt("GET", Exemption::EndsWait),
+    .exempt("GET", Exemption::ShowsLayout),
     Route::new(
         "/cluster/nodes",
         "the members; POST adds one",
@@ -276,7 +276,7 @@ pub static ROUTES: &[Route] = &[
             (api::PUT_MAP, |it| Box::pin(change::put(it))),
         ],
     )
-    .exempt("GET", Exemption::EndsWait),
+    .exempt("GET", Exemption::ShowsLayout),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
@@ -319,8 +319,7 @@ pub static ROUTES: &[Route] = &[
             (api::UPDATE_CLUSTER, |it| Box::pin(moves::update_cluster(it))),
             (api::REMOVE_CLUSTER, |it| Box::pin(moves::remove_cluster(it))),
         ],
-    )
-    .exempt("DELETE", Exemption::EndsWait),
+    ),
     Route::new(
         "/carp/moves",
         "the progress of slot moves; POST moves one tag",
@@ -329,7 +328,7 @@ pub static ROUTES: &[Route] = &[
             (api::MOVE_TAG, |it| Box::pin(moves::move_tag(it))),
         ],
     )
-    .exempt("GET", Exemption::EndsWait),
+    .exempt("GET", Exemption::ShowsLayout),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",
@@ -352,7 +351,6 @@ pub static ROUTES: &[Route] = &[
         "puts a restored cluster in the place of the lost one",
         &[(api::ATTACH_CLUSTER, |it| Box::pin(moves::attach(it)))],
     )
-    .exempt("POST", Exemption::EndsWait)
     .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/carp/limit",
