@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 use carp::{ClusterName, Member, ShardMap};
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::{MapChange, map_refused_failure, newest_map_of};
-use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::{Changed, Input, Intent, MapChanger, Requester};
 use kv_service::internal::{Purpose, Unready};
 use kv_service::request::Failure;
@@ -38,9 +37,9 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, 
     admin.confirm().await?;
     node.check_may_have_peers()?;
     // Its own rights may be outdated. A token of the file does not depend on them, and can end the wait.
-    let user = admin.arrival.client.principal().clone();
-    let goes_by_rights = matches!(user, Principal::Anonymous | Principal::User(_));
-    if goes_by_rights && node.check_readiness(Purpose::Keys) == Err(Unready::RightsOfStore) {
+    let must_wait = admin.arrival.client.depends_on_rights()
+        || matches!(intent, Intent::Change(MapChange::FollowNodes));
+    if must_wait && node.check_readiness(Purpose::Keys) == Err(Unready::RightsOfStore) {
         return Err(not_applied(Unready::RightsOfStore));
     }
     let standing = node.require_original();
@@ -54,6 +53,7 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, 
         None => first_map(node, raft).map(|map| (map.coordinator().id.clone(), map))?,
     };
     let (access, clients_use_tls) = (node.client_access(), node.tls.is_used_by_clients);
+    let user = admin.arrival.client.principal().clone();
     let requester = Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
