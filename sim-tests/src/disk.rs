@@ -445,7 +445,7 @@ impl MachineDisk {
         self.disk
             .paths()
             .into_iter()
-            .filter(|it| it.starts_with(PACK_DIR) && !it.contains("OWNER"))
+            .filter(|it| it.starts_with(PACK_DIR) && !it.contains("OWNER") && !it.contains("STAMP"))
             .collect()
     }
 

@@ -112,6 +112,84 @@ fn a_node_stops_if_its_volume_is_taken_away_or_covered() {
 }
 
 #[test]
+fn an_outdated_copy_of_a_volume_is_refused() {
+    for is_copied_while_running in [false, true] {
+        let Some((mut cluster, mut mounts)) = start_on_volumes(1, "wal") else { return };
+        mounts.run("mkdir old && mount -t tmpfs none old");
+        if is_copied_while_running {
+            cluster.pause(0);
+            mounts.run("cp -a v0/. old");
+            cluster.resume(0);
+            cluster.put(0, "/kv/new", b"1");
+            cluster.stop(0);
+        } else {
+            cluster.stop(0);
+            mounts.run("cp -a v0/. old");
+            restart(&mut cluster, 0);
+            cluster.put(0, "/kv/new", b"1");
+            cluster.kill(0);
+        }
+        mounts.run("mount --bind old n0/wal");
+        let (dir, before) =
+            (mounts.root.join("n0").display().to_string(), read_all(&mounts.root.join("old")));
+        for command in [["debug", "keys", &dir], ["recover", &dir, "--yes"]] {
+            let output = kv(&command);
+            assert!(
+                output.code != Some(0) && output.stderr.contains("outdated copy"),
+                "{:?}: {}",
+                output.code,
+                output.stderr
+            );
+        }
+        assert_refuses(cluster.node_setup_mut(0), 15, "wal: it is an outdated copy");
+        assert!(read_all(&mounts.root.join("old")) == before, "the copy was changed");
+
+        // A second copy over the first one brings it up to date, and leaves two stamps.
+        mounts.run("cp -a v0/. old");
+        restart(&mut cluster, 0);
+        assert_eq!(cluster.get(0, "/kv/new"), b"1");
+        cluster.stop(0);
+
+        mounts.run("test $(ls old | grep -c STAMP) = 1 && umount n0/wal");
+        assert_refuses(cluster.node_setup_mut(0), 15, "wal: it is an outdated copy");
+        mounts.run("touch n0/wal/OWNER");
+        restart(&mut cluster, 0);
+        wait_until("it is accepted", || !mounts.root.join("v0/OWNER").exists());
+        cluster.kill(0);
+        restart(&mut cluster, 0);
+        assert_has(&cluster, 0, 0..6);
+    }
+}
+
+#[test]
+fn a_copy_of_a_directory_leaves_the_linked_folder_of_the_original_alone() {
+    let (mut cluster, dir) = start_plain(&[]);
+    let (values, copy) = (cluster.sandbox.path("values"), cluster.sandbox.path("copy"));
+    cluster.stop(0);
+    fs::rename(dir.join("values"), &values).unwrap();
+    std::os::unix::fs::symlink(&values, dir.join("values")).unwrap();
+    restart(&mut cluster, 0);
+    wait_until("the link is recorded", || {
+        fs::read_to_string(dir.join("VOLUMES")).is_ok_and(|it| it.contains("values volume"))
+    });
+    cluster.stop(0);
+    assert!(
+        std::process::Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success()
+    );
+    restart(&mut cluster, 0);
+    write_and_snapshot(&cluster, 6..9, 1);
+    cluster.kill(0);
+
+    let (setup, before) =
+        (Setup { data_dir: copy, ..cluster.node_setup_mut(0).clone() }, read_all(&values));
+    assert_eq!(kv_output(setup.command().arg("--check").output().unwrap()).code, Some(15));
+    assert_refuses(&setup, 15, "values: it is an outdated copy");
+    assert!(read_all(&values) == before, "the original's packs were changed");
+    restart(&mut cluster, 0);
+    assert_has(&cluster, 0, 0..9);
+}
+
+#[test]
 fn a_blank_volume_does_not_pass_for_a_plain_folder() {
     let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
     cluster.stop(0);
@@ -166,7 +244,7 @@ fn an_emptied_volume_heals_and_a_blank_one_is_accepted_in_one_step() {
 fn an_older_directory_is_marked_only_when_it_is_whole() {
     let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
     cluster.stop(0);
-    mounts.run("rm -f v0/OWNER-* n0/VOLUMES && umount n0/values");
+    mounts.run("rm -f v0/OWNER-* v0/STAMP-* n0/STAMP-* n0/VOLUMES && umount n0/values");
     let before = read_all(&mounts.root.join("v0"));
     restart(&mut cluster, 0);
     write_and_snapshot(&cluster, 6..8, 1);
@@ -199,7 +277,7 @@ fn a_volume_serves_one_node_only() {
     let mut other = new.start();
     other.wait_ready();
     other.terminate();
-    cluster.stop(0);
+    cluster.kill(0);
     mounts.run("mount --bind v0 new/values");
     assert_refuses(&new, 12, "OWNER-values-node1-");
     assert!(read_all(&mounts.root.join("v0")) == before, "the volume was changed");

@@ -27,6 +27,7 @@ use crate::state_machine::{Malformed, RestoreStep, StateMachine, next_valid_piec
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
+use crate::storage::ownership::check_for_reading;
 use crate::storage::packs::{Packer, Packs};
 use crate::storage::snapshot::{FileOwner, SnapshotReader, SnapshotStore};
 use crate::storage::{Storage, StorageOptions, salvage, types_file};
@@ -73,12 +74,12 @@ pub enum RecoverError {
 }
 
 impl StoppedNode {
-    /// Locks a directory and reads the identity of its node.
+    /// Locks a directory and reads the identity of its node. Fails if a volume is missing or outdated.
     pub fn open(disk: Arc<dyn Disk>) -> Result<StoppedNode, RecoverError> {
         // The level concerns only the state machine, so `restore` checks it.
         let meta = Meta::load_up_to_level(&*disk, u32::MAX)?.ok_or(RecoverError::NoData)?;
         let cluster = meta.cluster.ok_or(RecoverError::NoData)?;
-        let lock = meta::lock(&*disk)?;
+        let lock = check_for_reading(&disk, meta::lock(&*disk)?, &meta)?;
         Ok(StoppedNode { disk, meta, cluster, _lock: lock })
     }
 
@@ -94,8 +95,10 @@ impl StoppedNode {
         let FileOwner { cluster, node } = salvage::owner_of(&disk).ok_or(error)?;
         let meta = Meta { cluster: Some(cluster), ..Meta::create(&node.to_string(), node.0) };
         let mut stopped = StoppedNode { _lock: meta::lock(&*disk)?, disk, meta, cluster };
-        if let Some(member) = Remains::of([&stopped])?.summary().membership.member(node) {
+        let member = Remains::of([&stopped])?.summary().membership.member(node).cloned();
+        if let Some(member) = member {
             stopped.meta.name.clone_from(&member.name);
+            stopped._lock = check_for_reading(&stopped.disk, stopped._lock, &stopped.meta)?;
         }
         Ok(stopped)
     }

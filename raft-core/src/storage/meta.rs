@@ -84,7 +84,9 @@ impl DataDir {
     /// Fails if the directory is in use ([`StorageError::Locked`]), or if the stored node name is
     /// not `wanted_name` ([`StorageError::WrongName`]). Also fails if META is damaged, has a newer
     /// format, or is missing although a log or a snapshot exists. A new name is refused if it is
-    /// empty or too long. So is a folder that belongs to another node, or whose volume is missing.
+    /// empty or too long. So is a folder that belongs to another node, or whose volume is missing or outdated.
+    ///
+    /// Pass random bits as `new_node_id` each time: they also tell the volumes from their copies.
     pub fn open(
         disk: Arc<dyn Disk>,
         wanted_name: Option<&str>,
@@ -118,7 +120,7 @@ impl DataDir {
                 Meta::create(&name, new_node_id)
             }
         };
-        let own_disk = Arc::new(OwnDisk::open(disk, lock, &meta)?);
+        let own_disk = Arc::new(OwnDisk::open(disk, lock, &meta, new_node_id)?);
         let disk: Arc<dyn Disk> = own_disk.clone();
         // Write META even if it exists, to be sure that it is durable. The previous process may
         // have died after it renamed the file but before it synced the directory. A power loss
@@ -129,6 +131,11 @@ impl DataDir {
             Err(StorageError::NoSpace { .. }) if is_stored => {
                 disk.sync_dir("").map_err(disk.error_mapper("sync", META_FILE))?;
             }
+            result => result?,
+        }
+        // A node has to start on a full disk too. It tries again while it runs.
+        match own_disk.stamp_volumes() {
+            Err(StorageError::NoSpace { .. }) => {}
             result => result?,
         }
         // Before another new node can write to the same volume.

@@ -517,6 +517,8 @@ described_enum! {
     DatabaseOutdated,
     /// a client won a lock again after it had resigned
     LockWonAgain,
+    /// a copy of a volume was mounted after its node had run on
+    OutdatedVolumeMounted,
 }
 
 /// A bit set of the marks that one or more runs have hit.

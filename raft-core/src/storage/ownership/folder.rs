@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use super::stamp::Stamps;
 use super::{FOLDERS, Lock, refusal};
 use crate::storage::disk::{Disk, FileIdentity};
 use crate::storage::error::StorageError;
@@ -38,6 +39,8 @@ pub(super) struct Folder {
     is_used: bool,
     /// Whether the marks and the record are as they should be.
     pub is_claimed: bool,
+    /// Whether this process has given the volume a new number.
+    pub is_stamped: bool,
     locked_mark: Option<LockedMark>,
 }
 
@@ -75,6 +78,7 @@ impl Folder {
             is_marked,
             is_used: has_files || is_marked,
             is_claimed: false,
+            is_stamped: false,
             locked_mark: None,
         };
         folder.check_marks(&**disk, &names)?;
@@ -88,6 +92,10 @@ impl Folder {
             }
             Some(false) if is_volume && !has_files => Some(
                 "it is a blank volume, where the node had a plain folder. Unmount it, or copy that folder's files onto it".to_owned(),
+            ),
+            _ if Stamps::read(&**disk, name, meta.node_id)?.disagree() => Some(
+                "it is an outdated copy of this node's volume, or the rest of the directory is one. Mount the volume that \
+                 the node has last written to, and start the directory that it has last run in".to_owned(),
             ),
             _ => None,
         };
@@ -150,7 +158,14 @@ impl Folder {
 
     pub fn record(&mut self, new_mark: Option<LockedMark>) {
         self.was_volume = Some(self.is_volume);
+        self.is_marked |= self.is_volume;
+        self.is_stamped &= new_mark.is_none();
         self.locked_mark = new_mark.or(self.locked_mark.take());
+    }
+
+    /// Whether it is a volume, and known to be the right one.
+    pub fn takes_stamp(&self) -> bool {
+        self.is_volume && self.is_marked
     }
 
     pub fn recorded_kind(&self) -> Option<(&'static str, bool)> {
@@ -169,7 +184,9 @@ impl Folder {
             return Ok(());
         }
         // A file system may give the same folder another number.
-        let is_same_volume = is_volume && !disk.lacks(&self.path_of(&self.mark_name));
+        let is_same_volume = is_volume
+            && !disk.lacks(&self.path_of(&self.mark_name))
+            && !Stamps::read(&**disk, self.name, self.node)?.disagree();
         let why = match (self.is_volume, is_volume) {
             (false, false) => return self.check_files(disk),
             (true, _) if is_same_volume => return Ok(()),
@@ -251,8 +268,11 @@ impl Claim {
         (!self.is_locked).then(|| lock_mark(disk, &path)).transpose()
     }
 
-    /// Removes the operator's mark, that of a former self, and ours if the folder is no volume.
+    /// Removes the operator's mark, that of a former self, and ours with its stamps if the folder is no volume.
     pub fn remove_other_marks(&self, disk: &dyn Disk) -> Result<(), StorageError> {
+        if !self.is_volume {
+            Stamps::read(disk, self.folder, self.node)?.remove()?;
+        }
         let mut names = disk.list(self.folder).map_err(disk.error_mapper("list", self.folder))?;
         names.retain(|it| {
             it == MARK

@@ -7,6 +7,7 @@
 //! all changes. What is merely missing is no reason to refuse, and is written again.
 
 mod folder;
+mod stamp;
 mod volumes_file;
 
 use std::io;
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex};
 
 use self::folder::Folder;
 pub(super) use self::folder::check_before_first_use;
+use self::stamp::Stamps;
 use super::disk::{Disk, DiskFile, FileIdentity};
 use super::error::StorageError;
 use super::meta::{self, LOCK_FILE, Meta};
@@ -33,6 +35,8 @@ type Lock = Box<dyn Send + Sync>;
 pub(super) struct OwnDisk {
     inner: Arc<dyn Disk>,
     node: NodeId,
+    /// For the stamps.
+    random_bits: u64,
     state: Mutex<State>,
 }
 
@@ -49,7 +53,12 @@ struct State {
 
 impl OwnDisk {
     /// Fails if a folder is not the node's own. Changes nothing.
-    pub fn open(inner: Arc<dyn Disk>, lock: Lock, meta: &Meta) -> Result<OwnDisk, StorageError> {
+    pub fn open(
+        inner: Arc<dyn Disk>,
+        lock: Lock,
+        meta: &Meta,
+        random_bits: u64,
+    ) -> Result<OwnDisk, StorageError> {
         let (mut folders, mut stored_volumes) = (Vec::new(), String::new());
         if inner.is_volume(WAL_DIR).is_some() {
             stored_volumes = volumes_file::load(&*inner)?;
@@ -60,7 +69,7 @@ impl OwnDisk {
         }
         let lock_file = inner.identity(LOCK_FILE);
         let state = State { folders, lock: Some(lock), lock_file, stored_volumes, refusal: None };
-        Ok(OwnDisk { inner, node: meta.node_id, state: Mutex::new(state) })
+        Ok(OwnDisk { inner, node: meta.node_id, random_bits, state: Mutex::new(state) })
     }
 
     /// Checks the whole directory. Unlike the check before a change, this also finds another node's
@@ -105,11 +114,29 @@ impl OwnDisk {
             claim.remove_other_marks(self)?;
             state().folders[*number].is_claimed = true;
         }
+        self.stamp_volumes()
+    }
+
+    /// Renews the stamps of the volumes for which that is due. One thread at a time may call this.
+    pub fn stamp_volumes(&self) -> Result<(), StorageError> {
+        for (number, folder) in FOLDERS.into_iter().enumerate() {
+            if lock(&self.state)
+                .folders
+                .get(number)
+                .is_some_and(|it| it.takes_stamp() && !it.is_stamped)
+            {
+                Stamps::read(self, folder, self.node)?.renew(self.random_bits)?;
+                lock(&self.state).folders[number].is_stamped = true;
+            }
+        }
         Ok(())
     }
 
-    /// Releases the locks, that of the directory last.
+    /// Outdates the copies that were made while the node ran. Then releases the locks, that of the directory last.
     pub fn close(&self) {
+        lock(&self.state).folders.iter_mut().for_each(|it| it.is_stamped = false);
+        // A failure leaves the stamps as a crash would.
+        let _ = self.stamp_volumes();
         let mut state = lock(&self.state);
         state.folders.iter_mut().for_each(Folder::unlock);
         state.lock = None;
@@ -186,6 +213,15 @@ impl OwnDisk {
         }
         Ok(())
     }
+}
+
+/// Checks the folders of a directory that is only read. The result holds `lock`, and those of the volumes.
+pub(crate) fn check_for_reading(
+    disk: &Arc<dyn Disk>,
+    lock: Lock,
+    meta: &Meta,
+) -> Result<Lock, StorageError> {
+    Ok(Box::new(OwnDisk::open(Arc::clone(disk), lock, meta, 0)?))
 }
 
 /// The error for a path that does not lead to the node's own files.

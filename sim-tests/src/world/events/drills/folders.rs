@@ -1,4 +1,4 @@
-//! A member's paths lead elsewhere for a while: its volume is late, is taken away or is another node's,
+//! A member's paths lead elsewhere for a while: its volume is late, taken away, outdated or another node's,
 //! or its directory is moved, or taken by a second process. It has to stop and to change nothing there. Afterwards it
 //! runs on its own files again.
 
@@ -130,6 +130,7 @@ impl<A: App> World<A> {
             4 => {
                 (Cover { folder: "", disk: SimulatedDisk::default(), is_volume: false }, no_process)
             }
+            5..8 if is_volume => (self.outdated_volume(machine, folder)?, no_process),
             _ => (self.wrong_folder(machine, folder, is_volume), no_process),
         };
         let is_at_start = !cover.folder.is_empty() && self.rng.coin();
@@ -165,6 +166,24 @@ impl<A: App> World<A> {
         self.kill(&[machine]);
         disk.mounts().set_cover(None);
         self.restart(machine)
+    }
+
+    /// A copy of the volume, after which the node has run on. The power fails at some of its starts.
+    fn outdated_volume(&mut self, machine: Machine, folder: &'static str) -> Option<Cover> {
+        self.kill(&[machine]);
+        let own = self.hosts[machine].disk.clone();
+        let disk = own.image_with_all_changes();
+        for _ in 0..self.rng.below(4) {
+            own.stop_after_ops(Some(self.rng.below(20)));
+            self.start(machine);
+            self.kill(&[machine]);
+            own.stop_after_ops(None);
+        }
+        self.restart(machine)?;
+        self.settle()?;
+        self.write(machine, 2)?;
+        self.marks.hit_added(AddedMark::OutdatedVolumeMounted);
+        Some(Cover { folder, disk, is_volume: true })
     }
 
     /// The directory of a new node or a copy of the member's, and what keeps it locked.
