@@ -122,6 +122,28 @@ fn a_watch_of_several_clusters_resumes_from_its_position() {
 }
 
 #[test]
+fn a_watch_cannot_begin_before_its_keys_came_from_a_cluster_that_has_left() {
+    let store = start(2);
+    let (port, [moved, stayed]) = (store.port(1), [0, 1].map(|i| store.key_of(i, "jobs/")));
+    run(port, &format!("put {moved} v"));
+    run(port, &format!("delete {moved}"));
+    run(port, "carp drain a");
+    run(port, "carp remove a");
+    run(port, &format!("put {stayed} v"));
+    let watch =
+        kv(&["-p", &port.to_string(), "watch", "jobs/", "--prefix", "--from", "2", "--count", "1"]);
+    assert!(watch.code != Some(0) && watch.text().is_empty(), "{watch:?}");
+    let refusal = send_once(port, &Request::get("/watch?prefix=jobs/&from=2")).unwrap();
+    assert_eq!(refusal.status, 410);
+    let oldest = &refusal.json()["oldest_revision"];
+    assert!(
+        run(port, &format!("watch jobs/ --prefix --from {oldest} --count 1"))
+            .text()
+            .contains(&stayed)
+    );
+}
+
+#[test]
 fn kv_works_through_one_forwarded_port() {
     for cluster_count in [1, 2] {
         let mut clusters = Vec::from_iter((0..cluster_count).map(|_| Cluster::prepare(1, &[])));

@@ -116,6 +116,20 @@ impl Watch {
         }
     }
 
+    /// A client takes the only cluster of a store for all of it. So a watch of several slots cannot begin there
+    /// before the last of them has arrived: their earlier changes have left with another cluster.
+    pub(crate) fn check_start(&self, store: &Store) -> Result<(), Interruption> {
+        let is_whole_store = store.ownership().is_some_and(|it| !it.has_other_clusters());
+        let oldest_revision = store.last_move_revision_in(&self.range);
+        match is_whole_store
+            && routing_key(&self.range).is_none()
+            && self.next_id.revision < oldest_revision
+        {
+            true => Err(Interruption::Compacted(Compacted { oldest_revision })),
+            false => Ok(()),
+        }
+    }
+
     /// Whether one read does not reach the end of the history.
     pub(crate) fn is_far_behind(&self, store: &SharedStore) -> bool {
         store.with_store(|store| CHANGES_PER_READ_MAX < store.history.count_from(self.next_id))

@@ -88,6 +88,7 @@ pub struct Subscription {
     watch: Watch,
     options: WatchOptions,
     last_sent_at: Time,
+    has_begun: bool,
     /// What `read_revision` has read for the next step.
     large_revision: Option<Vec<Event>>,
     /// Set while memory is short: the bytes that the next events need, and the wait's start time.
@@ -109,6 +110,7 @@ impl Subscription {
             watch,
             options,
             last_sent_at: now,
+            has_begun: false,
             large_revision: None,
             memory_wait: None,
         }
@@ -131,6 +133,10 @@ impl Subscription {
         last_revision: u64,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<WatchStep, WatchEnd> {
+        if !self.has_begun {
+            store.with_store(|it| self.watch.check_start(it)).map_err(WatchEnd::Interrupted)?;
+            self.has_begun = true;
+        }
         let batching = self.options.batching;
         let mut events = if let Some(events) = self.large_revision.take() {
             events

@@ -228,6 +228,10 @@ impl EventStream {
                 Err(WatchEnd::Interrupted(why)) => {
                     return Some((final_event(raft, watch, why)?, None));
                 }
+                // The client could not resume before a move, if the source has just left the map.
+                Err(WatchEnd::Unavailable) if raft.map_epoch().is_some() => {
+                    return Some((progress_event(watch), None));
+                }
                 Err(_) => return None,
             }
         }

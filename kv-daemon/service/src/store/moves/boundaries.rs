@@ -81,7 +81,7 @@ impl Store {
 
     /// The revision of the last move of any slot that can have keys in `range`. The result can be 0
     /// if that move is older than the history.
-    pub(in crate::store) fn last_move_revision_in(&self, range: &KeyRange) -> u64 {
+    pub(crate) fn last_move_revision_in(&self, range: &KeyRange) -> u64 {
         routing_key(range)
             .map_or(self.moves.boundaries.last_move_revision, |key| self.last_move_revision_of(key))
     }
