@@ -1,13 +1,12 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
-use crate::{ClusterName, PlanError, ShardMap};
+use crate::{Epoch, ShardMap};
 
-/// Like [`ShardMap::forget_member`], for when the coordinator does not answer, but may only be away. It
-/// could give out the same slots, so they all go to the coordinator, and no moves are planned. The epoch
-/// rises above those that it may have used meanwhile.
-pub fn forget_without_coordinator(map: &mut ShardMap, id: &ClusterName) -> Result<(), PlanError> {
-    map.forget_without_coordinator(id)
+/// Makes several changes of the map of epoch `base` count as one. A cluster accepts any higher epoch, so a map that
+/// skips one could overwrite another change.
+pub fn count_as_one_change(map: &mut ShardMap, base: Epoch) {
+    map.epoch = Epoch(base.0.saturating_add(1));
 }
 
 /// Does not change the epoch.

@@ -191,18 +191,6 @@ impl ShardMap {
         Ok(())
     }
 
-    pub(crate) fn forget_without_coordinator(&mut self, id: &ClusterName) -> Result<(), PlanError> {
-        const EPOCH_LEAD: u64 = 1000;
-        let (lost_index, mut next) = (self.index_of(id), self.clone());
-        let slots = next.slot_owners.iter().zip(&mut next.slot_targets);
-        slots.filter(|(owner, _)| Some(**owner) == lost_index).for_each(|(_, target)| *target = 0);
-        next.forget_member(id)?;
-        next.set_targets(next.slot_owners.clone());
-        next.epoch.0 = next.epoch.0.saturating_add(EPOCH_LEAD);
-        *self = next;
-        Ok(())
-    }
-
     /// Replaces the members, and sets the targets. `requested_targets` has the target of each slot
     /// as an index into `members`; if it is `None`, the targets are chosen so that as few slots as
     /// possible move. Does not change the epoch.

@@ -103,9 +103,7 @@ impl Client {
             MapChange::Members(Change::Remove(id)) => {
                 HttpRequest::new(Method::DELETE, member_path(id))
             }
-            MapChange::Forget(id) => {
-                HttpRequest::new(Method::DELETE, member_path(id) + "?accept_data_loss")
-            }
+            MapChange::Forget(id) => return self.forget_clusters(std::slice::from_ref(id)).await,
             MapChange::Pause => HttpRequest::new(Method::POST, "/carp/moves/pause"),
             MapChange::Resume => HttpRequest::new(Method::POST, "/carp/moves/resume"),
             MapChange::Cancel => HttpRequest::new(Method::POST, "/carp/moves/cancel"),
@@ -113,6 +111,18 @@ impl Client {
                 json_request(Method::PUT, "/carp/limit", &LimitRequest { bytes_per_s })
             }
         };
+        parse_json(&self.request(None, RequestKind::Write, request).await?)
+    }
+
+    /// Removes clusters that are lost for good, together with their keys. If the coordinator does not answer,
+    /// `lost` has to name every cluster that does not.
+    ///
+    /// # Errors
+    /// As [`Client::set_shard_map`].
+    pub async fn forget_clusters(&self, lost: &[ClusterName]) -> Result<InstalledMap, Error> {
+        let names = Vec::from_iter(lost.iter().map(ClusterName::as_str)).join(",");
+        let request =
+            HttpRequest::new(Method::DELETE, map_member_path(&names) + "?accept_data_loss");
         parse_json(&self.request(None, RequestKind::Write, request).await?)
     }
 

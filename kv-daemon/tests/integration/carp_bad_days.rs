@@ -12,7 +12,6 @@ use crate::support::http::{Request, send_once};
 use crate::support::kv::{KvOutput, kv};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
 use crate::support::wait_until;
-use crate::value_files::restart;
 
 fn start(member_count: usize) -> ShardedClusters {
     let layout =
@@ -43,18 +42,42 @@ fn a_request_needs_only_the_clusters_of_its_keys() {
 }
 
 #[test]
-fn any_number_of_clusters_can_be_forgotten_in_any_order() {
-    for order in [["a", "b"], ["b", "a"]] {
-        let mut store = start(3);
-        let (port, keys) = (store.port(2), [0, 1, 2].map(|i| store.key_of(i, "k")));
-        store.write_keys(&keys, 1);
-        store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
-        for name in order {
-            run(port, &format!("carp forget {name} --accept-data-loss"));
-        }
-        assert_eq!(run(port, "list --keys").text().trim(), keys[2]);
-        keys.iter().for_each(|key| drop(run(port, &format!("put {key} v"))));
+fn without_the_coordinator_all_silent_clusters_are_forgotten_together() {
+    let mut store = start(3);
+    let (port, keys) = (store.port(2), [0, 1, 2].map(|i| store.key_of(i, "k")));
+    store.write_keys(&keys, 1);
+    store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
+    for (name, all) in [("a", "a b"), ("b", "b a")] {
+        let refused = kv(&["-p", &port.to_string(), "carp", "forget", name, "--accept-data-loss"]);
+        assert!(
+            refused.code != Some(0) && refused.stderr.contains(&format!("kv carp forget {all}")),
+            "{refused:?}"
+        );
     }
+    run(port, "carp forget b a --accept-data-loss");
+    assert_eq!(run(port, "list --keys").text().trim(), keys[2]);
+    keys.iter().for_each(|key| drop(run(port, &format!("put {key} v"))));
+}
+
+#[test]
+fn a_cluster_that_has_missed_a_map_gives_no_slot_a_second_owner() {
+    let mut store = start(3);
+    run(store.port(0), "carp pause");
+    store.clusters[2].stop(0);
+    run(store.port(0), "carp weight b 5 --no-wait");
+    let map_at = |store: &ShardedClusters, i: usize| store.clusters[i].get(0, "/carp");
+    wait_until("b has the weight", || map_at(&store, 0) == map_at(&store, 1));
+    store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
+    let forget = Request {
+        method: "DELETE",
+        ..Request::get("/carp/members/a?accept_data_loss&timeout=30s")
+    };
+    store.clusters[2].start_node(0);
+    assert_eq!(store.clusters[2].call(0, &forget).status, 409);
+    store.clusters[1].start_node(0);
+    assert_eq!(store.clusters[2].call(0, &forget).status, 200);
+    wait_until("both have the same map", || map_at(&store, 1) == map_at(&store, 2));
+    assert_eq!(ShardMap::from_json(&map_at(&store, 2)).unwrap().members().len(), 2);
 }
 
 #[test]
@@ -162,8 +185,9 @@ fn kv_works_through_one_forwarded_port() {
         for (cluster, name) in clusters.iter_mut().zip(NAMES) {
             cluster.node_setup_mut(0).flags =
                 vec![format!("--cluster-name={name}"), format!("--carp={}", file.display())];
-            restart(cluster, 0);
+            cluster.spawn_node(0);
         }
+        clusters.iter_mut().for_each(Cluster::start_all);
         let port = clusters[0].ports()[0];
         for key in ["k1", "k2", "k3", "k4", "k5"] {
             clusters[0].put(0, &format!("/kv/{key}"), b"old");

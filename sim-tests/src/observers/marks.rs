@@ -519,6 +519,8 @@ described_enum! {
     LockWonAgain,
     /// a copy of a volume was mounted after its node had run on
     OutdatedVolumeMounted,
+    /// a cluster was not forgotten while another one was cut off
+    ForgetRefusedInDoubt,
 }
 
 /// A bit set of the marks that one or more runs have hit.

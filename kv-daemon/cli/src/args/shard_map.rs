@@ -66,7 +66,7 @@ pub enum CarpCommand {
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Remove a cluster that is lost for good; its keys are lost
+    /// Remove clusters that are lost for good; their keys are lost
     Forget(ForgetArgs),
     /// Show how far the slots have moved
     Moves(MovesArgs),
@@ -161,9 +161,10 @@ pub struct ApplyArgs {
 /// `kv carp forget`.
 #[derive(Debug, Parser)]
 pub struct ForgetArgs {
-    /// The name of the cluster
-    pub name: String,
-    /// Confirm that all keys of this cluster are given up
+    /// The names of the clusters; without the coordinator, all that do not answer
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Confirm that all keys of these clusters are given up
     #[arg(long)]
     pub accept_data_loss: bool,
     /// How to make the change.

@@ -57,30 +57,33 @@ pub async fn move_tag(
     confirm_and_apply(session, options, preview, make_change).await
 }
 
-/// `kv carp forget`: removes a lost cluster from the map without moving its keys.
+/// `kv carp forget`: removes lost clusters from the map without moving their keys.
 pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError> {
-    let id = super::parse_cluster_name(&args.name)?;
+    let lost = args.names.iter().map(|it| super::parse_cluster_name(it));
+    let lost = Vec::from_iter(lost.collect::<Result<std::collections::BTreeSet<_>, _>>()?);
+    let names = args.names.join(" and ");
     if !args.accept_data_loss && !args.options.dry_run {
         return Err(CliError::usage(format!(
-            "all keys of {id} would be lost. If the cluster still works, use kv carp drain; if \
+            "all keys of {names} would be lost. If the cluster still works, use kv carp drain; if \
              some of its data is left, use kv recover; otherwise add --accept-data-loss"
         )));
     }
     let before = super::load_map(session, None).await?;
     let mut after = before.clone();
     // If only draining clusters are left, the servers may end the drain of one.
-    let mut others = before.members().iter().filter(|it| it.id != id);
+    let mut others = before.members().iter().filter(|it| !lost.contains(&it.id));
     if others.clone().all(|it| it.state == MemberState::Draining)
         && let Some(heir) = others.next()
     {
         let plan = after.plan(carp::Change::Weight(heir.id.clone(), heir.weight));
         plan.and_then(|it| after.start_plan(&it)).map_err(super::plan_error)?;
     }
-    after.forget_member(&id).map_err(super::plan_error)?;
+    lost.iter().try_for_each(|id| after.forget_member(id)).map_err(super::plan_error)?;
+    carp::internal::count_as_one_change(&mut after, before.epoch());
     let lost_slots = count_with_noun(before.diff(&after).len(), "slot");
-    let warning = format!("the keys in the {lost_slots} of {id} will be lost");
+    let warning = format!("the keys in the {lost_slots} of {names} will be lost");
     let plan = PlannedChange::between(Some(&before), &after);
-    let make_change = async || Ok(session.client.change_shard_map(&MapChange::Forget(id)).await?);
+    let make_change = async || Ok(session.client.forget_clusters(&lost).await?);
     let Some(epoch) =
         confirm(session, &args.options, Preview::new(plan, vec![warning]), make_change).await?
     else {

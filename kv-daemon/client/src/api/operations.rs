@@ -275,7 +275,14 @@ pub const UPDATE_CLUSTER: Operation =
 
 pub const REMOVE_CLUSTER: Operation =
     Operation::new("DELETE", "remove_cluster", "Remove a drained cluster")
-        .with(&[CLUSTER_ID, &[query("accept_data_loss", FLAG, "give up a lost cluster's keys")]])
+        .with(&[
+            CLUSTER_ID,
+            &[query(
+                "accept_data_loss",
+                FLAG,
+                "give up the keys of a lost cluster, or of several: `a,b`",
+            )],
+        ])
         .returns(&[(200, json::<MapChanged>())]);
 
 pub const GET_MOVES: Operation = Operation::new("GET", "get_moves", "Show the progress of moves")

@@ -47,6 +47,8 @@ pub enum Intent {
     Change(MapChange),
     /// Move the slot of this key or tag to that cluster, and leave it there.
     Pin(Bytes, ClusterName),
+    /// Remove these members, which are lost for good, together with their keys.
+    Forget(Vec<ClusterName>),
 }
 
 /// The node that makes a change.
@@ -212,8 +214,9 @@ impl MapChanger {
         }
         joining.iter().try_for_each(|member| self.admit(now, store, member, &next))?;
         leaving.iter().try_for_each(|member| self.check_removal(now, store, member))?;
-        let coordinator = self.coordinator_for(&next)?;
-        self.order(now, store, &coordinator, &next)?.map_err(refused)?;
+        // The log of a lost coordinator's successor decides in its place.
+        let coordinator = if self.lost().is_empty() { &current } else { &next }.coordinator();
+        self.order(now, store, coordinator, &next)?.map_err(refused)?;
         // A member that has lost its data would serve its slots without their keys.
         let has_lost_map = |it: &Member| {
             matches!(self.attempt.findings.get(&it.id), Some(Finding { report: Ok(None), .. }))
@@ -254,10 +257,12 @@ impl MapChanger {
         }
         // The others tell which slots have left a lost cluster. One that does not answer may be electing a
         // leader, or may be lost too.
-        if let Some(lost) = self.lost().cloned()
+        let lost = self.lost().to_vec();
+        if !lost.is_empty()
             && now < self.started_at + LEADER_WAIT_MAX.min(self.deadline.since(self.started_at) / 2)
         {
-            let is_missed = |id: &ClusterName, it: &Finding| *id != lost && it.report.is_err();
+            let is_missed =
+                |id: &ClusterName, it: &Finding| !lost.contains(id) && it.report.is_err();
             if self.attempt.findings.iter().any(|(id, it)| is_missed(id, it)) {
                 return Err(self.ask_again(is_missed));
             }
@@ -268,6 +273,7 @@ impl MapChanger {
     fn changed_map(&mut self, store: &Store) -> Progress<ShardMap> {
         let mut map = ShardMap::clone(&self.current);
         let change = match self.intent.clone() {
+            Intent::Forget(_) | Intent::Change(MapChange::Forget(_)) => return self.without_lost(),
             Intent::Change(change) => change,
             Intent::Pin(_, to)
                 if map.member(&to).is_some_and(|it| it.state == MemberState::Draining) =>
@@ -279,64 +285,68 @@ impl MapChanger {
                 return Ok(map);
             }
         };
-        match &change {
-            MapChange::Forget(lost) => {
-                let coordinator = self.current.coordinator();
-                let is_moving =
-                    0 < map.slots_to_move() || self.reports().any(|it| !it.gained_slots.is_empty());
-                let is_bypassed = coordinator.id != *lost && !self.has_map(coordinator);
-                // If it is only cut off, it may be recording moves that the new map would contradict.
-                if is_bypassed && is_moving {
-                    return Err(format!(
-                        "slots are moving, and the coordinator {0} does not answer; if {0} is lost too, \
-                         forget it first",
-                        coordinator.id
-                    )
-                    .into());
-                }
-                record_reported_moves(
-                    &mut map,
-                    lost,
-                    self.reports().filter(|it| it.cluster != *lost),
-                )?;
-                // Without a coordinator, the operator cannot end a drain to make room for the lost slots.
-                let mut others = self.current.members().iter().filter(|it| it.id != *lost);
-                if !self.has_map(coordinator)
-                    && others.clone().all(|it| it.state == MemberState::Draining)
-                    && let Some(heir) = others.find(|it| self.has_map(it))
-                {
-                    map = MapChange::Members(Change::Weight(heir.id.clone(), heir.weight))
-                        .apply(map)?;
-                }
-                if is_bypassed {
-                    carp::internal::forget_without_coordinator(&mut map, lost)
-                        .map_err(|it| it.to_string())?;
-                    return Ok(map);
-                }
+        if let MapChange::FollowNodes | MapChange::Attach = change {
+            let own = self.own_member(&map)?;
+            let is_attach = matches!(change, MapChange::Attach);
+            let local = store.ownership().and_then(|it| it.shard_map().member(&own.id));
+            if !is_attach && local.is_none_or(|it| it.urls != own.urls) {
+                return Err("this cluster's URLs have just changed".to_owned().into());
             }
-            MapChange::FollowNodes | MapChange::Attach => {
-                let own = self.own_member(&map)?;
-                let is_attach = matches!(change, MapChange::Attach);
-                let local = store.ownership().and_then(|it| it.shard_map().member(&own.id));
-                if !is_attach && local.is_none_or(|it| it.urls != own.urls) {
-                    return Err("this cluster's URLs have just changed".to_owned().into());
-                }
-                let location = self.locate(&own)?;
-                if !location.leads_here() {
-                    refuse_rival(&own, &location.targets)?;
-                }
-                let targets =
-                    location.targets.iter().map(|it| match is_attach && !it.leads_here() {
-                        true => Target::FormerNode,
-                        false => *it,
-                    });
-                let listed = Vec::from_iter(own.urls.iter().cloned().zip(targets));
-                let urls = after_change(&listed, location.unlisted_nodes);
-                map.set_urls(&own.id, urls).map_err(|it| it.to_string())?;
+            let location = self.locate(&own)?;
+            if !location.leads_here() {
+                refuse_rival(&own, &location.targets)?;
             }
-            _ => {}
+            let targets = location.targets.iter().map(|it| match is_attach && !it.leads_here() {
+                true => Target::FormerNode,
+                false => *it,
+            });
+            let listed = Vec::from_iter(own.urls.iter().cloned().zip(targets));
+            let urls = after_change(&listed, location.unlisted_nodes);
+            map.set_urls(&own.id, urls).map_err(|it| it.to_string())?;
         }
         Ok(change.apply(map)?)
+    }
+
+    /// Only the coordinator is sure to have the newest map. Without it, a silent cluster may have a newer one,
+    /// and would share out the lost slots in another way.
+    fn without_lost(&self) -> Progress<ShardMap> {
+        let (mut map, lost) = (ShardMap::clone(&self.current), self.lost());
+        let coordinator = self.current.coordinator();
+        let others =
+            Vec::from_iter(self.current.members().iter().filter(|it| !lost.contains(&it.id)));
+        let silent =
+            Vec::from_iter(others.iter().filter(|it| !self.has_map(it)).map(|it| it.id.as_str()));
+        if !self.has_map(coordinator) && !silent.is_empty() {
+            let all =
+                Vec::from_iter(lost.iter().map(ClusterName::as_str).chain(silent.iter().copied()));
+            return Err(format!(
+                "without the map of the coordinator {}, every other cluster has to report its own, and these do not: \
+                 {}. Start them. If they are lost too, name them all, which gives up their keys for good: kv carp \
+                 forget {}",
+                coordinator.id, silent.join(", "), all.join(" ")
+            ).into());
+        }
+        let first_lost = lost
+            .iter()
+            .min_by_key(|it| **it != coordinator.id)
+            .ok_or_else(|| "no cluster is named".to_owned())?;
+        record_reported_moves(
+            &mut map,
+            first_lost,
+            self.reports().filter(|it| !lost.contains(&it.cluster)),
+        )?;
+        // Without a coordinator, the operator cannot end a drain to make room for the lost slots.
+        if !self.has_map(coordinator)
+            && others.iter().all(|it| it.state == MemberState::Draining)
+            && let Some(heir) = others.first()
+        {
+            map = MapChange::Members(Change::Weight(heir.id.clone(), heir.weight)).apply(map)?;
+        }
+        for id in BTreeSet::from_iter(lost) {
+            map = MapChange::Forget(id.clone()).apply(map)?;
+        }
+        carp::internal::count_as_one_change(&mut map, self.current.epoch());
+        Ok(map)
     }
 
     /// The only change that a copy may make is to take the place of an original that is gone.
@@ -405,7 +415,7 @@ impl MapChanger {
         let pairs = |map: &ShardMap| {
             BTreeSet::from_iter(map.moves().into_iter().map(|it| [it.from, it.to]))
         };
-        let new_pairs = if self.lost().is_some() {
+        let new_pairs = if !self.lost().is_empty() {
             BTreeSet::new()
         } else {
             &pairs(next) - &pairs(&self.current)
@@ -445,7 +455,7 @@ impl MapChanger {
     /// records a move only afterwards. One that is forgotten has to be unreachable, or without a map.
     fn check_removal(&mut self, now: Time, store: &Store, member: &Member) -> Progress {
         let current = Arc::clone(&self.current);
-        let is_lost = self.lost() == Some(&member.id);
+        let is_lost = self.lost().contains(&member.id);
         let report = match is_lost {
             true => self.attempt.findings[&member.id].report.clone(),
             false => self.patient_survey(now, member)?.report,
@@ -460,18 +470,12 @@ impl MapChanger {
         Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch(), is_lost)?)
     }
 
-    /// The cluster whose log decides whether `next` follows the current map. Several may be lost at once,
-    /// so for `forget` that is the first one that answers.
-    fn coordinator_for(&self, next: &ShardMap) -> Progress<Member> {
-        let coordinator = match self.lost() {
-            Some(_) => next.members().iter().find(|it| self.has_map(it)),
-            None => Some(self.current.coordinator()),
-        };
-        Ok(coordinator.ok_or_else(|| "none of the other clusters answers".to_owned())?.clone())
-    }
-
-    fn lost(&self) -> Option<&ClusterName> {
-        if let Intent::Change(MapChange::Forget(id)) = &self.intent { Some(id) } else { None }
+    fn lost(&self) -> &[ClusterName] {
+        match &self.intent {
+            Intent::Forget(ids) => ids,
+            Intent::Change(MapChange::Forget(id)) => std::slice::from_ref(id),
+            _ => &[],
+        }
     }
 
     fn has_map(&self, member: &Member) -> bool {

@@ -42,19 +42,21 @@ pub async fn update_cluster(mut context: RequestContext<'_>) -> Result<Response,
     change_map_and_respond(context, MapChange::Members(change)).await
 }
 
-/// `DELETE /carp/members/{id}`: removes a drained cluster. With `?accept_data_loss`, removes a
-/// cluster that is lost for good. The other clusters then take over its slots, but the keys in
+/// `DELETE /carp/members/{id}`: removes a drained cluster. With `?accept_data_loss`, removes
+/// clusters that are lost for good, separated by commas. The others then take over their slots, but the keys in
 /// those slots are lost.
 pub async fn remove_cluster(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let accepts_data_loss = context.params.take_flag("accept_data_loss")?;
     context.refuse_unknown_params_and_conditions()?;
-    let Member { id, .. } = member_of_path(&context)?;
-    let change = if accepts_data_loss {
-        MapChange::Forget(id)
-    } else {
-        MapChange::Members(Change::Remove(id))
-    };
-    change_map_and_respond(context, change).await
+    if !accepts_data_loss {
+        let Member { id, .. } = member_of_path(&context)?;
+        return change_map_and_respond(context, MapChange::Members(Change::Remove(id))).await;
+    }
+    let names = kv_service::params::decode_key(context.path_param).unwrap_or_default();
+    let lost = names.split(|it| *it == b',').map(|name| Ok(member_named(&context, name)?.id));
+    let intent = Intent::Forget(lost.collect::<Result<_, HttpError>>()?);
+    let changed = shard_map::change(context.local_admin()?, intent).await?;
+    Ok(context.json(&changed))
 }
 
 /// `POST /carp/moves`: moves the slot of one tag to a cluster, where later plans leave it.
@@ -114,9 +116,12 @@ async fn change_map_and_respond(
 
 /// The cluster (member of the shard map) whose id is in the request path.
 fn member_of_path(context: &RequestContext<'_>) -> Result<Member, HttpError> {
+    member_named(context, &kv_service::params::decode_key(context.path_param).unwrap_or_default())
+}
+
+fn member_named(context: &RequestContext<'_>, name: &[u8]) -> Result<Member, HttpError> {
     let ownership = require_shard_map(context)?;
-    let name = kv_service::params::decode_key(context.path_param).ok();
-    let id = name.and_then(|name| ClusterName::new(String::from_utf8_lossy(&name)));
+    let id = ClusterName::new(String::from_utf8_lossy(name));
     id.and_then(|id| ownership.shard_map().member(&id).cloned()).ok_or_else(|| {
         let members = ownership.shard_map().members().iter().map(|member| member.id.as_str());
         let detail = format!("The clusters are {}.", Vec::from_iter(members).join(", "));

@@ -63,7 +63,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
             7 => store.add_wrong_cluster(&stores[1 - number]).await?,
             8 => store.start_wrong_cluster().await?,
             9 => store.restart_with_file().await?,
-            10 => store.forget_beside_coordinator().await?,
+            10 => store.forget_at_two_clusters().await?,
             _ => store.change_at_random().await,
         }
         if world.below(3) == 0 {
@@ -277,7 +277,7 @@ impl Store {
         self.settle().await
     }
 
-    /// Any members but one are lost at once, and forgotten in any order. Empty clusters take their place.
+    /// Any members but one are lost at once, and forgotten. Empty clusters take their place.
     async fn lose_clusters(&self) -> Checked {
         let mut is_at_rest = self.world.below(2) == 0;
         if is_at_rest {
@@ -288,9 +288,13 @@ impl Store {
         let mut lost = self.lose(&lost).await;
         let (places, deadline) = (lost.clone(), self.world.now() + Duration::from_secs(60));
         while let Some(next) = self.world.pick(&lost) {
-            match self.forget(&next.id).await {
+            let mut names = Vec::from_iter(lost.iter().map(|it| it.id.clone()));
+            if !names.contains(&self.map().coordinator().id) && self.world.below(2) == 0 {
+                names = vec![next.id.clone()];
+            }
+            match self.forget(&names).await {
                 Ok(map) => {
-                    lost.retain(|it| *it != next);
+                    lost.retain(|it| !names.contains(&it.id));
                     is_at_rest &= map.slots_to_move() == 0;
                 }
                 Err(_) if !is_at_rest && self.world.now() < deadline => self.world.delay().await,
@@ -310,22 +314,40 @@ impl Store {
         Ok(())
     }
 
-    /// A member is forgotten while the coordinator is cut off, which changes the map too.
-    async fn forget_beside_coordinator(&self) -> Checked {
+    /// One cluster misses a change. Then a member is lost, and operators forget it on both sides of the cut.
+    async fn forget_at_two_clusters(&self) -> Checked {
         self.settle().await?;
-        let (coordinator, mut others) =
-            (self.cluster(&self.map().coordinator().id), self.members());
-        others.retain(|it| it.name != coordinator.name);
-        let [lost, asked, ..] = &others[..] else { return Ok(()) };
-        let mut place = self.lose(std::slice::from_ref(lost)).await.remove(0);
-        let forget = Intent::Change(MapChange::Forget(place.id.clone()));
-        coordinator.is_cut_off.set(true);
-        let weight = Change::Weight(coordinator.name.clone(), 20 + self.world.below(400) as u32);
+        let mut clusters = self.members();
+        let turn = self.world.below(clusters.len() as u64) as usize;
+        clusters.rotate_left(turn);
+        let [lost, away, other, ..] = &clusters[..] else { return Ok(()) };
+        away.is_cut_off.set(true);
+        let coordinator = self.cluster(&self.map().coordinator().id);
+        let weight = Change::Weight(other.name.clone(), 20 + self.world.below(400) as u32);
         drop(coordinator.change_map(members(weight), &self.first_map, false).await);
-        let result = asked.change_map(forget.clone(), &self.first_map, false).await;
-        result.map_err(|it| format!("{} cannot be forgotten: {it:?}", place.id))?;
-        coordinator.is_cut_off.set(false);
-        drop(coordinator.change_map(forget, &self.first_map, false).await);
+        let mut place = self.lose(std::slice::from_ref(lost)).await.remove(0);
+        for cluster in [away, other] {
+            let forget = Intent::Change(MapChange::Forget(place.id.clone()));
+            if cluster.change_map(forget, &self.first_map, false).await.is_err() {
+                self.world.hit(AddedMark::ForgetRefusedInDoubt);
+            }
+        }
+        let is_served_by =
+            |it: &Cluster, key: &[u8]| it.store.ownership().is_some_and(|it| it.serves(key));
+        if let Some(key) =
+            (0..KEY_COUNT).map(key).find(|it| is_served_by(away, it) && is_served_by(other, it))
+        {
+            return Err(format!("both {} and {} serve {key:?}", away.name, other.name));
+        }
+        away.is_cut_off.set(false);
+        let deadline = self.world.now() + Duration::from_secs(60);
+        while self.map().member(&place.id).is_some() {
+            if let Err(failure) = self.forget(std::slice::from_ref(&place.id)).await
+                && deadline < self.world.now()
+            {
+                return Err(format!("{} cannot be forgotten: {failure:?}", place.id));
+            }
+        }
         self.retire_stale_spares().await;
         self.check_keys().await?;
         self.start_cluster(place.id, place.urls.remove(0), LEVEL_MAX, false);
@@ -353,7 +375,7 @@ impl Store {
         let names_remedy =
             |it: &Rc<Cluster>| it.problems.borrow().iter().any(|it| it.contains("kv carp forget"));
         self.expect("an emptied cluster is a problem", || others.iter().all(names_remedy)).await?;
-        self.forget(&place.id)
+        self.forget(std::slice::from_ref(&place.id))
             .await
             .map_err(|it| format!("an emptied cluster cannot be forgotten: {it:?}"))?;
         self.retire_stale_spares().await;
@@ -362,14 +384,14 @@ impl Store {
         self.must(members(Change::Add(emptied.member()))).await
     }
 
-    async fn forget(&self, lost: &ClusterName) -> Result<ShardMap, Failure> {
+    async fn forget(&self, lost: &[ClusterName]) -> Result<ShardMap, Failure> {
         // Some member has to take the slots.
         let coordinator = self.map().coordinator().clone();
         let runs = |it: &Rc<Cluster>| it.name == coordinator.id && it.store.ownership().is_some();
         if coordinator.state == MemberState::Draining && self.members().iter().any(runs) {
             self.change(members(Change::Weight(coordinator.id, 100))).await?;
         }
-        self.change(Intent::Change(MapChange::Forget(lost.clone()))).await
+        self.change(Intent::Forget(lost.to_vec())).await
     }
 
     /// Returns their entries in the map.
