@@ -154,10 +154,10 @@ fn a_cluster_with_a_map_file_takes_keys_only_by_that_map() {
     assert_eq!(send_once(store.port(1), &Request::put(&target, b"v")).unwrap().status, 503);
 
     drop(silent);
+    restart(&mut store.clusters[0], 0);
     wait_until("the empty cluster has the map", || {
         send_once(store.port(1), &Request::get("/carp")).is_ok_and(|it| it.status == 200)
     });
-    restart(&mut store.clusters[0], 0);
     store.clusters[0].daemon(0).wait_problem("shard-map", "is refused");
     assert_eq!(store.clusters[0].get(0, "/kv/k001").len(), 10);
 }

@@ -46,9 +46,10 @@ impl Clusters {
         let mut clusters = Clusters::prepare(names);
         for name in names {
             clusters.use_map_file(name);
-            clusters.start_node(name);
+            clusters.spawn_node(name);
         }
         for name in names {
+            clusters.wait_ready(name);
             clusters.wait_for_epoch(name, 1);
         }
         clusters
@@ -74,8 +75,15 @@ impl Clusters {
     }
 
     fn start_node(&mut self, name: &str) {
-        let node = self.setups[name].start();
-        self.nodes.insert(name.to_owned(), node);
+        self.spawn_node(name);
+        self.wait_ready(name);
+    }
+
+    fn spawn_node(&mut self, name: &str) {
+        self.nodes.insert(name.to_owned(), self.setups[name].start());
+    }
+
+    fn wait_ready(&self, name: &str) {
         wait_for(&format!("{name} is ready"), || {
             self.get(name, "/readyz").ok().filter(|response| response.status == 200)
         });

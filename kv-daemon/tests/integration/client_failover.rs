@@ -212,7 +212,8 @@ fn a_client_drops_the_newer_shard_map_of_clusters_that_were_replaced() {
     let old_epoch = sharded.shard_map().epoch();
     read(&sharded.runtime, &sharded.client).unwrap();
     sharded.clusters.iter_mut().for_each(|cluster| wipe(cluster, 0));
-    sharded.clusters.iter_mut().for_each(Cluster::start_all);
+    sharded.clusters.iter_mut().for_each(Cluster::spawn_all);
+    sharded.clusters.iter_mut().for_each(|cluster| cluster.daemon(0).wait_ready());
     assert_replaced(read(&sharded.runtime, &sharded.client));
     wait_until("the client has the map of the new clusters", || {
         let map = finish(&sharded.runtime, sharded.client.shard_map());

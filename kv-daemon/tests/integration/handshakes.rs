@@ -215,10 +215,16 @@ fn a_token_for_https_urls_is_not_sent_to_an_http_url() {
     let members = vec![member("a", url.clone()), member("b", plain.url())];
     let map = ShardMap::with_members("kv", SlotBits::new(8).unwrap(), 0, members).unwrap();
     fs::write(files.0.path("map"), map.to_json()).unwrap();
-    let _node = files.start_on(port, &format!("{} --carp map --cluster-name a", tls("of-root")));
+    let _node = files.start_on(port, &format!("{} --cluster-name a", tls("of-root")));
     let options =
         format!("-s {url} --ca {} --token secret --timeout 300ms", files.0.path("root").display());
     wait_until("the node has the map", || {
+        // The command fails in the end, because `b` takes no map.
+        files.kv(&format!(
+            "-s {url} --ca {} carp apply {}",
+            files.0.path("root").display(),
+            files.0.path("map").display()
+        ));
         files.kv(&format!("{options} carp show")).code == Some(0)
     });
 

@@ -17,6 +17,7 @@ mod carp_bad_days;
 mod carp_belonging;
 mod carp_cluster;
 mod carp_identity;
+mod carp_in_doubt;
 mod carp_kills;
 mod carp_leases;
 mod carp_moves;

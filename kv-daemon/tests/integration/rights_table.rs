@@ -324,9 +324,12 @@ fn a_cluster_that_is_being_added_lets_nobody_in() {
     let callers = replace(&enable(&Caller::nobody(store.port(0))));
     store.clusters.iter_mut().for_each(Cluster::stop_all);
     // With its file of the map, an empty `b` gets as far as a cluster does whose coordinator stops while it is added.
+    let (nobody, map) = (Caller::nobody(store.port(1)), store.path("carp.json"));
     let b = &mut store.clusters[1];
     fs::remove_dir_all(&b.node_setup_mut(0).data_dir).unwrap();
     b.spawn_node(0);
+    b.daemon(0).wait_problem("shard-map", "kv carp apply");
+    nobody.expect(200, &format!("PUT /carp {}", fs::read_to_string(map).unwrap()));
     b.daemon(0).wait_problem("rights", "waits for the rights");
     check(State::BeingAdded, store.port(1), &callers);
 }

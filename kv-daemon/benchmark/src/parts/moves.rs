@@ -108,6 +108,8 @@ impl Array {
             cluster
                 .start_nodes(&["--cluster-name", member.id.as_str(), "--carp", &map_file])
                 .await?;
+        }
+        for (cluster, member) in clusters.iter_mut().zip(first_map.members()) {
             for node in &cluster.nodes {
                 let has_map = async || Ok(node.client().shard_map().await?.ok_or("it has none")?);
                 cluster.wait_for("the shard map", has_map).await?;

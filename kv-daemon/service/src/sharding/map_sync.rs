@@ -292,13 +292,16 @@ impl MapSync {
         if let Err(why) = others.try_for_each(|(member, it)| check_rights(true, &member.id, it)) {
             return self.complain_of(&file, why);
         }
-        // This cluster may have lost its data, which only the others know.
-        let slow = found.iter().find(|(_, it)| matches!(it.report, Err(Absence::Slow(_))));
-        if let (Some((Member { id, .. }, _)), None) = (slow, &in_use) {
-            let why = format!(
-                "{file} is not used until cluster {id} answers, which is slow or has no leader"
-            );
-            self.complaints.push(why);
+        // This cluster may have lost its data, which only the others know. One that has keys serves them meanwhile,
+        // so it waits only for those that are about to answer.
+        let is_awaited = |it: &Absence| store.key_count() == 0 || matches!(it, Absence::Slow(_));
+        let silent = found.iter().find(|(_, it)| it.report.as_ref().is_err_and(is_awaited));
+        if let (Some((Member { id, .. }, _)), None | Some((_, None))) = (silent, &in_use) {
+            self.complaints.push(format!(
+                "{file} is not used until cluster {id} answers, which may know that this cluster has lost its data. \
+                 Start {id}. To go on without it, run kv carp apply {path} here: keys that this cluster has lost then \
+                 count as deleted"
+            ));
             return None;
         }
         let (map, id, source) = match in_use {

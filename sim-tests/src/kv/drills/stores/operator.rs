@@ -370,8 +370,17 @@ impl Store {
         let mut place = self.lose(&[cluster]).await.remove(0);
         let leaderless_until = self.world.now() + Duration::from_millis(self.world.below(2) * 3000);
         others.iter().for_each(|it| it.elects_until.set(leaderless_until));
+        let starts_first = self.world.below(2) == 0;
         let emptied =
             self.start_cluster(place.id.clone(), place.urls.remove(0), LEVEL_MAX, has_file);
+        if starts_first {
+            emptied.is_cut_off.set(true);
+            self.world.sleep(Duration::from_secs(3)).await;
+            emptied.is_cut_off.set(false);
+        }
+        if emptied.store.ownership().is_some() {
+            return Err(format!("{} serves its slots without their keys", emptied.name));
+        }
         let names_remedy =
             |it: &Rc<Cluster>| it.problems.borrow().iter().any(|it| it.contains("kv carp forget"));
         self.expect("an emptied cluster is a problem", || others.iter().all(names_remedy)).await?;
