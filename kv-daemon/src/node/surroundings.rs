@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -23,6 +24,8 @@ pub struct Surroundings {
     pub stuck_move: Option<String>,
     /// What the leader has found wrong with the shard map, or with the other clusters.
     pub store_problems: Vec<String>,
+    /// Why a node with restored data still waits.
+    pub slots_doubt: Option<String>,
     /// For each task that fails: when its first failure was seen, and the number and time of the last.
     pub failures: BTreeMap<&'static str, (Instant, u64, Instant)>,
     pub panicked_tasks: Vec<&'static str>,
@@ -51,7 +54,8 @@ impl KvNode {
             "encrypted": settings["encrypted"], "value_bytes_max": settings["value_bytes_max"],
             "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
             "disk_quota": shares.disk.unwrap_or(0), "history_bytes": shares.history,
-            "token_gate": self.token_gate(),
+            "token_gate": self.token_gate(), "cluster": self.cluster().map(|it| it.to_string()),
+            "has_unchecked_slots": self.sharding.has_unchecked_slots.load(Ordering::Relaxed),
         })
     }
 

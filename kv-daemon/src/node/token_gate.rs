@@ -41,9 +41,9 @@ pub fn store(disk: &dyn Disk, gate: TokenGate) -> Result<(), StorageError> {
 }
 
 /// Creates or removes empty files. Writes nothing if they are right.
-pub(super) fn store_files(
+pub(super) fn store_files<const N: usize>(
     disk: &dyn Disk,
-    mut files: [(&str, bool); 2],
+    mut files: [(&str, bool); N],
 ) -> Result<(), StorageError> {
     // The new file is durable before the old one goes.
     files.sort_by_key(|(_, is_wanted)| !is_wanted);

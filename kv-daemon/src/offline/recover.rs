@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use crate::node::rights::{random_secret, store_state};
+use crate::node::tasks::doubts::mark_unchecked;
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
 use kv_service::internal::rights::renew_rights;
@@ -313,6 +314,7 @@ fn write_directory(
 ) -> Result<(), RecoverError> {
     let disk = dir_opener.open(dir)?;
     create_recovered_node(&disk, node, log, store, &StorageOptions::new(random_bits()))?;
+    mark_unchecked(&*disk)?;
     Ok(store_state(&*disk, store)?)
 }
 

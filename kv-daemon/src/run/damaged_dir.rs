@@ -35,6 +35,7 @@ use super::exit::{Exit, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::node::legacy::ORIGIN_FILE;
 use crate::node::rights::{ON_FILE, UNKNOWN_FILE};
+use crate::node::tasks::doubts::UNCHECKED_FILE;
 use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 
 /// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the
@@ -42,7 +43,8 @@ use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
 /// What the server adds to the files of the library.
-const SERVER_FILES: [&str; 5] = [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE, ON_FILE, UNKNOWN_FILE];
+const SERVER_FILES: [&str; 6] =
+    [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE, ON_FILE, UNKNOWN_FILE, UNCHECKED_FILE];
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {
@@ -116,7 +118,7 @@ impl DamagedDir {
     pub fn give_up(&self) -> Exit {
         let new_path = self.replacement_path();
         // Errors are ignored: the next start reuses any leftover files.
-        for name in [META_FILE, KEY_FILE, ASKING_FILE, LOCK_FILE] {
+        for name in [META_FILE, KEY_FILE, ASKING_FILE, UNCHECKED_FILE, LOCK_FILE] {
             let _ = fs::remove_file(new_path.join(name));
         }
         let _ = fs::remove_dir(new_path);

@@ -22,7 +22,7 @@ use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::tasks::first_level::{self, Founder};
 use crate::node::tasks::{
-    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, own_urls,
+    compare, damaged_keys, disk_reports, doubts, import, joining, map_sync, membership, own_urls,
     peer_settings, rights, stuck_moves, upkeep,
 };
 use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
@@ -142,6 +142,7 @@ impl NodeTask {
             ),
             ("follow the rights", rights::follow(node(), Arc::clone(&disk), peer_server()).boxed()),
             ("get the rights of other clusters", rights::spread(node()).boxed()),
+            ("check its place in the shard map", doubts::run(node(), Arc::clone(&disk)).boxed()),
             ("compare settings", peer_settings::run(node(), Arc::clone(&disk)).boxed()),
         ] {
             self.node.spawn_watched(task, work);

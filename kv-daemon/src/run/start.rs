@@ -28,7 +28,7 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
-use crate::node::tasks::{machine, problem_log};
+use crate::node::tasks::{doubts, machine, problem_log};
 use crate::node::ticks::{announce_ticks, next_tick};
 use crate::node::{KvNode, NodeTls, token_gate};
 use crate::sharding::ShardingState;
@@ -122,6 +122,7 @@ impl Server {
         let (hello_node, settings_node) = (Arc::clone(&node), Arc::clone(&node));
         let peer_server = PeerServer::new(move || hello_node.hello());
         node.load_rights_state(&dir, &peer_server).map_err(|it| storage_error_exit(&it))?;
+        doubts::load(&node, &dir, added.restore_alone).map_err(|it| storage_error_exit(&it))?;
         peer_server.on_settings_request(move || settings_node.settings_in_force());
         let shared = Arc::new(Shared::new(Arc::clone(&node), config.http.clone()));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));

@@ -1,5 +1,8 @@
 //! Whether this cluster should have a shard map that it lacks: the node was started with `--carp`, or other
-//! clusters keep asking it as a member of their map.
+//! clusters ask it as a member of their map.
+//!
+//! A store has an id only once all its members have had the map. So if such a store asks, this cluster has lost its
+//! data, and stays in doubt when the store falls silent.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,6 +23,10 @@ pub struct AwaitedMap {
 #[derive(Debug, Default)]
 struct State {
     name_in_file: Option<ClusterName>,
+    /// The name by which a store with an id has asked it.
+    member_name: Option<ClusterName>,
+    /// Whether its keys show that it is a store of its own, whoever asks.
+    is_unrelated: bool,
     /// The name by which this cluster is asked, and the times of the first and the last request.
     asked: Option<(ClusterName, Instant, Instant)>,
 }
@@ -27,7 +34,7 @@ struct State {
 impl AwaitedMap {
     pub fn new(name_in_file: Option<ClusterName>) -> AwaitedMap {
         let may_be_awaited = AtomicBool::new(name_in_file.is_some());
-        AwaitedMap { may_be_awaited, state: Mutex::new(State { name_in_file, asked: None }) }
+        AwaitedMap { may_be_awaited, state: Mutex::new(State { name_in_file, ..State::default() }) }
     }
 
     /// Records that this cluster has told another one, which calls it `name`, that it has no map.
@@ -36,6 +43,23 @@ impl AwaitedMap {
         let since = state.asked.take().map_or(now, |(_, since, _)| since);
         state.asked = Some((name, since, now));
         self.may_be_awaited.store(true, Ordering::Relaxed);
+    }
+
+    /// The same for a store with an id, whose map has this cluster.
+    pub fn on_asked_as_member(&self, name: ClusterName) {
+        let mut state = self.lock();
+        if !state.is_unrelated {
+            state.member_name.get_or_insert(name);
+            self.may_be_awaited.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub fn set_unrelated(&self) {
+        self.lock().is_unrelated = true;
+    }
+
+    pub fn member_name(&self) -> Option<ClusterName> {
+        self.may_be_awaited.load(Ordering::Relaxed).then(|| self.lock().member_name.clone())?
     }
 
     pub fn on_map_installed(&self) {
@@ -47,7 +71,8 @@ impl AwaitedMap {
     /// The name of this cluster in the awaited map.
     pub fn name(&self) -> Option<ClusterName> {
         let state = self.may_be_awaited.load(Ordering::Relaxed).then(|| self.lock())?;
-        state.name_in_file.clone().or_else(|| Some(state.asked.as_ref()?.0.clone()))
+        let asked = state.asked.as_ref().map(|it| &it.0);
+        state.name_in_file.as_ref().or(state.member_name.as_ref()).or(asked).cloned()
     }
 
     /// The name by which other clusters have been asking for at least `time`.

@@ -21,7 +21,7 @@ pub mod read_details;
 pub mod remote;
 
 use std::collections::VecDeque;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use carp::{ClusterName, Ownership, ShardMap};
@@ -49,6 +49,8 @@ pub struct ShardingState {
     pub cluster_name: Option<ClusterName>,
     pub initial_map: Option<MapFile>,
     pub awaited_map: AwaitedMap,
+    /// See [`kv_service::internal::Readiness`].
+    pub has_unchecked_slots: AtomicBool,
     /// The epoch that this cluster had when it last refused a map through this node; 0 if never.
     pub epoch_at_refusal: AtomicU64,
     pub identity: ClusterIdentity,
@@ -82,6 +84,7 @@ impl ShardingState {
             cluster_name,
             awaited_map: AwaitedMap::new(initial_map.as_ref().map(|it| it.cluster.clone())),
             initial_map,
+            has_unchecked_slots: AtomicBool::new(false),
             epoch_at_refusal: AtomicU64::new(0),
             identity: ClusterIdentity::default(),
             remote_clusters: RemoteClusters::new(tls, remote_requests_max),

@@ -150,8 +150,8 @@ fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
     setup.start().wait_for_log_text("only with files of one set");
     let live_urls = [0, 1].map(|i| format!("{}=127.0.0.1:{}", NAMES[i], live.port(i)));
     setup.flags[3] = format!("{},{}", live_urls.join(","), urls[2]);
-    let mut mixed = Setup { data_dir: sandbox.path("mixed"), ..setup }.start();
-    mixed.wait_ready();
+    let mixed = Setup { data_dir: sandbox.path("mixed"), ..setup }.start();
+    mixed.wait_problem("shard-map", "may have taken over slots");
     let port = mixed.setup().port.to_string();
     assert_ne!(kv(&["-p", &port, "--timeout", "2s", "delete", "k", "--prefix"]).code, Some(0));
     assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);

@@ -84,8 +84,9 @@ fn a_store_keeps_its_id_unless_it_is_restored_at_other_addresses() {
     for (copy, name) in copies.iter_mut().zip(NAMES) {
         copy.node_setup_mut(0).flags =
             vec![format!("--restore={set}.{name}"), format!("--restore-urls={}", urls.join(","))];
-        restart(copy, 0);
+        copy.spawn_node(0);
     }
+    copies.iter_mut().for_each(Cluster::start_all);
     let [first, second] = copies.each_ref().map(|it| id_at(it.ports()[0]));
     assert!(first == second && first != id, "{first} {second} {id}");
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::support::daemon::{Daemon, Setup};
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -75,4 +76,119 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     let applied = kv_at(b.port, &format!("carp apply {}", store.path("carp.json").display()));
     assert!(applied.stderr.contains("a does not have the shard map yet"), "{applied:?}");
     kv_ok(b.port, &format!("put {key} v"), "");
+}
+
+#[test]
+fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
+    for flag_count in [2, 0] {
+        let mut store = start(2);
+        let b = at(&store, 1);
+        store.clusters[0].kill(0);
+        replace_b(&mut store, |flags| flags.truncate(flag_count));
+        b.expect(201, "PUT /kv/astray");
+        store.clusters[0].start_node(0);
+        store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget b");
+        assert_waits(&b, "astray");
+
+        let file = store.clusters[1].node_setup_mut(0).data_dir.join("MAP-LOST-b");
+        wait_until("it is recorded", || file.exists());
+        store.clusters.iter_mut().for_each(|it| it.kill(0));
+        spawn_b(&mut store);
+        assert_waits(&b, "astray");
+
+        store.clusters[1].kill(0);
+        store.clusters[1].node_setup_mut(0).flags = vec!["--cluster-name=other".into()];
+        store.clusters.iter_mut().for_each(|it| it.start_node(0));
+        assert!(kv_at(b.port, "export").text().contains("astray"));
+
+        // From now on it is an unrelated store at the address of a member, also without a name.
+        wait_until("the record is gone", || !file.exists());
+        store.clusters[1].stop(0);
+        store.clusters[1].node_setup_mut(0).flags.clear();
+        store.clusters[1].start_node(0);
+        store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget b");
+        b.expect(200, "GET /kv/astray");
+    }
+}
+
+fn back_up_b(store: &ShardedClusters) -> String {
+    fs::write(store.path("b.backup"), at(store, 1).expect(200, "GET /backup").body).unwrap();
+    format!("--restore={}", store.path("b.backup").display())
+}
+
+fn join_b(store: &ShardedClusters, name: &str) -> (Daemon, Caller) {
+    let sandbox = &store.clusters[1].sandbox;
+    let mut setup = Setup::new(sandbox.root(), name, sandbox.reserve_port());
+    setup.flags = vec![format!("--join=127.0.0.1:{}", store.port(1))];
+    let (mut node, caller) = (setup.start(), Caller::nobody(setup.port));
+    node.wait_alive();
+    caller.expect(200, "GET /readyz?exclude=storage");
+    (node, caller)
+}
+
+#[test]
+fn a_restored_cluster_serves_no_slot_that_has_left_it() {
+    let mut store = start(2);
+    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
+    b.expect(201, &format!("PUT /kv/{key} old"));
+    let restore = back_up_b(&store);
+    kv_ok(b.port, "--timeout 30s carp drain b", "");
+    kv_ok(b.port, &format!("put {key} new"), "");
+    store.clusters[0].kill(0);
+    replace_b(&mut store, |flags| flags.push(restore));
+    assert_waits(&b, &key);
+    store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget a");
+
+    // Neither a restart nor another node ends the wait.
+    store.clusters[1].kill(0);
+    spawn_b(&mut store);
+    let (_second, second) = join_b(&store, "second");
+    assert_waits(&second, &key);
+    store.clusters[0].spawn_node(0);
+    for node in [&b, &second] {
+        assert_eq!(node.expect(200, &format!("GET /kv/{key}")).text(), "new");
+        node.expect(200, "GET /readyz");
+    }
+
+    // Nor does either begin it again.
+    let file = store.clusters[1].node_setup_mut(0).data_dir.join("SLOTS-UNCHECKED");
+    wait_until("the end is recorded", || !file.exists());
+    store.clusters.iter_mut().for_each(|it| it.kill(0));
+    store.clusters[1].start_node(0);
+    let (_third, third) = join_b(&store, "third");
+    third.expect(200, "GET /readyz");
+}
+
+#[test]
+fn a_recovered_cluster_waits_for_every_member_until_that_is_forgotten() {
+    let mut store = start(3);
+    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
+    b.expect(201, &format!("PUT /kv/{key}"));
+    store.clusters[1..].iter_mut().for_each(|it| it.kill(0));
+    let dir = store.clusters[1].node_setup_mut(0).data_dir.clone();
+    kv_ok(b.port, &format!("recover {} --in-place --yes", dir.display()), "");
+    spawn_b(&mut store);
+    assert_waits(&b, &key);
+    store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget c");
+    kv_ok(b.port, "--timeout 30s carp forget c --accept-data-loss", "");
+    b.expect(200, &format!("GET /kv/{key}"));
+}
+
+#[test]
+fn a_copy_begins_to_wait_when_it_is_attached() {
+    let mut store = start(3);
+    let (key, restore) = (store.key_of(1, "k"), back_up_b(&store));
+    store.clusters[1..].iter_mut().for_each(|it| it.kill(0));
+    let sandbox = &store.clusters[1].sandbox;
+    let setup = Setup {
+        flags: vec![restore],
+        ..Setup::new(sandbox.root(), "copy", sandbox.reserve_port())
+    };
+    let (mut node, copy) = (setup.start(), Caller::nobody(setup.port));
+    node.wait_ready();
+    copy.expect(201, &format!("PUT /kv/{key}"));
+    kv_ok(copy.port, "--timeout 30s carp attach", "");
+    assert_waits(&copy, &key);
+    store.clusters[2].spawn_node(0);
+    copy.expect(200, &format!("GET /kv/{key}"));
 }

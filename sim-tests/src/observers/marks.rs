@@ -521,6 +521,8 @@ described_enum! {
     OutdatedVolumeMounted,
     /// a cluster was not forgotten while another one was cut off
     ForgetRefusedInDoubt,
+    /// a cluster was restored after a drain had begun, and served once all others had reported
+    RestoredClusterCheckedSlots,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -60,6 +60,8 @@ pub struct Requester {
     pub user: Principal,
     /// Whether that is only a copy of the member with this name.
     pub is_copy: bool,
+    /// Whether that has restored data, and so perhaps an old map, and still waits for the others.
+    pub is_in_doubt: bool,
     /// Whom it serves.
     pub access: ClientAccess,
     /// Whether its clients use TLS.
@@ -316,11 +318,12 @@ impl MapChanger {
             Vec::from_iter(self.current.members().iter().filter(|it| !lost.contains(&it.id)));
         let silent =
             Vec::from_iter(others.iter().filter(|it| !self.has_map(it)).map(|it| it.id.as_str()));
-        if !self.has_map(coordinator) && !silent.is_empty() {
+        let is_restored = self.requester.is_in_doubt && self.requester.cluster == coordinator.id;
+        if (is_restored || !self.has_map(coordinator)) && !silent.is_empty() {
             let all =
                 Vec::from_iter(lost.iter().map(ClusterName::as_str).chain(silent.iter().copied()));
             return Err(format!(
-                "without the map of the coordinator {}, every other cluster has to report its own, and these do not: \
+                "the coordinator {} is away or restored, so all clusters have to report their maps, and these do not: \
                  {}. Start them. If they are lost too, name them all, which gives up their keys for good: kv carp \
                  forget {}",
                 coordinator.id, silent.join(", "), all.join(" ")

@@ -20,6 +20,10 @@ pub struct Readiness {
     pub lacks_store: Option<Box<Reason>>,
     /// The name of this cluster in a shard map that it should have, but may lack.
     pub awaits_map_as: Option<ClusterName>,
+    /// Whether a store has asked it as that member. Keys that it has taken by itself are then no part of the store.
+    pub is_known_member: bool,
+    /// Whether it is new, and has not found out yet that its cluster still owns the slots that it holds.
+    pub has_unchecked_slots: bool,
     /// Whether a new cluster is about to rise to its first level.
     pub is_raising_level: bool,
     /// Whether nodes authenticate each other. Otherwise only a single node can have rights.
@@ -58,6 +62,8 @@ pub enum Unready {
     RightsOfStore,
     /// The shard map in which its cluster has this name.
     Map(ClusterName),
+    /// The reports of the other clusters, to which slots of this one may have moved.
+    Slots(ClusterName),
 }
 
 impl Readiness {
@@ -88,10 +94,10 @@ impl Readiness {
             }
         }
         let Some(store) = store.filter(|_| purpose != Cluster) else { return Ok(()) };
-        // One key of another cluster would make this one refuse its map. A cluster that has keys serves them.
+        // One key of another cluster would make this one refuse its map. One that has keys may be a store of its own.
         if let (Keys | All, Some(name)) = (purpose, &self.awaits_map_as)
             && store.ownership().is_none()
-            && store.key_count() == 0
+            && (store.key_count() == 0 || self.is_known_member)
         {
             return Err(Unready::Map(name.clone()));
         }
@@ -99,6 +105,11 @@ impl Readiness {
         let is_new_member = self.is_raising_level && store.ownership().is_some();
         if store.awaits_rights(self.has_certificates) || is_new_member && self.has_certificates {
             return Err(Unready::RightsOfStore);
+        }
+        if let (Keys | All, true) = (purpose, self.has_unchecked_slots)
+            && let Some(ownership) = store.doubtful_ownership()
+        {
+            return Err(Unready::Slots(ownership.cluster().clone()));
         }
         Ok(())
     }
@@ -108,7 +119,7 @@ impl From<Unready> for Reason {
     fn from(unready: Unready) -> Reason {
         match unready {
             Unready::Store(reason) => *reason,
-            Unready::Map(cluster) => Reason::MapMissing { cluster },
+            Unready::Map(cluster) | Unready::Slots(cluster) => Reason::MapMissing { cluster },
             Unready::RightsOfStore => Refusal::Awaited.into(),
             Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
                 Reason::NoLeader
@@ -131,7 +142,8 @@ impl fmt::Display for Unready {
                 f.write_str("this node waits for the other members, to learn the current rights")
             }
             Unready::RightsOfStore => f.write_str(Refusal::Awaited.to_string().trim_end_matches('.')),
-            Unready::Map(name) => write!(f, "this cluster is empty, and waits for its shard map as {name}"),
+            Unready::Map(name) => write!(f, "this cluster waits for its shard map as {name}"),
+            Unready::Slots(name) => write!(f, "{name} has restored data, and waits until the other clusters have reported their slots"),
         }
     }
 }

@@ -21,6 +21,7 @@ use super::Store;
 use super::command::{Command, Reply, routing_key};
 use super::level::STORE_ID_LEVEL;
 use super::record::{Key, StoredRecord};
+use super::rights::REVISION_BUMP;
 use super::store_id::StoreId;
 use crate::key_range::KeyRange;
 use crate::reader::Reader;
@@ -95,6 +96,13 @@ impl Store {
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub fn ownership(&self) -> Option<&Arc<Ownership>> {
         self.ownership.as_ref()
+    }
+
+    /// The slots of a member whose data may come from a restore or a recovery, if there are others to move them to.
+    pub(crate) fn doubtful_ownership(&self) -> Option<&Ownership> {
+        self.ownership.as_deref().filter(|it| {
+            REVISION_BUMP <= self.revision && it.is_member() && it.has_other_clusters()
+        })
     }
 
     /// Checks a new shard map without applying it. `cluster` is the name of this cluster. Returns

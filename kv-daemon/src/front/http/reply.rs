@@ -254,7 +254,9 @@ impl From<Unready> for Box<Problem> {
                     (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
                 Problem::new(status, "no-tokens", title, to_sentence(&why.to_string()))
             }
-            Unready::Store(_) | Unready::Map(_) | Unready::RightsOfStore => problem_of(why.into()),
+            Unready::Store(_) | Unready::Map(_) | Unready::Slots(_) | Unready::RightsOfStore => {
+                problem_of(why.into())
+            }
         }
     }
 }
@@ -444,7 +446,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::MapMissing { cluster } => unavailable(
             "map-missing",
             "a cluster has no shard map",
-            format!("{cluster} answers, but it has no shard map; GET /health there says why."),
+            format!("{cluster} answers, but it has no shard map that is known to be current; GET /health there says why."),
         )
         .with_fields(ProblemFields { cluster: Some(cluster), ..Default::default() }),
         Reason::MapRefused { why } => {

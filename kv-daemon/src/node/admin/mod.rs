@@ -80,8 +80,15 @@ impl<'a> Admin<'a> {
     /// This node's store, also while it waits for its shard map.
     fn store(self) -> Result<Store, Reason> {
         let (viewer, store) = self.node.viewer(self.arrival.client)?;
-        Viewer { readiness: Readiness { awaits_map_as: None, ..viewer.readiness }, ..viewer }
-            .whole(store)
+        Viewer {
+            readiness: Readiness {
+                awaits_map_as: None,
+                has_unchecked_slots: false,
+                ..viewer.readiness
+            },
+            ..viewer
+        }
+        .whole(store)
     }
 }
 

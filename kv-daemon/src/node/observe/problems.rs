@@ -108,8 +108,16 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
         add(Code::LeaderChanges, &mut changes.into_iter());
     }
     let asked_as = node.sharding.awaited_map.asked_for(FAILING_TIME);
-    add(Code::ShardMap, &mut asked_as.iter().map(lost_data));
+    let as_member = node.sharding.awaited_map.member_name().map(|name| {
+        format!(
+            "{}. To export the keys that it has taken alone, or if it is a store of its own, restart it with another \
+             --cluster-name, and keep the clients of the sharded store away from it",
+            lost_data(&name)
+        )
+    });
+    add(Code::ShardMap, &mut as_member.or(asked_as.as_ref().map(lost_data)).into_iter());
     let known = node.surroundings();
+    add(Code::ShardMap, &mut known.slots_doubt.iter().cloned());
     add(Code::ShardMap, &mut known.store_problems.iter().cloned());
     add(Code::Certificate, &mut known.certificates.iter().cloned());
     add(Code::UnusableFile, &mut known.unusable_files.values().cloned());

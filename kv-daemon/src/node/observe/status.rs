@@ -87,7 +87,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let verdict = node.check_readiness(Purpose::All);
     let (node_code, node_problem) = match &verdict {
         _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),
-        Ok(()) | Err(Unready::RightsOfStore | Unready::Map(_)) => {
+        Ok(()) | Err(Unready::RightsOfStore | Unready::Map(_) | Unready::Slots(_)) => {
             (Code::NotServing, wrong_cluster_problem(raft, &status))
         }
         Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
@@ -105,7 +105,9 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     // Only other clusters can end these waits. They may come through a Service, whose probe excludes this check.
     let (storage_code, storage_problem) = match (storage_problem, verdict) {
         (None, Err(why @ Unready::RightsOfStore)) => (Code::Rights, Some(why.to_string())),
-        (None, Err(why @ Unready::Map(_))) => (Code::ShardMap, Some(why.to_string())),
+        (None, Err(why @ (Unready::Map(_) | Unready::Slots(_)))) => {
+            (Code::ShardMap, Some(why.to_string()))
+        }
         (problem, _) => (Code::Storage, problem),
     };
     let leader_problem = status.leader().is_none().then(|| explain_no_leader(node, raft, &status));

@@ -3,6 +3,7 @@
 pub mod compare;
 pub mod damaged_keys;
 pub mod disk_reports;
+pub mod doubts;
 pub mod first_level;
 pub mod import;
 pub mod joining;

@@ -109,7 +109,10 @@ fn kv_recover_keeps_the_keys_and_the_map() {
         let setup =
             Setup { data_dir: new_dir.into(), ..Setup::new(sandbox.root(), node_name, port) };
         let mut node = setup.start();
-        node.wait_ready();
+        match name {
+            "map-only-clean" => drop(node.wait_problem("shard-map", "may have taken over slots")),
+            _ => node.wait_ready(),
+        }
         let status = call(&node, &Request::get("/cluster/status")).json();
         assert_eq!(status["carp_epoch"] == 1, name == "map-only-clean", "{status}");
     }

@@ -63,7 +63,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
         return Err(invalid_body("uploads stay within a cluster".to_owned()));
     }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
-    let verdict = context.node.judge(sender(context.headers), &request, deadline).await;
+    let sender = sender(context.headers);
+    let is_for_member = sender.map_name.is_some() && sender.store_id.is_some();
+    let verdict = context.node.judge(sender, &request, deadline).await;
     let own_name = name_meant_for(context.node, context.headers);
     let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
@@ -74,7 +76,11 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
             };
             if let (Ok(Answer::Shard(ShardAnswer::Report(None))), Some(name)) = (&result, own_name)
             {
-                shared.node.sharding.awaited_map.on_asked(name);
+                let awaited_map = &shared.node.sharding.awaited_map;
+                if is_for_member {
+                    awaited_map.on_asked_as_member(name.clone());
+                }
+                awaited_map.on_asked(name);
             }
             let body = add_checksum(&encode_result(&result));
             let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, body);

@@ -14,7 +14,7 @@ use kv_service::internal::rights::{
 };
 use kv_service::internal::sharding::{
     Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
-    Requester, Sender, Step, StoreId, Verdict,
+    Requester, Sender, Step, StoreId, Verdict, check_slots, slots_survey,
 };
 use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
@@ -54,6 +54,10 @@ pub(super) struct Cluster {
     pub overtaking: RefCell<Option<Bytes>>,
     /// Whether it hears nothing of newer rights, although it reaches the others.
     pub misses_rights: Cell<bool>,
+    /// Whether it was restored, and has not heard from all others since.
+    pub has_unchecked_slots: Cell<bool>,
+    /// Whether a store with an id has asked it as a member while it had no map.
+    pub is_known_member: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
@@ -82,6 +86,8 @@ impl Cluster {
             overtaking: RefCell::default(),
             misses_rights: Cell::new(false),
             is_removed: Cell::new(false),
+            has_unchecked_slots: Cell::new(false),
+            is_known_member: Cell::new(false),
             problems,
             applied,
             epoch_at_refusal,
@@ -128,7 +134,10 @@ impl Cluster {
     pub fn readiness(&self) -> Readiness {
         Readiness {
             has_certificates: self.world.has_certificates,
-            awaits_map_as: self.file.borrow().as_ref().map(|it| it.cluster.clone()),
+            awaits_map_as: (self.file.borrow().is_some() || self.is_known_member.get())
+                .then(|| self.name.clone()),
+            is_known_member: self.is_known_member.get(),
+            has_unchecked_slots: self.has_unchecked_slots.get(),
             lacks_store: self
                 .is_removed
                 .get()
@@ -292,6 +301,11 @@ impl Cluster {
             },
             _ => Err(Absence::Down("it has just gone".into())),
         };
+        let is_for_member =
+            self.as_sender(member, |it| it.map_name.is_some() && it.store_id.is_some());
+        if is_for_member && other.name == member.id && matches!(report, Ok(None)) {
+            other.is_known_member.set(true);
+        }
         let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
         let has_rights = with_rights(&other.store, |it| it.is_enabled());
         Finding { report, store_id, level, access: Some(other.access), has_rights }
@@ -358,7 +372,14 @@ impl Cluster {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
-        let requester = Requester { cluster, user, is_copy, access, clients_use_tls: false };
+        let requester = Requester {
+            cluster,
+            user,
+            is_copy,
+            is_in_doubt: self.has_unchecked_slots.get(),
+            access,
+            clients_use_tls: false,
+        };
         let times = (world.now(), world.now() + REQUEST_TIMEOUT);
         let mut changer =
             MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
@@ -392,6 +413,18 @@ impl Cluster {
                 world.sleep(TICK).await;
             }
         }
+        Ok(())
+    }
+
+    /// Ends the wait of a restored cluster.
+    pub async fn check_slots(self: Rc<Self>) -> Checked {
+        while let Some((asked, survey)) = slots_survey(&self.store.view())
+            && let Input::Surveyed(findings) = self.carry_out(survey).await
+            && check_slots(&self.store.view(), &asked, &findings).is_err()
+        {
+            self.world.sleep(TICK).await;
+        }
+        self.has_unchecked_slots.set(false);
         Ok(())
     }
 

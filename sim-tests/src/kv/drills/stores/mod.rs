@@ -6,6 +6,7 @@ mod cluster;
 mod executor;
 mod mistakes;
 mod operator;
+mod restore;
 mod rights;
 
 use std::cell::{Cell, RefCell};
@@ -118,7 +119,8 @@ impl Store {
     fn any_entry(&self) -> Option<Rc<Cluster>> {
         let mut clusters = self.clusters.borrow().clone();
         let first = clusters.first().cloned();
-        clusters.retain(|it| it.store.ownership().is_some() || it.file.borrow().is_some());
+        clusters
+            .retain(|it| it.store.ownership().is_some() || it.readiness().awaits_map_as.is_some());
         self.world.pick(&clusters).or(first)
     }
 

@@ -49,7 +49,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     for _ in 0..TURN_COUNT {
         let number = usize::from(world.below(4) == 0);
         let store = &stores[number];
-        match world.below(16) {
+        match world.below(18) {
             0 | 1 => {
                 let [ours, theirs] = stores.each_ref().map(|it| it.any_member().name.clone());
                 let has_both = stores[1].map().member(&ours).is_some();
@@ -64,6 +64,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
             8 => store.start_wrong_cluster().await?,
             9 => store.restart_with_file().await?,
             10 => store.forget_at_two_clusters().await?,
+            11 | 12 => store.restore_after_move().await?,
             _ => store.change_at_random().await,
         }
         if world.below(3) == 0 {
@@ -153,7 +154,7 @@ impl Store {
         self.settle().await
     }
 
-    fn start_cluster(
+    pub(super) fn start_cluster(
         &self,
         name: ClusterName,
         url: String,
@@ -332,13 +333,7 @@ impl Store {
                 self.world.hit(AddedMark::ForgetRefusedInDoubt);
             }
         }
-        let is_served_by =
-            |it: &Cluster, key: &[u8]| it.store.ownership().is_some_and(|it| it.serves(key));
-        if let Some(key) =
-            (0..KEY_COUNT).map(key).find(|it| is_served_by(away, it) && is_served_by(other, it))
-        {
-            return Err(format!("both {} and {} serve {key:?}", away.name, other.name));
-        }
+        self.check_owners()?;
         away.is_cut_off.set(false);
         let deadline = self.world.now() + Duration::from_secs(60);
         while self.map().member(&place.id).is_some() {
@@ -404,7 +399,7 @@ impl Store {
     }
 
     /// Returns their entries in the map.
-    async fn lose(&self, lost: &[Rc<Cluster>]) -> Vec<Member> {
+    pub(super) async fn lose(&self, lost: &[Rc<Cluster>]) -> Vec<Member> {
         self.quieten().await;
         let places = Vec::from_iter(lost.iter().map(|it| it.member()));
         self.retire(lost.iter());

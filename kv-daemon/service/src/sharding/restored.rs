@@ -1,0 +1,71 @@
+//! Whether a restored or recovered cluster still owns the slots that it holds. They may have moved on since its data
+//! was saved, and only the other clusters know. The coordinator's word is not enough, because a destination serves a
+//! slot before the map says so.
+//!
+//! No log records the outcome. Each new node asks for itself, unless another node of its cluster already serves.
+
+use carp::{Epoch, Member, Ownership, Slot};
+
+use super::gate::lost_data;
+use super::steps::{Finding, REPORT_TIMEOUT, Step};
+use crate::store::Store;
+
+/// The survey that [`check_slots`] needs; `None` if this cluster cannot hold the slots of another.
+pub fn slots_survey(store: &Store) -> Option<(Vec<Member>, Step)> {
+    let members = Vec::from_iter(store.doubtful_ownership()?.other_clusters().cloned());
+    Some((
+        members.clone(),
+        Step::Survey { members, known_epoch: Epoch(0), timeout: REPORT_TIMEOUT },
+    ))
+}
+
+/// Passes once every other member of the newest map has reported, and none has a slot that this cluster would serve.
+/// The error says what to wait for.
+pub fn check_slots(store: &Store, asked: &[Member], findings: &[Finding]) -> Result<(), String> {
+    let Some(own) = store.doubtful_ownership() else { return Ok(()) };
+    let reported_maps = Vec::from_iter(findings.iter().filter_map(|it| it.with_map()?.shard_map()));
+    let maps = || reported_maps.iter().chain([own.shard_map()]);
+    let newest = maps().max_by_key(|it| it.epoch()).unwrap_or(own.shard_map());
+    for Member { id, .. } in newest.members().iter().filter(|it| it.id != *own.cluster()) {
+        let report = match asked
+            .iter()
+            .zip(findings)
+            .find(|(it, _)| it.id == *id)
+            .map(|(_, it)| &it.report)
+        {
+            Some(Ok(Some(report))) => report,
+            Some(Ok(None)) => return Err(lost_data(id)),
+            Some(Err(_)) | None => {
+                return Err(format!(
+                    "cluster {id} may have taken over slots of this one, and does not answer. Start it. If it is \
+                     lost, restore it too, or give up its keys for good with kv carp forget {id}"
+                ));
+            }
+        };
+        // The former cluster may have released the slots of a complete import.
+        let is_gaining =
+            report.import.as_ref().is_some_and(|it| it.is_ready() && it.id.from == *own.cluster());
+        if is_gaining
+            || report.gained_slots.iter().any(|(slot, epoch)| is_outdated(own, *slot, Some(*epoch)))
+        {
+            return Err(format!(
+                "cluster {id} has taken over slots of this one, and the map does not say so yet"
+            ));
+        }
+    }
+    // An import from before the backup may yet bring slots that have moved on.
+    let is_gaining = own.import().is_some_and(|it| it.is_ready());
+    let mut slots = own.shard_map().slot_bits().all_slots();
+    match is_gaining || slots.any(|slot| maps().any(|map| is_outdated(own, slot, map.slot_epoch(slot)))) {
+        true => Err("slots have moved, and this cluster has not given them up yet. If that lasts, have the coordinator \
+                     make a new map, with kv carp pause and kv carp resume".to_owned()),
+        false => Ok(()),
+    }
+}
+
+/// Whether this cluster would serve a slot that has had a later owner.
+fn is_outdated(own: &Ownership, slot: Slot, reported_epoch: Option<u32>) -> bool {
+    own.shard_map().slot_bits().contains(slot)
+        && own.slot_state(slot).serves_reads()
+        && Some(own.owner(slot).1) < reported_epoch
+}

@@ -1,0 +1,129 @@
+//! Keeps the two doubts that a node can have about its place in a sharded store. Each is an empty file in the data
+//! directory, so that a restart does not end it. Older programs ignore these files.
+//!
+//! - A new node may have restored data, with slots that have moved on. [`check_slots`] ends that doubt.
+//! - A node without a map has been [asked as a member](crate::sharding::awaited). A map ends that doubt.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use carp::ClusterName;
+use futures_util::future::join_all;
+use kv_service::internal::sharding::{Input, check_slots, slots_survey};
+use raft_core::storage::disk::Disk;
+use raft_core::storage::error::StorageError;
+use raft_core::storage::meta::DataDir;
+use serde_json::{Value, json};
+
+use crate::node::admin::map_steps::carry_out;
+use crate::node::admin::settings::fetch_settings;
+use crate::node::ticks::next_tick;
+use crate::node::token_gate::{has_file, store_files};
+use crate::node::{KvNode, RunningRaft};
+use crate::spawn;
+
+pub const UNCHECKED_FILE: &str = "SLOTS-UNCHECKED";
+/// The name of the member follows.
+const MEMBER_FILE: &str = "MAP-LOST-";
+
+const INTERVAL: Duration = Duration::from_millis(200);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// For a directory that is about to get its first data.
+pub fn mark_unchecked(disk: &dyn Disk) -> Result<(), StorageError> {
+    store_files(disk, [(UNCHECKED_FILE, true)])
+}
+
+/// `is_alone` says that the operator has taken the data out of its store.
+pub fn load(node: &KvNode, dir: &DataDir, is_alone: bool) -> Result<(), StorageError> {
+    let (disk, sharding) = (&**dir.disk(), &node.sharding);
+    if dir.meta().cluster.is_none() {
+        mark_unchecked(disk)?;
+    }
+    let is_new = has_file(disk, UNCHECKED_FILE)?;
+    sharding.has_unchecked_slots.store(is_new, Ordering::Relaxed);
+    let is_own = |name: &ClusterName| sharding.cluster_name.as_ref().is_none_or(|it| it == name);
+    if let Some(name) = recorded_members(disk)?.into_iter().find(is_own) {
+        sharding.awaited_map.on_asked_as_member(name);
+    }
+    // An address alone does not make a member of a store that has brought its data along.
+    if is_alone || !is_new && sharding.cluster_name.is_none() {
+        sharding.awaited_map.set_unrelated();
+    }
+    Ok(())
+}
+
+pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
+    let Some(raft) = node.raft() else { return };
+    let (is_unchecked, mut recorded) = (&node.sharding.has_unchecked_slots, None);
+    while !node.is_stopping() {
+        if is_unchecked.load(Ordering::Relaxed)
+            && let Some(verdict) = check(&node, raft).await
+        {
+            is_unchecked.store(verdict.is_err(), Ordering::Relaxed);
+            node.surroundings().slots_doubt = verdict.err();
+        }
+        let doubts =
+            (is_unchecked.load(Ordering::Relaxed), node.sharding.awaited_map.member_name());
+        if recorded.as_ref() != Some(&doubts) {
+            let disk = Arc::clone(&disk);
+            let work = move || record(&*disk, doubts.0, doubts.1.as_ref()).map(|()| doubts);
+            let Ok(stored) = spawn::blocking(work).await else { return };
+            node.note_attempt(
+                "record its place in the shard map",
+                stored.as_ref().err().map(ToString::to_string),
+            );
+            recorded = stored.ok();
+        }
+        next_tick(INTERVAL).await;
+    }
+}
+
+/// `None` if the node cannot ask yet. A copy asks once it is attached.
+async fn check(node: &KvNode, raft: &RunningRaft) -> Option<Result<(), String>> {
+    let current_store = async || {
+        raft.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.ok()?;
+        raft.whole_view().ok()
+    };
+    let Some((asked, survey)) = slots_survey(&current_store().await?) else { return Some(Ok(())) };
+    node.require_original().ok()?;
+    if has_serving_peer(node, raft).await {
+        return current_store().await.map(|_| Ok(()));
+    }
+    let Input::Surveyed(findings) = carry_out(node, raft, &node.cluster_name()?, survey).await
+    else {
+        return None;
+    };
+    let store = raft.whole_view().ok()?;
+    spawn::blocking(move || check_slots(&store, &asked, &findings)).await.ok()
+}
+
+/// Spares a node that joins long after the restore the wait for a cluster that is down.
+async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
+    let (status, cluster) = (raft.handle.status(), json!(node.cluster().map(|it| it.to_string())));
+    let peers = status.core.membership.members().filter(|(id, _)| *id != node.me.node_id);
+    let answers =
+        join_all(Vec::from_iter(peers.map(|(_, it)| fetch_settings(node, &it.address, false))))
+            .await;
+    answers
+        .iter()
+        .flatten()
+        .any(|it: &Value| it["cluster"] == cluster && it["has_unchecked_slots"] == false)
+}
+
+fn record(
+    disk: &dyn Disk,
+    is_unchecked: bool,
+    member: Option<&ClusterName>,
+) -> Result<(), StorageError> {
+    for name in member.into_iter().chain(&recorded_members(disk)?) {
+        store_files(disk, [(&format!("{MEMBER_FILE}{name}"), Some(name) == member)])?;
+    }
+    store_files(disk, [(UNCHECKED_FILE, is_unchecked)])
+}
+
+fn recorded_members(disk: &dyn Disk) -> Result<Vec<ClusterName>, StorageError> {
+    let files = disk.list("").map_err(|it| StorageError::io(disk.display_path(""), "list", it))?;
+    Ok(files.iter().filter_map(|it| ClusterName::new(it.strip_prefix(MEMBER_FILE)?)).collect())
+}
