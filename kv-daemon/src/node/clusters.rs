@@ -63,6 +63,7 @@ pub async fn survey(
     let request: Request = ShardRequest::Report { known_epoch }.into();
     let no_answer = || format!("each of its nodes is unreachable or has no leader; tried {urls:?}");
     if let Some(raft) = node.raft().filter(|_| node.cluster_name().as_ref() == Some(id)) {
+        let has_unchecked_slots = node.has_unchecked_slots();
         let answer =
             node.serve_request(request, Instant::now() + timeout, RequestOrigin::of_node());
         let report = answer.await.ok().and_then(|it| report_of(id, it));
@@ -72,13 +73,22 @@ pub async fn survey(
             level: raft.store.cluster_level().into(),
             access: Some(node.client_access()),
             has_rights: node.has_rights_on(),
+            has_unchecked_slots,
         };
     }
     let mut absence = Absence::Down(no_answer());
     for _ in urls {
         let deadline = Instant::now() + timeout;
-        let RemoteAnswer { result, store_id, level, access, has_rights, has_met_stranger, .. } =
-            remote.forward(id, urls, &request, deadline, deadline, 1).await;
+        let RemoteAnswer {
+            result,
+            store_id,
+            level,
+            access,
+            has_rights,
+            has_unchecked_slots,
+            has_met_stranger,
+            ..
+        } = remote.forward(id, urls, &request, deadline, deadline, 1).await;
         match result {
             ForwardResult::Answered(result) => {
                 let report = result.ok().and_then(|it| report_of(id, it));
@@ -95,6 +105,7 @@ pub async fn survey(
                             level: level.unwrap_or(0),
                             access,
                             has_rights,
+                            has_unchecked_slots,
                         };
                     }
                     None => {}

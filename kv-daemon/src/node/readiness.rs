@@ -21,6 +21,11 @@ impl KvNode {
         self.require_raft()
     }
 
+    /// Also true for a copy, which serves its slots all the same.
+    pub fn has_unchecked_slots(&self) -> bool {
+        self.sharding.has_unchecked_slots.load(Ordering::Relaxed)
+    }
+
     pub(super) fn readiness(&self) -> Readiness {
         match self.require_raft() {
             Ok(raft) => self.readiness_at(&raft.handle.status()),
@@ -37,7 +42,7 @@ impl KvNode {
             lacks_store: lacks_store.map(Box::new),
             awaits_map_as: self.sharding.awaited_map.name(),
             is_known_member: self.sharding.awaited_map.member_name().is_some(),
-            has_unchecked_slots: self.sharding.has_unchecked_slots.load(Ordering::Relaxed)
+            has_unchecked_slots: self.has_unchecked_slots()
                 && !matches!(
                     self.sharding.identity.standing(),
                     Standing::Unlisted | Standing::Copy

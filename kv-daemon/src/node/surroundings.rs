@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -55,7 +54,7 @@ impl KvNode {
             "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
             "disk_quota": shares.disk.unwrap_or(0), "history_bytes": shares.history,
             "token_gate": self.token_gate(), "cluster": self.cluster().map(|it| it.to_string()),
-            "has_unchecked_slots": self.sharding.has_unchecked_slots.load(Ordering::Relaxed),
+            "has_unchecked_slots": self.has_unchecked_slots(),
         })
     }
 

@@ -53,6 +53,9 @@ const ACCESS_NAMES: [(ClientAccess, &str); 3] = [
 /// Present if the rights of the cluster that answers are on.
 pub static RIGHTS_HEADER: HeaderName = HeaderName::from_static("kv-rights");
 
+/// Present while the node that answers may have the map of a backup.
+pub static UNCHECKED_HEADER: HeaderName = HeaderName::from_static("kv-slots-unchecked");
+
 /// The kind of problem with which a cluster refuses a sender of another store.
 pub const NOT_IN_MAP: &str = "not-in-map";
 
@@ -69,6 +72,7 @@ pub struct RemoteAnswer {
     pub store_id: Option<StoreId>,
     pub access: Option<ClientAccess>,
     pub has_rights: bool,
+    pub has_unchecked_slots: bool,
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
     pub details: ReadDetails,
@@ -84,6 +88,7 @@ impl RemoteAnswer {
             store_id: None,
             access: None,
             has_rights: false,
+            has_unchecked_slots: false,
             has_met_stranger: false,
             details: ReadDetails::default(),
         }
@@ -99,6 +104,7 @@ impl RemoteAnswer {
             store_id: reply.header(&STORE_ID).and_then(StoreId::parse),
             access: access.map(|(access, _)| *access),
             has_rights: reply.headers.contains_key(&RIGHTS_HEADER),
+            has_unchecked_slots: reply.headers.contains_key(&UNCHECKED_HEADER),
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
                 && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,
             details: ReadDetails::of(&reply),

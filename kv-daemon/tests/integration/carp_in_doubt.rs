@@ -192,3 +192,26 @@ fn a_copy_begins_to_wait_when_it_is_attached() {
     store.clusters[2].spawn_node(0);
     copy.expect(200, &format!("GET /kv/{key}"));
 }
+
+#[test]
+fn a_restored_coordinator_does_not_vouch_for_a_silent_cluster() {
+    let mut store = start(4);
+    let (file, a) = (store.path("a.backup"), at(&store, 0));
+    fs::write(&file, a.expect(200, "GET /backup").body).unwrap();
+    [0, 2, 3].into_iter().for_each(|i| store.clusters[i].kill(0));
+    let setup = store.clusters[0].node_setup_mut(0);
+    fs::remove_dir_all(&setup.data_dir).unwrap();
+    setup.flags.push(format!("--restore={}", file.display()));
+    store.clusters[0].spawn_node(0);
+    store.clusters[0].daemon(0).wait_alive();
+    a.expect(200, "GET /readyz?exclude=storage");
+    for node in [at(&store, 1), a.clone()] {
+        assert!(
+            node.expect(409, "DELETE /carp/members/d?accept_data_loss")
+                .text()
+                .contains("kv carp forget d c")
+        );
+    }
+    kv_ok(a.port, "carp forget d c --accept-data-loss", "");
+    a.expect(200, "GET /readyz");
+}

@@ -60,8 +60,6 @@ pub struct Requester {
     pub user: Principal,
     /// Whether that is only a copy of the member with this name.
     pub is_copy: bool,
-    /// Whether that has restored data, and so perhaps an old map, and still waits for the others.
-    pub is_in_doubt: bool,
     /// Whom it serves.
     pub access: ClientAccess,
     /// Whether its clients use TLS.
@@ -318,7 +316,8 @@ impl MapChanger {
             Vec::from_iter(self.current.members().iter().filter(|it| !lost.contains(&it.id)));
         let silent =
             Vec::from_iter(others.iter().filter(|it| !self.has_map(it)).map(|it| it.id.as_str()));
-        let is_restored = self.requester.is_in_doubt && self.requester.cluster == coordinator.id;
+        let is_restored =
+            self.attempt.findings.get(&coordinator.id).is_some_and(|it| it.has_unchecked_slots);
         if (is_restored || !self.has_map(coordinator)) && !silent.is_empty() {
             let all =
                 Vec::from_iter(lost.iter().map(ClusterName::as_str).chain(silent.iter().copied()));

@@ -73,6 +73,8 @@ pub struct Finding {
     pub access: Option<ClientAccess>,
     /// Whether its rights are on, which `access` does not consider.
     pub has_rights: bool,
+    /// Whether it has restored data, and so perhaps an old map, and still waits for the others. Read before the report.
+    pub has_unchecked_slots: bool,
 }
 
 /// Why a cluster gives no report. The text is for operators.
@@ -109,7 +111,14 @@ pub struct Location {
 impl Finding {
     /// The finding for a cluster that has not answered.
     pub fn absent(absence: Absence) -> Finding {
-        Finding { report: Err(absence), store_id: None, level: 0, access: None, has_rights: false }
+        Finding {
+            report: Err(absence),
+            store_id: None,
+            level: 0,
+            access: None,
+            has_rights: false,
+            has_unchecked_slots: false,
+        }
     }
 
     /// The report of a cluster that has answered, and has a map.

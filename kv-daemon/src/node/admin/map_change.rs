@@ -54,9 +54,7 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, 
     };
     let (access, clients_use_tls) = (node.client_access(), node.tls.is_used_by_clients);
     let user = admin.arrival.client.principal().clone();
-    let is_in_doubt = node.check_readiness(Purpose::Keys).is_err();
-    let requester =
-        Requester { cluster: cluster.clone(), user, is_copy, is_in_doubt, access, clients_use_tls };
+    let requester = Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
     drop(store);

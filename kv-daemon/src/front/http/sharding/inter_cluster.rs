@@ -19,8 +19,8 @@ use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
-    LEVEL_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER, add_access, add_checksum, add_store_id,
-    remove_checksum,
+    LEVEL_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER, UNCHECKED_HEADER, add_access, add_checksum,
+    add_store_id, remove_checksum,
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::codec::{decode_request, encode_result};
@@ -66,6 +66,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let sender = sender(context.headers);
     let is_for_member = sender.map_name.is_some() && sender.store_id.is_some();
     let verdict = context.node.judge(sender, &request, deadline).await;
+    let has_unchecked_slots = context.node.has_unchecked_slots();
     let own_name = name_meant_for(context.node, context.headers);
     let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
@@ -102,6 +103,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     }
     if context.node.has_rights_on() {
         response.headers_mut().insert(&RIGHTS_HEADER, 1.into());
+    }
+    if has_unchecked_slots {
+        response.headers_mut().insert(&UNCHECKED_HEADER, 1.into());
     }
     add_access(response.headers_mut(), context.node.client_access());
     Ok(response)

@@ -292,6 +292,7 @@ impl Cluster {
         if timeout < time_to_elect {
             return Finding::absent(Absence::Slow("it has no leader".into()));
         }
+        let has_unchecked_slots = other.has_unchecked_slots.get();
         let report = match self.ask(member, ShardRequest::Report { known_epoch }.into()).await {
             Ok(Answer::Shard(ShardAnswer::Report(report))) => match report {
                 Some(it) if it.cluster != member.id => {
@@ -308,7 +309,14 @@ impl Cluster {
         }
         let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
         let has_rights = with_rights(&other.store, |it| it.is_enabled());
-        Finding { report, store_id, level, access: Some(other.access), has_rights }
+        Finding {
+            report,
+            store_id,
+            level,
+            access: Some(other.access),
+            has_rights,
+            has_unchecked_slots,
+        }
     }
 
     async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
@@ -372,14 +380,7 @@ impl Cluster {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
-        let requester = Requester {
-            cluster,
-            user,
-            is_copy,
-            is_in_doubt: self.has_unchecked_slots.get(),
-            access,
-            clients_use_tls: false,
-        };
+        let requester = Requester { cluster, user, is_copy, access, clients_use_tls: false };
         let times = (world.now(), world.now() + REQUEST_TIMEOUT);
         let mut changer =
             MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
