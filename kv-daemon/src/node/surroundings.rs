@@ -54,7 +54,7 @@ impl KvNode {
             "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
             "disk_quota": shares.disk.unwrap_or(0), "history_bytes": shares.history,
             "token_gate": self.token_gate(), "cluster": self.cluster().map(|it| it.to_string()),
-            "has_unchecked_slots": self.has_unchecked_slots(),
+            "has_unchecked_slots": self.has_unchecked_slots(), "asked_as": self.sharding.awaited_map.member_name(),
         })
     }
 

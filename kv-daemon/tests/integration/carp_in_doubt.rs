@@ -82,19 +82,26 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
 fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
     for flag_count in [2, 0] {
         let mut store = start(2);
-        let b = at(&store, 1);
+        let (b, key) = (at(&store, 1), store.key_of(1, "astray"));
+        let all_flags = store.clusters[1].node_setup_mut(0).flags.clone();
         store.clusters[0].kill(0);
         replace_b(&mut store, |flags| flags.truncate(flag_count));
-        b.expect(201, "PUT /kv/astray");
+        b.expect(201, &format!("PUT /kv/{key}"));
         store.clusters[0].start_node(0);
         store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget b");
-        assert_waits(&b, "astray");
+        assert_waits(&b, &key);
 
         let file = store.clusters[1].node_setup_mut(0).data_dir.join("MAP-LOST-b");
         wait_until("it is recorded", || file.exists());
         store.clusters.iter_mut().for_each(|it| it.kill(0));
         spawn_b(&mut store);
-        assert_waits(&b, "astray");
+        assert_waits(&b, &key);
+
+        store.clusters[1].kill(0);
+        store.clusters[1].node_setup_mut(0).flags = all_flags;
+        spawn_b(&mut store);
+        assert_waits(&b, &key);
+        store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
 
         store.clusters[1].kill(0);
         store.clusters[1].node_setup_mut(0).flags = vec!["--cluster-name=other".into()];
@@ -107,7 +114,7 @@ fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
         store.clusters[1].node_setup_mut(0).flags.clear();
         store.clusters[1].start_node(0);
         store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget b");
-        b.expect(200, "GET /kv/astray");
+        b.expect(200, &format!("GET /kv/{key}"));
     }
 }
 
@@ -214,4 +221,16 @@ fn a_restored_coordinator_does_not_vouch_for_a_silent_cluster() {
     }
     kv_ok(a.port, "carp forget d c --accept-data-loss", "");
     a.expect(200, "GET /readyz");
+}
+
+#[test]
+fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
+    let mut store = start(2);
+    store.clusters[0].kill(0);
+    replace_b(&mut store, Vec::clear);
+    let (mut node, second) = join_b(&store, "second");
+    second.expect(201, "PUT /kv/astray");
+    store.clusters[0].start_node(0);
+    node.wait_problem("shard-map", "kv carp forget b");
+    assert_waits(&second, "astray");
 }

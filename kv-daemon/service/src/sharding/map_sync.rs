@@ -292,18 +292,6 @@ impl MapSync {
         if let Err(why) = others.try_for_each(|(member, it)| check_rights(true, &member.id, it)) {
             return self.complain_of(&file, why);
         }
-        // This cluster may have lost its data, which only the others know. One that has keys serves them meanwhile,
-        // so it waits only for those that are about to answer.
-        let is_awaited = |it: &Absence| store.key_count() == 0 || matches!(it, Absence::Slow(_));
-        let silent = found.iter().find(|(_, it)| it.report.as_ref().is_err_and(is_awaited));
-        if let (Some((Member { id, .. }, _)), None | Some((_, None))) = (silent, &in_use) {
-            self.complaints.push(format!(
-                "{file} is not used until cluster {id} answers, which may know that this cluster has lost its data. \
-                 Start {id}. To go on without it, run kv carp apply {path} here: keys that this cluster has lost then \
-                 count as deleted"
-            ));
-            return None;
-        }
         let (map, id, source) = match in_use {
             // A store gets its id only after every member has had the map.
             Some((in_use, Some(_))) if owns_slots(&in_use, &cluster) => {
@@ -327,6 +315,17 @@ impl MapSync {
         if let Some((revision, why)) = refusal {
             self.refused_file = Some((revision, why.clone()));
             return self.complain_of(&source, why);
+        }
+        // This cluster may have lost its data, which only the others know.
+        if id.is_none()
+            && let Some((Member { id, .. }, _)) = found.iter().find(|(_, it)| it.report.is_err())
+        {
+            self.complaints.push(format!(
+                "--carp {path} is not used until cluster {id} answers, which may know that this cluster has lost its data. \
+                 Start {id}. To go on without it, run kv carp apply {path} here: keys that this cluster has lost then \
+                 count as deleted"
+            ));
+            return None;
         }
         let proposal = Proposal { cluster, map, id, source: Some(source) };
         Some(if id.is_some() { self.locate(proposal) } else { self.propose(proposal) })

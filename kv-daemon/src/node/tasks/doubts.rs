@@ -14,7 +14,7 @@ use kv_service::internal::sharding::{Input, check_slots, slots_survey};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::node::admin::map_steps::carry_out;
 use crate::node::admin::settings::fetch_settings;
@@ -43,15 +43,31 @@ pub fn load(node: &KvNode, dir: &DataDir, is_alone: bool) -> Result<(), StorageE
     }
     let is_new = has_file(disk, UNCHECKED_FILE)?;
     sharding.has_unchecked_slots.store(is_new, Ordering::Relaxed);
-    let is_own = |name: &ClusterName| sharding.cluster_name.as_ref().is_none_or(|it| it == name);
-    if let Some(name) = recorded_members(disk)?.into_iter().find(is_own) {
-        sharding.awaited_map.on_asked_as_member(name);
-    }
+    recorded_members(disk)?.into_iter().for_each(|name| adopt_name(node, name));
     // An address alone does not make a member of a store that has brought its data along.
     if is_alone || !is_new && sharding.cluster_name.is_none() {
         sharding.awaited_map.set_unrelated();
     }
     Ok(())
+}
+
+/// A store asks only the nodes that its map lists, and only while it runs.
+pub fn learn_from_peer(node: &KvNode, settings: &Value) {
+    if let Some(name) = settings["asked_as"].as_str().and_then(ClusterName::new)
+        && is_peer(node, settings)
+    {
+        adopt_name(node, name);
+    }
+}
+
+fn adopt_name(node: &KvNode, name: ClusterName) {
+    if node.sharding.cluster_name.as_ref().is_none_or(|it| *it == name) {
+        node.sharding.awaited_map.on_asked_as_member(name);
+    }
+}
+
+fn is_peer(node: &KvNode, settings: &Value) -> bool {
+    node.cluster().is_some_and(|it| settings["cluster"] == it.to_string())
 }
 
 pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
@@ -101,7 +117,7 @@ async fn check(node: &KvNode, raft: &RunningRaft) -> Option<Result<(), String>> 
 
 /// Spares a node that joins long after the restore the wait for a cluster that is down.
 async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
-    let (status, cluster) = (raft.handle.status(), json!(node.cluster().map(|it| it.to_string())));
+    let status = raft.handle.status();
     let peers = status.core.membership.members().filter(|(id, _)| *id != node.me.node_id);
     let answers =
         join_all(Vec::from_iter(peers.map(|(_, it)| fetch_settings(node, &it.address, false))))
@@ -109,7 +125,7 @@ async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
     answers
         .iter()
         .flatten()
-        .any(|it: &Value| it["cluster"] == cluster && it["has_unchecked_slots"] == false)
+        .any(|it: &Value| is_peer(node, it) && it["has_unchecked_slots"] == false)
 }
 
 fn record(
