@@ -4,7 +4,7 @@
 //!
 //! No log records the outcome. Each new node asks for itself, unless another node of its cluster already serves.
 
-use carp::{Epoch, Member, Ownership, Slot};
+use carp::{Epoch, Member, Ownership, ShardMap, Slot};
 
 use super::gate::lost_data;
 use super::steps::{Finding, REPORT_TIMEOUT, Step};
@@ -24,8 +24,8 @@ pub fn slots_survey(store: &Store) -> Option<(Vec<Member>, Step)> {
 pub fn check_slots(store: &Store, asked: &[Member], findings: &[Finding]) -> Result<(), String> {
     let Some(own) = store.doubtful_ownership() else { return Ok(()) };
     let reported_maps = Vec::from_iter(findings.iter().filter_map(|it| it.with_map()?.shard_map()));
-    let maps = || reported_maps.iter().chain([own.shard_map()]);
-    let newest = maps().max_by_key(|it| it.epoch()).unwrap_or(own.shard_map());
+    let maps = reported_maps.iter().chain([own.shard_map()]);
+    let newest = maps.max_by_key(|it| it.epoch()).unwrap_or(own.shard_map());
     for Member { id, .. } in newest.members().iter().filter(|it| it.id != *own.cluster()) {
         let report = match asked
             .iter()
@@ -53,12 +53,17 @@ pub fn check_slots(store: &Store, asked: &[Member], findings: &[Finding]) -> Res
             ));
         }
     }
-    // An import from before the backup may yet bring slots that have moved on.
-    let is_gaining = own.import().is_some_and(|it| it.is_ready());
-    let mut slots = own.shard_map().slot_bits().all_slots();
-    match is_gaining || slots.any(|slot| maps().any(|map| is_outdated(own, slot, map.slot_epoch(slot)))) {
-        true => Err("slots have moved, and this cluster has not given them up yet. If that lasts, have the coordinator \
-                     make a new map, with kv carp pause and kv carp resume".to_owned()),
+    let outdates = |map: &ShardMap| {
+        map.slot_bits().all_slots().any(|it| is_outdated(own, it, map.slot_epoch(it)))
+    };
+    // An import from before the backup may bring slots that have moved on. The next map takes them away.
+    if own.import().is_some_and(|it| it.is_ready()) || outdates(own.shard_map()) {
+        return Err("a move from before the backup is not settled. If that lasts, make a new map with kv carp pause \
+                    and kv carp resume".to_owned());
+    }
+    match reported_maps.iter().any(outdates) {
+        true => Err("slots have left this cluster, which has not taken that map yet. If that lasts, restore it again \
+                     while all other clusters run".to_owned()),
         false => Ok(()),
     }
 }

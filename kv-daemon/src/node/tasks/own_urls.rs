@@ -41,6 +41,11 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
             continue;
         }
         let may_be_restored = identity.may_be_restored(&raft.store);
+        let has_new_urls = seen.is_some_and(|(urls, ..)| urls != own.urls);
+        // A copy that is being attached must not serve as one while it looks.
+        if has_new_urls && identity.standing() != Standing::Original {
+            identity.set_standing(Standing::Unknown);
+        }
         let mut before = identity.standing();
         // The map of a backup may list addresses that the original has left since.
         let is_in_doubt = may_be_restored && before != Standing::Original;
@@ -60,7 +65,7 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
             retry_at = Some(Instant::now());
             continue;
         }
-        if seen.is_some_and(|(urls, ..)| urls != own.urls) {
+        if has_new_urls {
             before = before.with_new_urls(&targets);
         }
         let standing = before.after(&targets, may_be_restored);
