@@ -67,6 +67,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
             11 | 12 => store.restore_after_move().await?,
             _ => store.change_at_random().await,
         }
+        store.check_snapshots()?;
         if world.below(3) == 0 {
             let cluster = world.pick(&store.clusters.borrow()).ok_or("no cluster runs")?;
             cluster.elects_until.set(world.now() + Duration::from_millis(world.below(900)));

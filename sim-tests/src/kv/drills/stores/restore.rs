@@ -6,6 +6,7 @@ use std::time::Duration;
 use carp::Change;
 use kv_service::internal::sharding::REVISION_BUMP;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::{RestoreStep, SnapshotSource, StateMachine};
 
 use super::Store;
@@ -20,9 +21,7 @@ impl Store {
         self.settle().await?;
         let (world, lost) = (&self.world, self.any_member());
         let coordinator = self.cluster(&self.map().coordinator().id);
-        let mut source = lost.store.snapshot();
-        let pieces =
-            Vec::from_iter(std::iter::from_fn(|| source.next_piece()).map(RestoreStep::Piece));
+        let backup = copy_of(&lost.store);
         if self.change(members(Change::Drain(lost.name.clone()))).await.is_err() {
             return Ok(());
         }
@@ -37,9 +36,7 @@ impl Store {
 
         let restored = self.start_cluster(place.id, place.urls.remove(0), LEVEL_MAX, false);
         let mut store = restored.store.clone();
-        for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {
-            store.restore(step).expect("the snapshot is whole");
-        }
+        restore(&mut store, &backup);
         store.raise_revisions(REVISION_BUMP);
         restored.has_unchecked_slots.set(true);
         world.executor.spawn(Rc::clone(&restored).check_slots());
@@ -59,6 +56,17 @@ impl Store {
         self.settle().await
     }
 
+    /// Digests are computed from snapshots, and so cannot show that one lacks a field.
+    pub(super) fn check_snapshots(&self) -> Checked {
+        match self.clusters.borrow().iter().find(|it| copy_of(&it.store).view() != it.store.view())
+        {
+            Some(cluster) => {
+                Err(format!("the snapshot of {} differs from its state", cluster.name))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// No key is served by two members.
     pub(super) fn check_owners(&self) -> Checked {
         (0..KEY_COUNT).map(key).try_for_each(|key| {
@@ -67,5 +75,19 @@ impl Store {
                 Vec::from_iter(self.members().into_iter().filter(serves).map(|it| it.name.clone()));
             if owners.len() < 2 { Ok(()) } else { Err(format!("{key:?} is served by {owners:?}")) }
         })
+    }
+}
+
+fn copy_of(original: &SharedStore) -> SharedStore {
+    let mut copy = SharedStore::new();
+    restore(&mut copy, original);
+    copy
+}
+
+fn restore(target: &mut SharedStore, original: &SharedStore) {
+    let mut source = original.snapshot();
+    let pieces = std::iter::from_fn(|| source.next_piece()).map(RestoreStep::Piece);
+    for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {
+        target.restore(step).expect("the snapshot is whole");
     }
 }

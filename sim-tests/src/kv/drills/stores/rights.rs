@@ -220,6 +220,7 @@ impl Store {
     async fn restore_one(&self, backups: &[Backup], revoked: &Principal) -> Checked {
         let backup = self.world.pick(backups).ok_or("the store has no members")?;
         self.restore(&[&backup]).await;
+        self.check_snapshots()?;
         let viewer = Viewer { readiness: backup.0.readiness(), user: revoked.clone() };
         if let Some(key) =
             visible_keys(&viewer, &backup.0.store, &KeyRange::with_prefix(b"key-")).first()
