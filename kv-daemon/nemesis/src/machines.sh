@@ -55,6 +55,10 @@ make_loop_disk() {
 mount_image() { mount -o loop,commit=600 "disks/$1.image" "disks/$1"; }
 mount_volume() { mkdir -p "disks/$1/data/values" && mount --bind "disks/$1.volume" "disks/$1/data/values"; }
 unmount_volume() { umount --lazy "disks/$1/data/values"; }
+has_stamp() { ls "disks/$1.volume"/STAMP-*; }
+copy_volume() { cp -a "disks/$1.volume" "disks/$1.old"; }
+mount_copy() { unmount_volume "$1" && mount --bind "disks/$1.old" "disks/$1/data/values"; }
+drop_copy() { unmount_volume "$1" && rm -r "disks/$1.old" && mount_volume "$1"; }
 
 # Keeps only what has reached the device. The process must be dead.
 drop_page_cache() { await copy_image "$1" && umount "disks/$1" && mv "disks/$1.copy" "disks/$1.image" && mount_image "$1"; }

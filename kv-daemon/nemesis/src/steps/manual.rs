@@ -198,6 +198,27 @@ pub fn restore(step: &mut Step<'_>) -> Result {
     })
 }
 
+/// A cluster is restored from a backup, all of whose slots have left it since. So no key may be lost.
+pub fn restore_cluster(step: &mut Step<'_>) -> Result {
+    let (site, node, since) = (step.site, &step.node, step.site.now());
+    let (file, name) = ("disks/backups/weekly", format!("cluster-{}", node.cluster));
+    await_in_map(site, &step.cluster)?;
+    site.kv_in_store(&format!("rm -f {file}*; mkdir -p disks/backups && kv backup {file}"))?;
+    site.kv_in_store(&format!("kv carp drain {name} --no-wait"))?;
+    site.kv_in_store("kv carp moves --watch")?;
+    step.lose("a cluster was restored from a backup", since, &step.cluster, || {
+        site.run(&join(&step.cluster, " && ", |it| format!("wipe {}", it.machine)))?;
+        site.start_with(
+            node,
+            &format!("{} --restore={file}.{name}", site.flags_without(node, "--join")),
+        )?;
+        step.others().chunks(1).try_for_each(|it| site.start(it))?;
+        complete_cluster(site, node)
+    })?;
+    site.kv_in_store(&format!("kv carp weight {name} 1 --no-wait"))?;
+    site.kv_in_store("kv carp moves --watch").map(drop)
+}
+
 /// All disks of a cluster but one are lost.
 pub fn recover(step: &mut Step<'_>) -> Result {
     let (site, node, since) = (step.site, &step.node, step.site.now());

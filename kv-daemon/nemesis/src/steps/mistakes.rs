@@ -154,6 +154,37 @@ pub fn miss_volume(step: &mut Step<'_>) -> Result {
     site.restart(&nodes)
 }
 
+/// The volumes of a cluster are copied, and after a later crash the copies are mounted.
+pub fn mount_old_volume(step: &mut Step<'_>) -> Result {
+    let (site, nodes) = (step.site, step.cluster.clone());
+    let for_all =
+        |verb: &str| site.run(&join(&nodes, " && ", |it| format!("{verb} {}", it.machine)));
+    // Only a volume that has its number can be told from a copy.
+    site.retry(|| for_all("has_stamp"))?;
+    site.stop("TERM", &nodes)?;
+    for_all("copy_volume")?;
+    site.restart(&nodes)?;
+    step.linger();
+    site.stop("KILL", &nodes)?;
+    for_all("mount_copy")?;
+    site.start(&nodes)?;
+    for node in &nodes {
+        site.retry(|| Ok(node.exit_code().ok_or("a node runs on an old copy of its volume")?))?;
+    }
+    for_all("drop_copy")?;
+    site.restart(&nodes)
+}
+
+/// All other clusters are away, and the operator takes only the coordinator for lost.
+pub fn forget_in_doubt(step: &mut Step<'_>) -> Result {
+    let (site, mut others) = (step.site, step.site.state().in_service());
+    others.retain(|it| it.cluster != step.node.cluster);
+    site.stop("TERM", &others)?;
+    let forget = "kv carp forget cluster-1 --accept-data-loss --no-wait";
+    site.kv(&step.cluster, &format!("[[ $({forget} 2>&1) == *'name them all'* ]]"))?;
+    site.restart(&others)
+}
+
 /// A second process starts on a node's directory, which is refused. Then the operator takes a paused node
 /// for dead, and starts its successor on a copy at the same path.
 pub fn start_twice(step: &mut Step<'_>) -> Result {

@@ -48,7 +48,7 @@ struct Kind {
 const KINDS_DURING_UPGRADE: usize = 7;
 
 #[rustfmt::skip]
-const KINDS: [Kind; 29] = {
+const KINDS: [Kind; 32] = {
     use self::{manual::*, mistakes::*};
     use Scope::{Cluster, Member, Nothing, Store};
     const fn kind(
@@ -79,6 +79,7 @@ const KINDS: [Kind; 29] = {
         kind("change-weight", Nothing, MAP, change_weight, |it, _, _| 1 < cluster_count(it)),
         kind("remove-cluster", Member, MAP, remove_cluster, |_, node, _| node.cluster != 1),
         kind("restore", Store, &[], restore, ANY),
+        kind("restore-cluster", Store, &[], restore_cluster, |it, _, _| 1 < cluster_count(it)),
         kind("recover", Cluster, MAP, recover, |_, _, size| 1 < size),
         kind("kill-cluster", Cluster, &[], kill_cluster, ANY),
         kind("power-cut", Cluster, &[], cut_power, |_, node, _| node.disk == Disk::Loop),
@@ -87,6 +88,8 @@ const KINDS: [Kind; 29] = {
         kind("delete-file", Member, &[], delete_file, OF_THREE),
         kind("old-copy", Cluster, &[], put_back_old_copy, OF_THREE),
         kind("miss-volume", Cluster, &[], miss_volume, |_, node, _| node.disk == Disk::WithVolume),
+        kind("old-volume", Cluster, &[], mount_old_volume, |_, node, _| node.disk == Disk::WithVolume),
+        kind("forget-in-doubt", Store, &[], forget_in_doubt, |it, node, _| 2 < cluster_count(it) && node.cluster != 1),
         kind("start-twice", Member, MAP, start_twice, ANY),
         kind("wrong-address", Cluster, MAP, start_at_wrong_address, |it, _, _| 1 < it.in_service().len()),
         kind("forget-flag", Member, &[], forget_flag, OF_THREE),
