@@ -51,16 +51,17 @@ impl Shell {
         self.servers.push(Process::start(line, self.command(line).stdin(Stdio::null())));
     }
 
-    /// Repeats a command until it succeeds and its output contains `expected`.
-    fn retry_until_output(&self, line: &str, expected: &str) {
-        let mut last_output = String::new();
-        let success = poll(|| {
-            let Output { status, stdout, stderr } = self.command(line).output().unwrap();
-            let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-            last_output = format!("{status}\n{out}\n{err}");
-            (status.success() && out.contains(expected)).then_some(())
-        });
-        assert!(success.is_some(), "{line}: {last_output}");
+    /// Runs a command once. It has to succeed, and to print `expected`.
+    fn run(&self, line: &str, expected: &str) {
+        let Output { status, stdout, stderr } = self.command(line).output().unwrap();
+        let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        assert!(status.success() && out.contains(expected), "{line}: {status}\n{out}\n{err}");
+    }
+
+    fn wait_for(&self, port: u16, probe: &str) {
+        let line = format!("curl -sf http://127.0.0.1:{port}/{probe}");
+        let is_up = poll(|| self.command(&line).output().unwrap().status.success().then_some(()));
+        assert!(is_up.is_some(), "{line}");
     }
 }
 
@@ -68,12 +69,15 @@ impl Shell {
 fn three_servers_with_two_ports_each() {
     let mut shell = Shell::new(&[7001, 7002, 7003, 8081, 8082, 8083]);
     shell.start_server("cargo run --bin kvstore-server -- --node-id node1 --bind-address 127.0.0.1:7001 --http-port 8081 --bootstrap");
-    shell.retry_until_output("curl -sf http://127.0.0.1:8081/health", r#""id":"node1""#);
+    shell.wait_for(8081, "readyz");
+    shell.run("curl -sf http://127.0.0.1:8081/health", r#""id":"node1""#);
     shell.start_server("cargo run --bin kvstore-server -- --node-id node2 --bind-address 127.0.0.1:7002 --http-port 8082 --peers 127.0.0.1:7001");
     shell.start_server("cargo run --bin kvstore-server -- --node-id node3 --bind-address 127.0.0.1:7003 --http-port 8083 --peers 127.0.0.1:7001");
-    shell.retry_until_output(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node2", "address": "127.0.0.1:7002"}'"#, r#""id":"node2""#);
-    shell.retry_until_output(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node3", "address": "127.0.0.1:7003"}'"#, r#""id":"node3""#);
-    shell.retry_until_output(r#"curl -sf -X PUT http://127.0.0.1:8081/api/v1/kv/mykey -H "Content-Type: application/json" -d '{"key":"mykey","value":"SGVsbG8sIFdvcmxkIQ=="}'"#, "mykey");
+    shell.wait_for(8082, "livez");
+    shell.wait_for(8083, "livez");
+    shell.run(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node2", "address": "127.0.0.1:7002"}'"#, r#""id":"node2""#);
+    shell.run(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node3", "address": "127.0.0.1:7003"}'"#, r#""id":"node3""#);
+    shell.run(r#"curl -sf -X PUT http://127.0.0.1:8081/api/v1/kv/mykey -H "Content-Type: application/json" -d '{"key":"mykey","value":"SGVsbG8sIFdvcmxkIQ=="}'"#, "mykey");
 
     // The client defaults to port 8081. This test replaces that port with a free one, so the client
     // needs an explicit `--server` flag.
@@ -89,8 +93,7 @@ fn three_servers_with_two_ports_each() {
     ] {
         for protocol in ["grpc", "http"] {
             let line = format!("{line} {server_flags} --protocol {protocol}");
-            shell
-                .retry_until_output(&format!("cargo run --bin kvstore-client -- {line}"), expected);
+            shell.run(&format!("cargo run --bin kvstore-client -- {line}"), expected);
         }
     }
 }
@@ -99,9 +102,11 @@ fn three_servers_with_two_ports_each() {
 fn a_node_joins_another_one_by_its_address() {
     let mut shell = Shell::new(&[3001, 3002]);
     shell.start_server("kv serve -p 3001");
-    shell.retry_until_output("kv put -p 3001 -k foo -v bar", "");
+    shell.wait_for(3001, "readyz");
+    shell.run("kv put -p 3001 -k foo -v bar", "");
     shell.start_server("kv join-cluster -p 3002 --known-cluster-node 127.0.0.1:3001");
-    shell.retry_until_output("kv get -p 3002 -k foo", "bar");
+    shell.wait_for(3002, "readyz");
+    shell.run("kv get -p 3002 -k foo", "bar");
 }
 
 #[test]
@@ -110,14 +115,12 @@ fn settings_come_from_files() {
     shell.start_server(
         "cargo run --bin kvstore-server -- --config-path conf/standalone.json --port 8001",
     );
-    shell.retry_until_output("curl -sf http://127.0.0.1:8001/health", r#""id":"standalone""#);
+    shell.wait_for(8001, "readyz");
+    shell.run("curl -sf http://127.0.0.1:8001/health", r#""id":"standalone""#);
     std::fs::write(shell.sandbox.path("env"), "KV_ID=other\nKV_DATA_DIR=other\n").unwrap();
-    shell.retry_until_output("cargo run --bin kvstore-server -- --env-file env --check", "other");
+    shell.run("cargo run --bin kvstore-server -- --env-file env --check", "other");
     for n in 1..=3 {
         let line = format!("--config-path conf/cluster_node_{n}.json --check");
-        shell.retry_until_output(
-            &format!("cargo run --bin kvstore-server -- {line}"),
-            &format!("node{n}"),
-        );
+        shell.run(&format!("cargo run --bin kvstore-server -- {line}"), &format!("node{n}"));
     }
 }
