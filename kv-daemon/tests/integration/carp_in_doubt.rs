@@ -234,3 +234,16 @@ fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
     node.wait_problem("shard-map", "kv carp forget b");
     assert_waits(&second, "astray");
 }
+
+#[test]
+fn a_removed_cluster_that_is_restored_at_its_address_serves_no_old_keys() {
+    let mut store = start(2);
+    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
+    b.expect(201, &format!("PUT /kv/{key} old"));
+    let restore = back_up_b(&store);
+    for line in ["carp drain b", "carp remove b", &format!("put {key} new")] {
+        kv_ok(store.port(0), &format!("--timeout 30s {line}"), "");
+    }
+    replace_b(&mut store, |flags| flags.push(restore));
+    assert_eq!(b.expect(200, &format!("GET /kv/{key}")).text(), "new");
+}

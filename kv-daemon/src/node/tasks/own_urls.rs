@@ -49,17 +49,13 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         let mut before = identity.standing();
         // The map of a backup may list addresses that the original has left since.
         let is_in_doubt = may_be_restored && before != Standing::Original;
-        let listed = match is_in_doubt && ownership.is_member() {
-            true => fetch_newest_map(&node, ownership.shard_map().clone())
-                .await
-                .member(&own.id)
-                .cloned(),
-            false => Some(own.clone()),
+        let newest = match is_in_doubt && ownership.is_member() {
+            true => Some(fetch_newest_map(&node, ownership.shard_map().clone()).await),
+            false => None,
         };
-        let targets = match &listed {
-            Some(listed) => find_targets(&node, raft, listed).await,
-            None => vec![Target::Nothing],
-        };
+        // Clients still come to the address of a member that has left the map.
+        let listed = newest.as_ref().and_then(|it| it.member(&own.id)).unwrap_or(&own);
+        let targets = find_targets(&node, raft, listed).await;
         // An operator has attached this cluster meanwhile.
         if identity.standing() != before {
             retry_at = Some(Instant::now());
@@ -71,8 +67,7 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         let standing = before.after(&targets, may_be_restored);
         identity.set_standing(standing);
         if standing != before && standing != Standing::Original {
-            let urls = listed.map(|it| it.urls).unwrap_or_default();
-            log::warn!("the shard map has {} at {urls:?}. {COPY_ADVICE}", own.id);
+            log::warn!("the shard map has {} at {:?}. {COPY_ADVICE}", own.id, listed.urls);
         }
         let mut is_settled = own.urls.is_empty() || targets.contains(&Target::Node);
         let mut failure = None;
