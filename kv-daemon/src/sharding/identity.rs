@@ -56,9 +56,10 @@ impl ClusterIdentity {
 
     /// Says so if a new map gives a restored cluster slots that came to it after its backup.
     pub fn warn_of_empty_slots(&self, store: &SharedStore, map_json: &[u8]) {
-        let Some(old) = store.ownership().filter(|_| self.may_be_restored(store)) else { return };
+        let view = store.view();
+        let Some(old) = view.ownership().filter(|_| self.may_be_restored(store)) else { return };
         let Ok(map) = ShardMap::from_json(map_json) else { return };
-        let Ok(Some(new)) = store.view().check_map(old.cluster(), map) else { return };
+        let Ok(Some(new)) = view.check_map(old.cluster(), map) else { return };
         let is_gained =
             |it: &_| new.slot_state(*it).serves_reads() && !old.slot_state(*it).serves_reads();
         let count = new.shard_map().slot_bits().all_slots().filter(is_gained).count();

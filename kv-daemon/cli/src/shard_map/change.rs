@@ -81,7 +81,9 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
     lost.iter().try_for_each(|id| after.forget_member(id)).map_err(super::plan_error)?;
     carp::internal::count_as_one_change(&mut after, before.epoch());
     let lost_slots = count_with_noun(before.diff(&after).len(), "slot");
-    let warning = format!("the keys in the {lost_slots} of {names} will be lost");
+    let warning = format!(
+        "the keys in the {lost_slots} of {names} will be lost. Make sure that {names} cannot start again with the old data, and take writes"
+    );
     let plan = PlannedChange::between(Some(&before), &after);
     let make_change = async || Ok(session.client.forget_clusters(&lost).await?);
     let Some(epoch) =

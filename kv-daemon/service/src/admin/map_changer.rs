@@ -324,7 +324,7 @@ impl MapChanger {
             return Err(format!(
                 "the coordinator {} is away or restored, so all clusters have to report their maps, and these do not: \
                  {}. Start them. If they are lost too, name them all, which gives up their keys for good: kv carp \
-                 forget {}",
+                 forget {} --accept-data-loss",
                 coordinator.id, silent.join(", "), all.join(" ")
             ).into());
         }

@@ -143,7 +143,7 @@ impl fmt::Display for Unready {
             }
             Unready::RightsOfStore => f.write_str(Refusal::Awaited.to_string().trim_end_matches('.')),
             Unready::Map(name) => write!(f, "this cluster waits for its shard map as {name}"),
-            Unready::Slots(name) => write!(f, "{name} has restored data, and waits until the other clusters have reported their slots"),
+            Unready::Slots(name) => write!(f, "{name} has restored data, and waits until the other clusters have reported their slots; kv doctor names them"),
         }
     }
 }

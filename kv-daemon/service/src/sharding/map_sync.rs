@@ -322,8 +322,8 @@ impl MapSync {
         {
             self.complaints.push(format!(
                 "--carp {path} is not used until cluster {id} answers, which may know that this cluster has lost its data. \
-                 Start {id}. To go on without it, run kv carp apply {path} here: keys that this cluster has lost then \
-                 count as deleted"
+                 Start {id}. If the store is new, or {id} is lost for good, run kv carp apply {path} here. In any other \
+                 case, that hides lost keys, and gives two owners to the slots that have moved since the file"
             ));
             return None;
         }

@@ -38,7 +38,8 @@ pub fn check_slots(store: &Store, asked: &[Member], findings: &[Finding]) -> Res
             Some(Err(_)) | None => {
                 return Err(format!(
                     "cluster {id} may have taken over slots of this one, and does not answer. Start it. If it is \
-                     lost, restore it too, or give up its keys for good with kv carp forget {id}"
+                     lost, restore it too, or give up its keys for good with kv carp forget {id} \
+                     --accept-data-loss"
                 ));
             }
         };

@@ -66,7 +66,7 @@ codes! {
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
     Rights, "rights", Warns, "until then, clients or other nodes are refused";
-    ShardMap, "shard-map", Warns, "until then, the clusters are not one store; kv carp check compares their maps";
+    ShardMap, "shard-map", Warns, "kv carp check compares the maps of all clusters";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
     MemberDown, "member-down", None, "bring it back, or remove it with kv member remove";

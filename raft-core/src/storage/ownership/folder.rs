@@ -101,8 +101,9 @@ impl Folder {
         };
         if let Some(why) = objection.filter(|_| !is_accepted) {
             let mark = disk.display_path(&folder.path_of(MARK));
-            let advice =
-                format!("If no other files are left, accept it as it is with: touch {mark}");
+            let advice = format!(
+                "If no other files are left, and no other directory uses these, accept it as it is with: touch {mark}"
+            );
             return Err(refusal(&**disk, name, &format!("{why}. Nothing was changed. {advice}")));
         }
         // Forming removes the files that it finds. In a member, recovery checks them.
