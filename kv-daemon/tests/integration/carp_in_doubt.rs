@@ -228,7 +228,7 @@ fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
     let mut store = start(2);
     store.clusters[0].kill(0);
     replace_b(&mut store, Vec::clear);
-    let (mut node, second) = join_b(&store, "second");
+    let (node, second) = join_b(&store, "second");
     second.expect(201, "PUT /kv/astray");
     store.clusters[0].start_node(0);
     node.wait_problem("shard-map", "kv carp forget b");

@@ -7,7 +7,7 @@ use carp::Change;
 use kv_service::internal::sharding::REVISION_BUMP;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
-use raft_core::state_machine::{RestoreStep, SnapshotSource, StateMachine};
+use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::Store;
 use super::client::{KEY_COUNT, key};
