@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_service::internal::lock::{
     Contender, Input, Place, Step, WITHDRAWAL_ATTEMPTS, Won, proclaimed_at, queue_range,
 };
-use kv_service::request::{Answer, LeaseAction, ListQuery, Reason, Record, Request};
+use kv_service::request::{Answer, Failure, LeaseAction, ListQuery, Reason, Record, Request};
 use raft_core::types::Time;
 
 use crate::kv::Kv;
@@ -251,6 +251,14 @@ impl Client {
             match step {
                 // The server has no memory for the request.
                 Step::Execute(_) if bed.rng.below(16) == 0 => input = Input::Aborted,
+                Step::Execute(_) if call.contender.is_waiting() && bed.rng.below(16) == 0 => {
+                    let step = call
+                        .contender
+                        .step(Input::Answered(Err(Failure::from_reason(Reason::NoLeader))));
+                    bed.require(matches!(step, Step::Sleep(_)), || {
+                        "a waiter gives up for lack of a leader".to_owned()
+                    });
+                }
                 Step::Serve(request) => break Wait::Response(bed.send(call.node, request)),
                 Step::Execute(it) => break Wait::Response(bed.send(call.node, it.into_request())),
                 Step::Watch(key) => call.watched = Some((key.clone(), record_of(&key))),

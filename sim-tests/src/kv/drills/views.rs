@@ -16,7 +16,7 @@ use raft_core::types::Time;
 /// How many of the newest revisions are watched, summarized and planned for.
 const REVISION_COUNT: u64 = 4;
 
-struct OnlyStore;
+pub(super) struct OnlyStore;
 
 impl WatchSource for OnlyStore {}
 

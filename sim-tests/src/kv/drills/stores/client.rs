@@ -47,8 +47,9 @@ impl Client {
                 continue;
             }
             client.store.is_client_busy.set(true);
-            match world.below(3) {
-                0 if client.store.has_ids.get() => client.use_lease().await?,
+            match world.below(9) {
+                0..3 if client.store.has_ids.get() => client.use_lease().await?,
+                3 if client.store.has_ids.get() => client.store.use_range().await?,
                 _ => client.use_key().await?,
             }
             client.store.is_client_busy.set(false);
@@ -197,11 +198,15 @@ async fn has_lease(cluster: &Cluster, id: u64) -> bool {
     matches!(listed, Ok(Answer::Leases(ids)) if ids.contains(&id))
 }
 
-fn on_lease(action: LeaseAction) -> Request {
+pub(super) fn on_lease(action: LeaseAction) -> Request {
     Request::Lease { action, key: None, idempotency_key: None }
 }
 
-fn get(key: Bytes) -> Request {
+pub(super) fn put(key: Bytes, value: Bytes) -> Request {
+    Request::Put { key, value, condition: Condition::default() }
+}
+
+pub(super) fn get(key: Bytes) -> Request {
     Request::Get { key, revision: None, level: ReadLevel::Linearizable }
 }
 

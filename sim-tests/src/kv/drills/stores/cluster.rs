@@ -34,12 +34,13 @@ use super::World;
 use super::executor::Checked;
 use crate::observers::marks::AddedMark;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(25);
 
 pub(super) struct Cluster {
     pub name: ClusterName,
     pub store: SharedStore,
+    pub quota: Meter,
     pub access: ClientAccess,
     /// That of `--carp`.
     pub file: RefCell<Option<MapFile>>,
@@ -78,6 +79,7 @@ impl Cluster {
         let cluster = Cluster {
             name,
             store,
+            quota: Meter::new(u64::MAX),
             access,
             file: RefCell::new(file),
             url,
@@ -95,6 +97,11 @@ impl Cluster {
         };
         cluster.apply(&encode_raise(level));
         Rc::new(cluster)
+    }
+
+    /// A store of its own, which nobody else reaches.
+    pub fn alone(world: &Rc<World>, level: u32) -> Rc<Cluster> {
+        Cluster::new(world, super::operator::name("alone"), (ClientAccess::Open, level), None)
     }
 
     pub fn start_at(self: &Rc<Self>, url: String) {
@@ -147,7 +154,7 @@ impl Cluster {
     }
 
     pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
-        let (world, store, quota) = (&self.world, &self.store, &Meter::new(u64::MAX));
+        let (world, store, quota) = (&self.world, &self.store, &self.quota);
         let mut call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
         let mut input = call::Input::Begin;
         let result = loop {
@@ -200,12 +207,20 @@ impl Cluster {
         result
     }
 
+    pub async fn serve_for(&self, user: &Principal, request: Request) -> Checked<Answer> {
+        self.must(user.enclose(&request, &self.store).into_owned()).await
+    }
+
+    pub async fn must(&self, request: Request) -> Checked<Answer> {
+        self.serve(request, 0).await.map_err(|it| format!("{} answers {it:?}", self.name))
+    }
+
     /// Calls `judge` with what a request to `to` says about its sender.
     fn as_sender<T>(&self, to: &Member, judge: impl FnOnce(Sender<'_>) -> T) -> T {
         let ownership = self.store.ownership();
         let map = ownership.as_ref().map(|it| it.shard_map());
         let map_name = map.filter(|it| it.member(&to.id).is_some()).map(ShardMap::name);
-        judge(Sender { map_name, store_id: StoreId::of(&self.store) })
+        judge(Sender::parse(&Sender { map_name, store_id: StoreId::of(&self.store) }.text()))
     }
 
     fn reach(&self, member: &Member) -> Option<Rc<Cluster>> {
@@ -213,7 +228,7 @@ impl Cluster {
         self.world.at(&member.urls[0]).filter(|it| is_online(it) && is_online(self))
     }
 
-    async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
+    pub async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
         self.world.delay().await;
         let Some(other) = self.reach(to) else {
             return ForwardResult::NothingSent;

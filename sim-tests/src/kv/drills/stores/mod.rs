@@ -1,13 +1,27 @@
 //! Two sharded stores with the same names run side by side, each with a client and an operator. They have
 //! a world of their own, in which the server's rules decide about every map, move and request.
 
+/// Ends the story with this message unless the condition holds.
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)+) => {
+        if !$holds {
+            return Err(format!($($message)+));
+        }
+    };
+}
+
 mod client;
 mod cluster;
+mod copies;
+mod credentials;
 mod executor;
+mod limits;
 mod mistakes;
 mod operator;
+mod ranges;
 mod restore;
 mod rights;
+mod watchers;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

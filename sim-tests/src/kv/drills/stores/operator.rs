@@ -22,6 +22,8 @@ const TURN_COUNT: u64 = 18;
 const OLD_LEVEL: u32 = 6;
 
 pub(super) async fn run(world: Rc<World>) -> Checked {
+    super::watchers::run(&world).await?;
+    super::limits::run(&world).await?;
     let (is_old, has_file) = (world.below(4) == 0, world.below(2) == 0);
     let level = if is_old { OLD_LEVEL } else { LEVEL_MAX };
     let stores = [0, 1].map(|it| Store::new(&world, it, has_file));
@@ -68,6 +70,9 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
             _ => store.change_at_random().await,
         }
         store.check_snapshots()?;
+        if world.below(6) == 0 {
+            store.restore_beside().await?;
+        }
         if world.below(3) == 0 {
             let cluster = world.pick(&store.clusters.borrow()).ok_or("no cluster runs")?;
             cluster.elects_until.set(world.now() + Duration::from_millis(world.below(900)));
@@ -80,7 +85,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
         let has_problem = |it: &Rc<Cluster>| !it.problems.borrow().is_empty();
         store.expect("no problem is reported", || !store.members().iter().any(has_problem)).await?;
     }
-    Ok(())
+    stores[1].watch_at_last_cluster().await
 }
 
 /// For a while, a cluster of each store runs at the address of the other.

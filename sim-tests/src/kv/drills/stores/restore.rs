@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::Change;
-use kv_service::internal::sharding::REVISION_BUMP;
+use kv_service::admin::map_change::MapChange;
+use kv_service::internal::sharding::{Intent, REVISION_BUMP};
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::{RestoreStep, StateMachine};
@@ -21,9 +22,14 @@ impl Store {
         self.settle().await?;
         let (world, lost) = (&self.world, self.any_member());
         let coordinator = self.cluster(&self.map().coordinator().id);
+        let is_importing = world.below(3) == 0 && self.await_import(&lost).await?;
         let backup = copy_of(&lost.store);
         if self.change(members(Change::Drain(lost.name.clone()))).await.is_err() {
             return Ok(());
+        }
+        // The backup lacks what arrives after it, so that has to leave again.
+        if is_importing {
+            self.settle().await?;
         }
         // Without a leader, the coordinator publishes no moves.
         if world.below(2) == 0 {
@@ -33,6 +39,12 @@ impl Store {
         let mut place = self.lose(&[lost]).await.remove(0);
         let away = self.any_member();
         away.is_cut_off.set(true);
+        // It may have started without its disk.
+        let blank = Cluster::new(world, away.name.clone(), (self.access, LEVEL_MAX), None);
+        if world.below(4) == 0 {
+            blank.url.replace(away.url.borrow().clone());
+            world.clusters.borrow_mut().insert(0, Rc::clone(&blank));
+        }
 
         let restored = self.start_cluster(place.id, place.urls.remove(0), LEVEL_MAX, false);
         let mut store = restored.store.clone();
@@ -41,19 +53,47 @@ impl Store {
         restored.has_unchecked_slots.set(true);
         world.executor.spawn(Rc::clone(&restored).check_slots());
         let back_at = world.now() + Duration::from_millis(world.below(4000));
+        let mut remedy_at = is_importing.then(|| back_at + Duration::from_secs(10));
         while restored.has_unchecked_slots.get() && world.now() < back_at + Duration::from_secs(60)
         {
             away.is_cut_off.set(world.now() < back_at);
+            blank.url.borrow_mut().take_if(|_| !away.is_cut_off.get());
+            // As the message of the waiting cluster says.
+            if remedy_at.take_if(|at| *at <= world.now()).is_some() {
+                self.must(Intent::Change(MapChange::SetPaused(true))).await?;
+                self.must(Intent::Change(MapChange::SetPaused(false))).await?;
+            }
             world.sleep(Duration::from_millis(2)).await;
         }
         if restored.has_unchecked_slots.get() {
             return Err(format!("the restored cluster {} waits for ever", restored.name));
         }
         self.check_owners()?;
-        away.is_cut_off.set(false);
+        ensure!(
+            !away.is_cut_off.get(),
+            "{} serves without a report of {}",
+            restored.name,
+            away.name
+        );
         world.hit(AddedMark::RestoredClusterCheckedSlots);
         self.check_keys().await?;
         self.settle().await
+    }
+
+    /// Lets slots move to `cluster`. Returns whether it has just received some, which their source has not released.
+    async fn await_import(&self, cluster: &Cluster) -> Checked<bool> {
+        self.must(members(Change::Weight(cluster.name.clone(), 1000))).await?;
+        for _ in 0..2000 {
+            if cluster
+                .store
+                .ownership()
+                .is_some_and(|it| it.import().is_some_and(|it| it.is_ready()))
+            {
+                return Ok(true);
+            }
+            self.world.sleep(Duration::from_millis(1)).await;
+        }
+        self.settle().await.map(|()| false)
     }
 
     /// Digests are computed from snapshots, and so cannot show that one lacks a field.
@@ -78,13 +118,13 @@ impl Store {
     }
 }
 
-fn copy_of(original: &SharedStore) -> SharedStore {
+pub(super) fn copy_of(original: &SharedStore) -> SharedStore {
     let mut copy = SharedStore::new();
     restore(&mut copy, original);
     copy
 }
 
-fn restore(target: &mut SharedStore, original: &SharedStore) {
+pub(super) fn restore(target: &mut SharedStore, original: &SharedStore) {
     let mut source = original.snapshot();
     let pieces = std::iter::from_fn(|| source.next_piece()).map(RestoreStep::Piece);
     for step in [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]) {

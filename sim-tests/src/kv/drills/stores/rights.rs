@@ -35,6 +35,7 @@ const USER_COUNT: u8 = 4;
 type Backup = (Rc<Cluster>, Vec<Bytes>);
 
 pub(super) async fn run(world: Rc<World>) -> Checked {
+    super::credentials::run(&world).await?;
     let has_file = world.below(2) == 0;
     let store = Store::new(&world, 0, has_file);
     store.start(if world.below(4) == 0 { RIGHTS_LEVEL } else { LEVEL_MAX }, has_file).await?;

@@ -1,0 +1,62 @@
+//! Writers race for the last room below a quota, and others send what a node has to refuse.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Failure, Outcome, Reason, Request};
+use kv_service::store::command::{Command, Operation};
+use kv_service::store::level::LEVEL_MAX;
+
+use super::World;
+use super::client::{key, put};
+use super::cluster::Cluster;
+use super::executor::Checked;
+use super::ranges::delete_range;
+
+const WRITER_COUNT: u64 = 12;
+/// A write reserves room only for its value.
+const KEY_BYTES: u64 = 210;
+
+pub(super) async fn run(world: &Rc<World>) -> Checked {
+    let (cluster, limit) = (Cluster::alone(world, LEVEL_MAX), 20_000 + world.below(20_000));
+    let (Cluster { store, quota, .. }, done_count) = (&*cluster, Rc::new(Cell::new(0)));
+    quota.set_limit(limit);
+    for key in (0..WRITER_COUNT).map(key) {
+        let (cluster, done_count) = (Rc::clone(&cluster), Rc::clone(&done_count));
+        let request = put(key, vec![0; 4000 + world.below(2000) as usize].into());
+        world.executor.spawn(async move {
+            let result = cluster.serve(request, 0).await;
+            done_count.set(done_count.get() + 1);
+            match result {
+                Ok(_)
+                | Err(Failure { reason: Reason::Quota, outcome: Some(Outcome::NotApplied) }) => {
+                    Ok(())
+                }
+                Err(failure) => Err(format!("a write near the quota gets {failure:?}")),
+            }
+        });
+    }
+    while done_count.get() < WRITER_COUNT {
+        world.delay().await;
+    }
+    let used = quota.measure(store);
+    ensure!(
+        (limit / 2..=limit + WRITER_COUNT * KEY_BYTES).contains(&used) && quota.is_full(store),
+        "writers have left {used} of {limit} bytes in use"
+    );
+    cluster.must(delete_range(KeyRange::default())).await?;
+
+    // A write that passed for a read would be repeated after a timeout.
+    let then = vec![Operation::Put { key: key(0), value: Bytes::new() }];
+    let command = Command { then, ..Command::default() }.encode();
+    let result = cluster
+        .serve(Request::Transaction { command, only_reads: true, idempotency_key: None }, 0)
+        .await;
+    ensure!(
+        matches!(result, Err(Failure { reason: Reason::Invalid { .. }, .. })),
+        "a disguised write gets {result:?}"
+    );
+    Ok(())
+}
