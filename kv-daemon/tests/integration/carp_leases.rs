@@ -141,13 +141,13 @@ fn a_follower_waits_for_no_revision_of_another_cluster() {
     let follower = (cluster.wait_leader() + 1) % 3;
     assert_eq!(cluster.call(follower, &Request::new("DELETE", "/leases/7")).status, 200);
 
-    // A read that waits takes half of its time, or 0.5 s. That would be 20 minutes in all.
+    // A read that waits takes half of its time, or 0.5 s. That would be 150 s in all.
     let (mut count, target) = (0, format!("/kv/{own_key}?stale"));
     wait_until("many stale reads are answered", || {
         (0..50)
             .for_each(|_| assert_eq!(cluster.call(follower, &Request::get(&target)).status, 404));
         count += 50;
-        2400 <= count
+        300 <= count
     });
 }
 

@@ -155,15 +155,28 @@ impl ShardedClusters {
         self.wait_for_moves(self.start_change(MapChange::Members(change)));
     }
 
-    /// Waits until all clusters have a map of this epoch or later, and no slot is left to move.
+    /// Waits until all clusters have a map of this epoch or later, and no slot is left to move. Each new map
+    /// renews the timeout, because a slow machine takes long for many slots.
     pub fn wait_for_moves(&self, epoch: u64) {
-        let mut last_progress = None;
-        let finished = poll(|| {
-            std::thread::sleep(Duration::from_millis(50));
-            let progress = last_progress.insert(self.runtime.block_on(self.client.moves()));
-            progress.as_ref().ok().filter(|it| epoch <= it.epoch && it.is_finished()).map(drop)
-        });
-        assert!(finished.is_some(), "timed out waiting for the moves: {last_progress:#?}");
+        let (mut last_progress, mut seen_epoch) = (None, epoch);
+        for _ in 0..10_000 {
+            let news = poll(|| {
+                std::thread::sleep(Duration::from_millis(100));
+                let progress = last_progress
+                    .insert(self.runtime.block_on(self.client.moves()))
+                    .as_ref()
+                    .ok()?;
+                let is_finished = epoch <= progress.epoch && progress.is_finished();
+                (is_finished || seen_epoch < progress.epoch)
+                    .then_some((is_finished, progress.epoch))
+            });
+            match news {
+                Some((true, _)) => return,
+                Some((false, newer)) => seen_epoch = newer,
+                None => break,
+            }
+        }
+        panic!("timed out waiting for the moves: {last_progress:#?}");
     }
 
     /// Waits until the clusters together have this many keys, which shows that no moved key is
