@@ -10,7 +10,7 @@ use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
 use kv_service::internal::rights::{
-    Principal, conclude_poll, poll, request_to_forward, with_rights,
+    Principal, conclude_poll, poll, request_to_forward, with_rights, with_user,
 };
 use kv_service::internal::sharding::{
     Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
@@ -154,8 +154,19 @@ impl Cluster {
     }
 
     pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
+        let (user, request) = Principal::open(request);
+        self.serve_as(user, request, hops).await
+    }
+
+    pub async fn serve_as(
+        &self,
+        user: Principal,
+        request: Request,
+        hops: u8,
+    ) -> Result<Answer, Failure> {
         let (world, store, quota) = (&self.world, &self.store, &self.quota);
-        let mut call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
+        let call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
+        let mut call = with_user(call, user);
         let mut input = call::Input::Begin;
         let result = loop {
             let (me, ownership) = (NodeId(1), store.ownership());

@@ -19,6 +19,7 @@ mod limits;
 mod mistakes;
 mod operator;
 mod ranges;
+mod refusals;
 mod restore;
 mod rights;
 mod watchers;

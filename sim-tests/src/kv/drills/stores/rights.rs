@@ -87,6 +87,8 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     grant.push(Change::GrantRole { user: format!("user-{USER_COUNT}"), role: ROOT.into() });
     store.change_everywhere(grant).await?;
     store.depose(admin, vec![deletion]).await?;
+    store.change_map_before_id().await?;
+    super::refusals::run(&world).await?;
     store.ask_removed_machine().await
 }
 
