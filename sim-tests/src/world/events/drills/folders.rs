@@ -175,8 +175,8 @@ impl<A: App> World<A> {
         let disk = own.image_with_all_changes();
         for _ in 0..self.rng.below(4) {
             own.stop_after_ops(Some(self.rng.below(20)));
-            self.start(machine);
-            self.kill(&[machine]);
+            let id = self.hosts[machine].id;
+            drop(self.hosts[machine].open_dir(machine, id.0));
             own.stop_after_ops(None);
         }
         self.restart(machine)?;
