@@ -24,6 +24,9 @@ const DEFAULT_TTL_MS: u64 = 60_000;
 /// How often a waiting call looks without being woken: its token or its lease may have ended.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A waiting call writes its key again at its next check if another call has written it. So a call whose write has
+/// lasted for this many checks is the only one that waits with the key.
+const CHECKS_UNTIL_ALONE: u32 = 3;
 /// How often a contender that has given up tries to delete its key.
 pub const WITHDRAWAL_ATTEMPTS: u32 = 10;
 
@@ -170,6 +173,8 @@ pub struct Contender {
     written_at: u64,
     /// Whether it has got as far as waiting for a change.
     has_queued: bool,
+    /// The checks that have reached the leader since `written_at`.
+    check_count: u32,
     failed_withdrawals: u32,
     stage: Stage,
 }
@@ -196,6 +201,7 @@ enum Stage {
     ReadingAhead(Place),
     ReadingOwn(Place),
     Waiting(Place),
+    Reclaiming(Place),
     Winning,
     BeforeWithdrawal,
     QueryingToWithdraw,
@@ -207,11 +213,21 @@ impl Contender {
     /// With a `lease` of 0, the contender gets a new one.
     pub fn new(name: Bytes, lease: u64, value: Bytes) -> Contender {
         let (place, stage) = (Place::default(), Stage::New);
-        let (written_at, has_queued, failed_withdrawals) = (0, false, 0);
-        Contender { name, lease, value, place, written_at, has_queued, failed_withdrawals, stage }
+        let (written_at, has_queued, check_count, failed_withdrawals) = (0, false, 0, 0);
+        Contender {
+            name,
+            lease,
+            value,
+            place,
+            written_at,
+            has_queued,
+            check_count,
+            failed_withdrawals,
+            stage,
+        }
     }
 
-    /// Whether the current step is part of the wait for the turn. Entering is not: only its answer
+    /// Whether the current step is part of the wait for the turn. A write is not: only its answer
     /// tells what to withdraw.
     pub fn is_waiting(&self) -> bool {
         use Stage::{BackingOff, Peeking, Querying, ReadingAhead, ReadingOwn, Waiting, Watching};
@@ -239,6 +255,10 @@ impl Contender {
             // Withdraw from it.
             (Stage::BeforeWithdrawal, _) => self.withdraw(),
             (Stage::QueryingToWithdraw, Answered(result)) => match self.turn_in(result) {
+                Ok((Turn::Behind(_), _)) if self.check_count < CHECKS_UNTIL_ALONE => {
+                    self.check_count += 1;
+                    (Stage::BeforeWithdrawal, Step::Sleep(CHECK_INTERVAL))
+                }
                 Ok((Turn::Behind(ahead), _)) => self.delete(Some(&ahead)),
                 Ok((Turn::First | Turn::Lost, _)) => (Stage::Ended, Step::End),
                 Err(_) => self.retry_withdrawal(),
@@ -267,9 +287,16 @@ impl Contender {
             (Stage::ReadingAhead(ahead), Answered(it)) if is_found(&ahead, &it) => {
                 (Stage::ReadingOwn(ahead), get(&self.place, ReadLevel::Linearizable))
             }
-            (Stage::ReadingOwn(ahead), Answered(it)) if is_found(&self.place, &it) => {
+            (Stage::ReadingOwn(ahead), Answered(Ok(Answer::Got { record: Some(own), .. })))
+                if self.place.is_kept_by(&own) =>
+            {
+                self.on_checked(ahead, &own)
+            }
+            (Stage::Reclaiming(ahead), Answered(Ok(Answer::Transaction(it)))) if it.succeeded => {
+                (self.written_at, self.check_count) = (it.revision, 0);
                 (Stage::Waiting(ahead), Step::WaitForChange(CHECK_INTERVAL))
             }
+            (Stage::Reclaiming(_), _) => (Stage::BackingOff, Step::Sleep(RETRY_DELAY)),
             (Stage::Waiting(ahead), _) => watch(ahead, true),
             (Stage::Winning, _) => (Stage::Ended, Step::End),
             (Stage::Querying, Done)
@@ -335,6 +362,17 @@ impl Contender {
             Err(error) => error,
         };
         (Stage::BeforeWithdrawal, Step::Answer(Err(error)))
+    }
+
+    /// The call that has written the key last may delete it. That can be an earlier attempt that has arrived late.
+    fn on_checked(&mut self, ahead: Place, own: &Record) -> (Stage, Step) {
+        if own.mod_revision == self.written_at {
+            self.check_count = self.check_count.saturating_add(1);
+            return (Stage::Waiting(ahead), Step::WaitForChange(CHECK_INTERVAL));
+        }
+        let compares = vec![self.place.exists(), ahead.exists()];
+        let then = vec![Operation::PutKeepingExpiry { key: self.place.key.clone(), value: None }];
+        (Stage::Reclaiming(ahead), Step::Execute(Command { compares, then, ..Command::default() }))
     }
 
     /// Reads the answer to the query, and its revision.

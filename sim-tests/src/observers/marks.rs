@@ -523,6 +523,8 @@ described_enum! {
     ForgetRefusedInDoubt,
     /// a cluster was restored after a drain had begun, and served once all others had reported
     RestoredClusterCheckedSlots,
+    /// a call for a lock gave up while an earlier one with its lease was waiting
+    GaveUpBesideWaiter,
 }
 
 /// A bit set of the marks that one or more runs have hit.

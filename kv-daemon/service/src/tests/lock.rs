@@ -35,6 +35,18 @@ fn enter_and_wait(store: &mut Store) -> Contender {
     contender
 }
 
+/// Runs a withdrawal up to its deletion.
+fn give_up(store: &mut Store, contender: &mut Contender) -> Step {
+    let mut input = Input::Aborted;
+    loop {
+        input = match contender.step(input) {
+            Step::Sleep(_) => Input::Done,
+            Step::Execute(it) if !it.only_reads() => return Step::Execute(it),
+            query => execute(store, query),
+        };
+    }
+}
+
 /// A call timed out at a frozen node, and deleted the key of its retry when that node woke up.
 #[test]
 fn a_late_call_leaves_the_key_to_its_retry() {
@@ -69,9 +81,9 @@ fn a_repeated_call_leaves_the_key_if_its_turn_comes_while_it_withdraws() {
     store.apply(&encode_as_command(&put("x/holder", "")));
     enter(store);
     let mut repeated = enter_and_wait(store);
-    let queried = execute(store, repeated.step(Input::Aborted));
+    let deletion = give_up(store, &mut repeated);
     store.apply(&encode_as_command(&delete("x/holder")));
-    let deleted = execute(store, repeated.step(queried));
+    let deleted = execute(store, deletion);
     assert_eq!(repeated.step(deleted), Step::End);
     assert!(store.get(b"x/a").unwrap().is_some());
 }

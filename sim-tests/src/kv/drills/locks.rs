@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::internal::lock::{
-    Contender, Input, Place, Step, WITHDRAWAL_ATTEMPTS, Won, proclaimed_at, queue_range,
+    CHECK_INTERVAL, Contender, Input, LockError, Place, Step, WITHDRAWAL_ATTEMPTS, Won,
+    proclaimed_at, queue_range,
 };
 use kv_service::request::{Answer, Failure, LeaseAction, ListQuery, Reason, Record, Request};
 use raft_core::types::Time;
@@ -41,6 +42,7 @@ struct Client {
     released: BTreeSet<u64>,
     /// Whether a call has ended in one of the ways after which a key may stay.
     must_revoke: bool,
+    has_lost_place: bool,
 }
 
 enum Action {
@@ -72,7 +74,8 @@ enum Wait {
 }
 
 pub(super) fn run(bed: &mut Bed<'_>) -> Option<()> {
-    let mut clients = Vec::from_iter((0..CLIENT_COUNT).map(|number| Client::new(bed, number)));
+    let mut clients = if bed.rng.coin() { late_call(bed)? } else { Vec::new() };
+    clients.extend((0..CLIENT_COUNT).map(|number| Client::new(bed, number)));
     let mut faults = Vec::from_iter((0..4).map(|_| bed.now() + bed.draw_time(4)));
     loop {
         bed.tick("the queue of a lock is empty")?;
@@ -90,6 +93,37 @@ pub(super) fn run(bed: &mut Bed<'_>) -> Option<()> {
             return Some(());
         }
     }
+}
+
+/// A call arrives after its own retry, and waits for a while before its caller is found to be gone. Returns the
+/// holder and the waiter.
+fn late_call(bed: &mut Bed<'_>) -> Option<Vec<Client>> {
+    let mut clients = [2, 3].map(|number| Client::new(bed, CLIENT_COUNT + number));
+    let node = bed.any_member();
+    for (index, is_late) in [(0, false), (1, false), (1, true)] {
+        let client = &mut clients[index];
+        client.todo = [Action::Grant].into();
+        client.run_until(bed, |it| it.todo.is_empty())?;
+        let gives_up_at = if is_late { bed.now() + bed.draw_time(2) } else { Time::NEVER };
+        client.call_at(bed, node, gives_up_at);
+        let is_settled =
+            |it: &Call| it.gives_up_at == Time::NEVER && matches!(it.wait, Wait::ChangeUntil(_));
+        client.run_until(bed, |it| it.calls.iter().all(is_settled))?;
+        // A call may have been refused for lack of memory.
+        if clients[index].held.len() + clients[index].calls.len() == 0 && !is_late {
+            return Some(clients.into());
+        }
+    }
+    let waiter = &mut clients[1];
+    waiter.todo.push_back(Action::SleepUntil(bed.now() + 2 * CHECK_INTERVAL));
+    waiter.run_until(bed, |it| it.todo.is_empty())?;
+    bed.require(!waiter.has_lost_place, || {
+        "a late call has deleted the key of its retry".to_owned()
+    })?;
+    if !waiter.calls.is_empty() {
+        bed.hit(AddedMark::GaveUpBesideWaiter);
+    }
+    Some(clients.into())
 }
 
 impl Client {
@@ -117,7 +151,16 @@ impl Client {
             held: Vec::new(),
             released: BTreeSet::new(),
             must_revoke: false,
+            has_lost_place: false,
         }
+    }
+
+    fn run_until(&mut self, bed: &mut Bed<'_>, is_done: impl Fn(&Client) -> bool) -> Option<()> {
+        while !is_done(self) {
+            bed.tick("a call for a lock is queued or ends")?;
+            self.poll(bed)?;
+        }
+        Some(())
     }
 
     fn poll(&mut self, bed: &mut Bed<'_>) -> Option<()> {
@@ -200,6 +243,11 @@ impl Client {
             1 | 2 => bed.now() + bed.draw_time(2),
             _ => Time::NEVER,
         };
+        self.call_at(bed, node, gives_up_at);
+        true
+    }
+
+    fn call_at(&mut self, bed: &Bed<'_>, node: ProcessId, gives_up_at: Time) {
         // Of two calls that give up, each may leave the key to the other.
         self.call_count += 1;
         self.must_revoke |= 1 < self.call_count;
@@ -212,7 +260,6 @@ impl Client {
             failure_count: 0,
             has_entered: false,
         });
-        true
     }
 
     /// Returns whether the call goes on.
@@ -272,7 +319,7 @@ impl Client {
                 }
                 Step::Answer(_) if has_given_up => input = Input::Aborted,
                 Step::Answer(Ok(won)) => self.hold(bed, won),
-                Step::Answer(Err(_)) => {}
+                Step::Answer(Err(error)) => self.has_lost_place |= error == LockError::Expired,
                 Step::End => {
                     self.must_revoke |=
                         !call.has_entered || WITHDRAWAL_ATTEMPTS <= call.failure_count + 1;
