@@ -1,8 +1,15 @@
 //! A cluster that may lack its data, or hold outdated slots, serves no keys until the others have answered.
 
 use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
 
+use serde_json::json;
+
+use crate::support::SetOnDrop;
 use crate::support::daemon::{Daemon, Setup};
+use crate::support::http::{Request, send_once};
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -246,4 +253,38 @@ fn a_removed_cluster_that_is_restored_at_its_address_serves_no_old_keys() {
     }
     replace_b(&mut store, |flags| flags.push(restore));
     assert_eq!(b.expect(200, &format!("GET /kv/{key}")).text(), "new");
+}
+
+/// Its only node leads before it has loaded the backup, and with it the shard map.
+#[test]
+fn a_restored_cluster_takes_no_write_while_it_loads() {
+    let mut store = start(2);
+    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
+    for batch in 0..20 {
+        let put = |it| json!({ "put": { "key": format!("{{{key}}}{batch}/{it}"), "value": "" } });
+        b.expect(
+            200,
+            &format!("POST /txn {}", json!({ "success": Vec::from_iter((0..5000).map(put)) })),
+        );
+    }
+    let restore = back_up_b(&store);
+    store.clusters[0].kill(0);
+    store.clusters[1].pause(0);
+    let (target, has_started) = (format!("/kv/{key}?timeout=5ms"), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _started = SetOnDrop(&has_started);
+        scope.spawn(|| {
+            while !has_started.load(Ordering::SeqCst) {
+                match send_once(b.port, &Request::put(&target, b"")) {
+                    Ok(response) => assert_eq!(response.json()["outcome"], "not_applied"),
+                    Err(_) => thread::sleep(Duration::from_millis(1)),
+                }
+            }
+        });
+        replace_b(&mut store, |flags| *flags = vec![restore]);
+        for _ in 0..3 {
+            store.clusters[1].kill(0);
+            spawn_b(&mut store);
+        }
+    });
 }

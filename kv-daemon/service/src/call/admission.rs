@@ -93,6 +93,7 @@ impl Admission<'_> {
                 Ok(Step::Read)
             }
             Intent::Propose => {
+                self.check_loaded(now, view)?;
                 self.check_readiness(call)?;
                 self.check_level(call)?;
                 let needs_guard = self.check_rights(call)?;
@@ -135,6 +136,12 @@ impl Admission<'_> {
             call.wait_deadline = call.deadline.min(now + LEADER_WAIT_MAX);
         }
         poll_if(is_paused && now < call.wait_deadline, now, &call.wait_reason)
+    }
+
+    /// A single voter leads before it has loaded its snapshot. Its empty store shows no reason for doubt.
+    fn check_loaded(&self, now: Time, view: &LocalView<'_>) -> Checked {
+        let may_doubt = self.readiness.has_unchecked_slots && view.phase == Phase::Restoring;
+        poll_if(may_doubt, now, &Reason::Restoring)
     }
 
     fn check_readiness(&self, Call { user, request, .. }: &Call) -> Checked {

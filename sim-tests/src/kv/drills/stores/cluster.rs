@@ -57,6 +57,7 @@ pub(super) struct Cluster {
     pub misses_rights: Cell<bool>,
     /// Whether it was restored, and has not heard from all others since.
     pub has_unchecked_slots: Cell<bool>,
+    pub phase: Cell<Phase>,
     /// Whether a store with an id has asked it as a member while it had no map.
     pub is_known_member: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
@@ -89,6 +90,7 @@ impl Cluster {
             misses_rights: Cell::new(false),
             is_removed: Cell::new(false),
             has_unchecked_slots: Cell::new(false),
+            phase: Cell::new(Phase::Serving),
             is_known_member: Cell::new(false),
             problems,
             applied,
@@ -175,7 +177,7 @@ impl Cluster {
                 leader: Some(me),
                 leader_term: Some(Term(1)),
                 last_leader_contact: Some(world.now()),
-                phase: Phase::Serving,
+                phase: self.phase.get(),
                 ownership: ownership.as_deref(),
             };
             let admission = Admission {

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use carp::Change;
 use kv_service::admin::map_change::MapChange;
+use kv_service::call::Phase;
 use kv_service::internal::sharding::{Intent, REVISION_BUMP};
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::Store;
-use super::client::{KEY_COUNT, key};
+use super::client::{KEY_COUNT, key, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::operator::members;
@@ -77,7 +78,14 @@ impl Store {
         );
         world.hit(AddedMark::RestoredClusterCheckedSlots);
         self.check_keys().await?;
-        self.settle().await
+        self.settle().await?;
+
+        let loading = Cluster::new(world, restored.name.clone(), (self.access, LEVEL_MAX), None);
+        loading.has_unchecked_slots.set(true);
+        loading.phase.set(Phase::Restoring);
+        let result = loading.serve(put(key(0), "early".into()), 0).await;
+        ensure!(result.is_err(), "a cluster takes a write before it has loaded its backup");
+        Ok(())
     }
 
     /// Lets slots move to `cluster`. Returns whether it has just received some, which their source has not released.
