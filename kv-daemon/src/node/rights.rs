@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{Notify, watch};
 
 use super::token_gate::{has_file, store_files};
-use super::{KvNode, RequestOrigin, RunningRaft, clusters};
+use super::{KvNode, RECHECK_INTERVAL, RequestOrigin, RunningRaft, clusters};
 use crate::cluster::transport::PeerServer;
 
 pub const ON_FILE: &str = "RIGHTS-ON";
@@ -99,7 +99,7 @@ impl KvNode {
         self.catch_up_within(waits_for_leader, CATCH_UP_TIMEOUT).await
     }
 
-    pub(super) async fn catch_up_within(&self, waits_for_leader: bool, timeout: Duration) -> bool {
+    pub async fn catch_up_within(&self, waits_for_leader: bool, timeout: Duration) -> bool {
         self.catch_up_with_leader(waits_for_leader, timeout).await
             && (!self.is_outside_map() || Box::pin(self.catch_up_with_store()).await)
     }
@@ -124,7 +124,15 @@ impl KvNode {
         if waits_for_leader {
             self.wait_for_leader_change(raft, None, LEADER_WAIT_MAX).await;
         }
-        raft.read_barrier(Instant::now() + timeout).await.is_ok()
+        let (deadline, had_leader) = (Instant::now() + timeout, raft.status().leader().is_some());
+        // A change of the leader refuses the reads that it meets.
+        while raft.read_barrier(deadline).await.is_err() {
+            if !had_leader || deadline <= Instant::now() || self.is_stopping() {
+                return false;
+            }
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+        true
     }
 
     /// Whether this cluster has been removed from a store that may have rights, or is not added yet. Nobody tells
