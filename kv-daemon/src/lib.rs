@@ -21,6 +21,7 @@ mod compat;
 pub mod config;
 mod connection;
 mod front;
+mod lifecycle;
 mod node;
 mod offline;
 pub mod program;

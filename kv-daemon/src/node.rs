@@ -46,6 +46,7 @@ use tokio::sync::{mpsc, watch};
 pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
+use crate::lifecycle::{Lifecycle, Stage};
 use crate::node::quota::Quota;
 use crate::node::token_file::Tokens;
 use crate::node::uploads::Uploads;
@@ -67,6 +68,8 @@ use raft_core::cluster::{Driver, Settings};
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// How long clients wait for a restarted node to catch up.
+const START_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The state of this node, from the start of the process to its end.
 pub struct KvNode {
     /// This node's name and id, and the address at which clients and other nodes reach it.
@@ -78,6 +81,7 @@ pub struct KvNode {
     /// Whether the process is about to exceed the memory that it may use, whatever the shares say.
     is_out_of_memory: AtomicBool,
     pub started_at: Instant,
+    pub lifecycle: Lifecycle,
     /// The time from each proposal until its outcome is known.
     pub commit_durations: Histogram,
     pub elections_won: AtomicU64,
@@ -188,6 +192,7 @@ impl KvNode {
             shares,
             is_out_of_memory: AtomicBool::new(false),
             started_at: Instant::now(),
+            lifecycle: Lifecycle::default(),
             commit_durations: Histogram::default(),
             elections_won: AtomicU64::new(0),
             role_history: RoleHistory::default(),
@@ -299,10 +304,24 @@ impl KvNode {
         self.cluster.get().copied()
     }
 
+    /// Holds a request back while this node starts. A proxy would not take a refused write to another node.
+    pub async fn wait_for_start(&self) {
+        if !self.lifecycle.has_reached(Stage::Serving) {
+            let serving = self.lifecycle.reached(Stage::Serving);
+            let _ = Box::pin(tokio::time::timeout(START_WAIT_MAX, serving)).await;
+        }
+    }
+
+    /// From now on, this node is not ready, and does not ask for the leadership.
+    pub fn announce_stop(&self) {
+        self.lifecycle.advance(Stage::HandingOver);
+        self.raft().inspect(|raft| raft_core::internal::announce_stop(&raft.handle));
+    }
+
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.
     pub fn refuse_new_requests(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        self.raft().inspect(|raft| raft_core::internal::announce_stop(&raft.handle));
+        self.announce_stop();
         self.watches.close();
     }
 

@@ -58,6 +58,7 @@ const LAYERS: [Layers; 4] = [
         source_dir: "kv-daemon/src",
         modules: &[
             ("config", 0),
+            ("lifecycle", 0),
             ("spawn", 0),
             ("telemetry", 1),
             ("compat", 2),

@@ -36,6 +36,7 @@ use crate::config::HttpLimits;
 use crate::config::memory;
 use crate::connection::body::{Cancellation, ReservedMemory, with_reservation};
 use crate::connection::browsers::{is_event_source, reconnect_response};
+use crate::connection::departure::Departure;
 use crate::connection::routing::{
     AllowedRequests, ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter,
     TOO_MANY_CONNECTIONS_BODY, is_fast, refusal_of,
@@ -44,6 +45,7 @@ use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity};
 use crate::connection::workers::Workers;
 use crate::connection::{http2, http2_requests};
+use crate::lifecycle::{Lifecycle, Stage};
 use crate::spawn;
 
 /// The number of extra ("reserved") connections, which let other nodes connect when clients have
@@ -55,6 +57,8 @@ const MAKE_ROOM_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a reserved connection may take to send its first request. That request shows
 /// whether the connection comes from another node.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// At most this many connections wait in a listener.
+const BACKLOG_MAX: usize = 4096;
 /// How many unsent bytes the kernel buffers for a client that does not read. The limit keeps such
 /// clients from causing an election. The thread that writes to clients also reads the answers of
 /// other nodes. With the kernel's default of 4 MiB, that thread could spend more than an election
@@ -67,10 +71,9 @@ const UNSENT_BYTES_MAX: u32 = 64 << 10;
 pub struct EndlessResponse;
 
 /// The task that accepts connections. Dropping it closes all connections at once;
-/// [`AcceptLoop::stop`] and [`AcceptLoop::finish`] shut it down cleanly.
+/// the last stages of its [`Lifecycle`] shut it down cleanly.
 #[derive(Debug)]
 pub struct AcceptLoop {
-    stop_sender: watch::Sender<bool>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -97,28 +100,17 @@ impl AcceptLoop {
         workers: Workers,
         security: Arc<ConnectionSecurity>,
         handlers: Handlers<impl ResponseFilter>,
+        lifecycle: Lifecycle,
     ) -> AcceptLoop {
-        let (stop_sender, stop_receiver) = watch::channel(false);
         let task = spawn::task(accept_connections(
-            listeners,
-            limits,
-            workers,
-            security,
-            handlers,
-            stop_receiver,
+            listeners, limits, workers, security, handlers, lifecycle,
         ));
-        AcceptLoop { stop_sender, task }
-    }
-
-    /// Stops accepting connections and closes idle ones. Requests in progress continue.
-    pub fn stop(&self) {
-        let _ = self.stop_sender.send(true);
+        AcceptLoop { task }
     }
 
     /// Waits until all connections are closed. After `timeout`, the remaining ones are closed at
     /// once.
     pub async fn finish(mut self, timeout: Duration) {
-        self.stop();
         if tokio::time::timeout(timeout, &mut self.task).await.is_err() {
             log::info!("closing connections that are still open after {timeout:?}");
         }
@@ -139,13 +131,25 @@ async fn accept_any(listeners: &[TcpListener]) -> io::Result<(TcpStream, SocketA
     .await
 }
 
+/// Closes a listener, and returns the connections that wait in it, which the kernel would reset.
+fn close(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
+    let Ok(listener) = listener.into_std() else { return Vec::new() };
+    let waiting = Vec::from_iter((0..BACKLOG_MAX).map_while(|_| listener.accept().ok()));
+    drop(listener);
+    let register = |(stream, address): (std::net::TcpStream, _)| {
+        stream.set_nonblocking(true).ok()?;
+        Some((TcpStream::from_std(stream).ok()?, address))
+    };
+    waiting.into_iter().filter_map(register).collect()
+}
+
 async fn accept_connections(
-    listeners: Vec<TcpListener>,
+    mut listeners: Vec<TcpListener>,
     limits: HttpLimits,
     workers: Workers,
     security: Arc<ConnectionSecurity>,
     handlers: Handlers<impl ResponseFilter>,
-    mut stop_receiver: watch::Receiver<bool>,
+    lifecycle: Lifecycle,
 ) {
     let client_permits = Arc::new(Semaphore::new(limits.connections_max));
     let reserved_permits = Arc::new(Semaphore::new(RESERVED_CONNECTIONS_MAX));
@@ -155,10 +159,14 @@ async fn accept_connections(
     // The reserved connections, oldest first. The flag is set once a connection sends a request.
     let mut reserved_connections: VecDeque<(AbortHandle, Arc<AtomicBool>)> = VecDeque::new();
     let mut is_at_limit = false;
-    let stop_receiver_for_connections = stop_receiver.clone();
+    let mut last_connections = Vec::new();
     loop {
         let (stream, remote_address) = tokio::select! {
-            _ = stop_receiver.changed() => break,
+            () = lifecycle.reached(Stage::Closing) => {
+                last_connections.extend(listeners.drain(..).flat_map(close));
+                let Some(accepted) = last_connections.pop() else { break };
+                accepted
+            }
             Some(_) = connections.join_next() => continue,
             accepted = accept_any(&listeners) => match accepted {
                 Ok(accepted) => accepted,
@@ -221,7 +229,7 @@ async fn accept_connections(
         };
         // The socket must be registered with the runtime of the worker thread, not with this one.
         let Ok(stream) = stream.into_std() else { continue };
-        let (handlers, stop_receiver) = (handlers.clone(), stop_receiver_for_connections.clone());
+        let (handlers, departure) = (handlers.clone(), Departure::new(&lifecycle));
         let (background_runtime, security) = (background_runtime.clone(), Arc::clone(&security));
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
@@ -240,7 +248,7 @@ async fn accept_connections(
                             &admission,
                             handlers,
                             background_runtime,
-                            stop_receiver,
+                            &departure,
                         )
                         .await;
                     }
@@ -256,7 +264,6 @@ async fn accept_connections(
             reserved_connections.push_back((connection, has_request));
         }
     }
-    drop(listeners);
     while connections.join_next().await.is_some() {}
 }
 
@@ -289,14 +296,14 @@ async fn serve(
     admission: &Admission,
     handlers: Handlers<impl ResponseFilter>,
     background_runtime: Handle,
-    mut stop_receiver: watch::Receiver<bool>,
+    departure: &Departure,
 ) {
     let timer = PhaseTimer::new();
     let mut stream = TimedStream::new(stream, Arc::clone(&timer));
     let is_http2 = tokio::select! {
         biased;
         is_http2 = stream.is_http2() => is_http2,
-        _ = stop_receiver.changed() => return,
+        () = departure.overdue() => return,
         _ = timer.wait_for_timeout(limits) => return,
     };
     // The futures are boxed, so that a connection takes only the memory for its own protocol.
@@ -310,7 +317,7 @@ async fn serve(
                 admission,
                 handlers,
                 background_runtime,
-                stop_receiver,
+                departure,
             ))
             .await;
         }
@@ -318,6 +325,10 @@ async fn serve(
             // Such a client sends a valid one, which tells its own pages from those of other sites.
             if caller.offers_http1 {
                 stream.keep_authority();
+            } else if tokio::time::timeout(limits.idle_timeout, departure.may_greet()).await
+                != Ok(true)
+            {
+                return;
             }
             let permits = Arc::clone(&admission.client_permits);
             let handler = http2_requests::handler(
@@ -327,7 +338,7 @@ async fn serve(
                 limits,
                 background_runtime,
             );
-            let serve_future = http2::serve(stream, &timer, limits, handler, stop_receiver);
+            let serve_future = http2::serve(stream, &timer, limits, handler, departure);
             if let Err(error) = Box::pin(serve_future).await {
                 log::debug!("connection from {}: {error}", caller.address);
             }
@@ -343,7 +354,7 @@ async fn serve_http1(
     admission: &Admission,
     handlers: Handlers<impl ResponseFilter>,
     background_runtime: Handle,
-    mut stop_receiver: watch::Receiver<bool>,
+    departure: &Departure,
 ) {
     let (allowed_requests, remote_address) = (admission.allowed_requests, caller.address);
     let client_service = TowerToHyperService::new(warp::service(handlers.clients));
@@ -360,6 +371,7 @@ async fn serve_http1(
         let is_fast = is_fast(path, request.headers());
         let is_event_source = is_event_source(&request);
         let peer_or_etcd_service = if path.starts_with(PEER_PATH_PREFIX) {
+            departure.stay_as_peer();
             Some(&peer_service)
         } else {
             path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json_service)
@@ -402,11 +414,10 @@ async fn serve_http1(
             if is_event_source && let Some(reconnect) = reconnect_response(response.status()) {
                 response = reconnect;
             }
-            if allowed_requests == AllowedRequests::PeersAndLiveness
+            if (allowed_requests == AllowedRequests::PeersAndLiveness || departure.is_due())
                 && response.status() != StatusCode::SWITCHING_PROTOCOLS
             {
-                // Close a reserved connection after one response, to make room for another
-                // connection.
+                // A reserved connection serves one request, to make room for another connection.
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // An error response may be sent before the whole request body has been read.
@@ -459,7 +470,7 @@ async fn serve_http1(
         }
     };
     let shutdown_signal = async {
-        let _ = stop_receiver.wait_for(|is_stopping| *is_stopping).await;
+        departure.overdue().await;
         None
     };
     let mut end_signals = FuturesUnordered::from_iter([

@@ -2,6 +2,7 @@
 //! all of them. gRPC does not go through warp, whose responses cannot end with trailers.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -12,11 +13,11 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
-use tokio::sync::watch;
 use tokio::time::timeout;
 use warp::http::Request;
 use warp::http::header::CONTENT_TYPE;
 
+use super::departure::Departure;
 use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
 use super::tls::Caller;
 use crate::config::HttpLimits;
@@ -51,12 +52,12 @@ pub type StreamHandler =
 pub type StreamHandlerFactory = Arc<dyn Fn(Caller) -> StreamHandler + Send + Sync>;
 
 /// Serves the connection until it is closed. A returned error is only meant to be logged.
-pub async fn serve(
+pub(super) async fn serve(
     stream: TimedStream,
     timer: &PhaseTimer,
     limits: &HttpLimits,
     handler: StreamHandler,
-    mut stopping: watch::Receiver<bool>,
+    departure: &Departure,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
@@ -78,10 +79,15 @@ pub async fn serve(
         uploads: Arc::default(),
     };
     let (mut timeout_check, mut last_call_at) = (timeout_ticker(limits), Instant::now());
+    let mut due = pin!(departure.due().fuse());
     loop {
         tokio::select! {
             biased;
-            Ok(()) = stopping.changed() => calls.connection.graceful_shutdown(),
+            () = &mut due => {
+                // The client acknowledges the last responses, which must not reset the connection.
+                timer.mark_body_possibly_unread();
+                calls.connection.graceful_shutdown();
+            }
             _ = timeout_check.tick() => {
                 if std::mem::take(&mut calls.has_call_ended) || !calls.running_calls.is_empty() {
                     last_call_at = Instant::now();

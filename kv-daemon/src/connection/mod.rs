@@ -23,6 +23,7 @@ pub mod batched_wake;
 pub mod body;
 pub mod browsers;
 mod common_name;
+mod departure;
 pub mod http2;
 mod http2_requests;
 mod node_authority;

@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use carp::Ownership;
 use futures_util::FutureExt;
 use kv_service::call::{
-    Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
+    Call, ForwardResult, HOPS_MAX, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
+    is_cut_off,
 };
 use kv_service::internal::rights::{Principal, probe_to_forward, request_to_forward, with_user};
 use kv_service::internal::{
     Admission, Fault, Readiness, failure_of_loading, needs_upload, read_answer, replace_copies,
 };
 use kv_service::reference::Records;
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
 use kv_service::store::files::Layout;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
@@ -35,11 +36,9 @@ use crate::spawn;
 /// might answer as late as the deadline, and that answer can still tell whether a write was
 /// applied.
 pub const FORWARD_GRACE: Duration = Duration::from_millis(200);
-/// How long to keep waiting for the old leader's answers to forwarded requests after a new leader
-/// is elected. An old leader that is still running soon learns the outcome of these requests, and
-/// can report that outcome. With a smaller value, more writes end with an unknown outcome when
-/// leadership is transferred. With a larger value, clients wait longer for a leader that has
-/// crashed.
+/// How long an old leader has to show that it still runs, after a new one is elected. For a write, it gets at least
+/// `--election-timeout`. With a smaller value, more writes end with an unknown outcome when leadership is
+/// transferred. With a larger value, clients wait longer for a leader that hangs.
 const REPLACED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long an answer of the leader waits until this node has its values.
@@ -325,7 +324,7 @@ impl KvNode {
         let give_up = async {
             tokio::select! {
                 () = tokio::time::sleep_until((deadline + FORWARD_GRACE).into()) => {}
-                () = self.wait_for_leader_replacement(raft, leader) => {}
+                () = self.wait_for_leader_replacement(raft, leader, call.request()) => {}
             }
         };
         raft.peers
@@ -333,15 +332,25 @@ impl KvNode {
             .await
     }
 
-    /// Waits until a node other than `leader` is elected, and then for [`REPLACED_LEADER_TIMEOUT`].
-    async fn wait_for_leader_replacement(&self, raft: &RunningRaft, leader: NodeId) {
+    /// Waits until a node other than `leader` is elected, and then for as long as `leader` may still answer.
+    async fn wait_for_leader_replacement(
+        &self,
+        raft: &RunningRaft,
+        leader: NodeId,
+        request: &Request,
+    ) {
         let mut changes = self.leadership_changes.subscribe();
         while raft.handle.status().leader().is_none_or(|current| current == leader) {
             if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
-        tokio::time::sleep(REPLACED_LEADER_TIMEOUT).await;
+        let timeout = tokio::time::sleep(REPLACED_LEADER_TIMEOUT);
+        // It learns the outcome of a write only with the first commit of its successor.
+        if request.is_write() && Box::pin(is_answering(raft, leader)).await {
+            tokio::time::sleep(LEADER_WAIT_MAX).await;
+        }
+        timeout.await;
     }
 
     pub(super) fn admission<'a>(
@@ -366,9 +375,7 @@ impl KvNode {
         status: &NodeStatus,
         ownership: Option<&'a Ownership>,
     ) -> LocalView<'a> {
-        // The phase follows the Raft node, not `self.is_stopping`, which is set earlier. In
-        // between, a leader that shuts down transfers its leadership, and must still forward the
-        // requests that it has already accepted to the next leader.
+        // The phase follows the Raft node, so that accepted requests go on after new ones are refused.
         let phase = if status.is_stop_requested || status.failure.is_some() {
             Phase::Stopping
         } else if status.is_restoring {
@@ -410,7 +417,9 @@ impl Service for ForwardedRequests {
                 | Request::Transaction { only_reads: true, .. }
         );
         let background = may_be_slow.then(|| self.background.clone());
+        let work = node.lifecycle.begin_work();
         let serving = async move {
+            let _work = work;
             let origin = RequestOrigin { hops, ..RequestOrigin::of(Client::new(user, None)) };
             Ok(node.serve_request(request, Instant::now() + time_left, origin).await?)
         }
@@ -420,6 +429,20 @@ impl Service for ForwardedRequests {
             None => serving,
         }
     }
+}
+
+/// Sends a read whose time is over, which a node refuses at once.
+async fn is_answering(raft: &RunningRaft, node: NodeId) -> bool {
+    let read = Request::Get {
+        key: "\0".into(),
+        revision: None,
+        level: ReadLevel::Stale { max_stale: None },
+    };
+    let give_up = tokio::time::sleep(REPLACED_LEADER_TIMEOUT.max(raft.peers.answer_timeout()));
+    matches!(
+        raft.peers.forward(node, &read, Instant::now(), give_up, HOPS_MAX).await,
+        ForwardResult::Answered(_)
+    )
 }
 
 /// Carries out a [`Step::Read`] that may wait for the disk.

@@ -28,6 +28,7 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
+use crate::node::tasks::first_clients;
 use crate::node::tasks::{doubts, machine, problem_log};
 use crate::node::ticks::{announce_ticks, next_tick};
 use crate::node::{KvNode, NodeTls, token_gate};
@@ -113,6 +114,10 @@ impl Server {
             machine::run(Arc::clone(&node), config.clone(), added.clone()),
         );
         node.spawn_watched("log its problems", problem_log::run(Arc::clone(&node)));
+        node.spawn_watched(
+            "let clients in",
+            first_clients::run(Arc::clone(&node), config.flags.election_timeout),
+        );
         let is_exempt = config.security.token_file.is_some()
             || config.security.node_tls.is_none()
             || added.allow_no_tokens;
@@ -159,14 +164,20 @@ impl Server {
             peer_threads,
         };
         task.offer_levels(&dir);
-        let accept_loop = AcceptLoop::start(listeners, limits, workers, security, handlers);
+        let accept_loop = AcceptLoop::start(
+            listeners,
+            limits,
+            workers,
+            security,
+            handlers,
+            node.lifecycle.clone(),
+        );
         let metrics_task = JoinSet::from_iter(
             metrics_listener.map(|it| metrics_port::serve(it, Arc::clone(&api)).boxed()),
         );
         let node_task = spawn::task(async move { task.run(dir).await.unwrap_or_else(|exit| exit) });
         Ok(Server {
             node,
-            api,
             address,
             accept_loop,
             metrics_task,

@@ -10,13 +10,17 @@ use sd_notify::NotifyState;
 
 use super::Server;
 use super::announce::notify_service_manager;
+use crate::lifecycle::Stage;
 use crate::node::name_of;
 use crate::spawn;
 
 /// How long a stopping leader waits for another node to take over.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping node waits for requests in progress.
+/// How long a stopping node waits for its clients to leave. Its port is open for the first half.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node is idle after this long without work. A client may be about to reconnect, and a follower may not have
+/// heard of the new leader yet.
+const QUIET_TIME: Duration = Duration::from_millis(50);
 /// How long a stopping node waits for the cluster to drop its unfinished uploads.
 const ABANDON_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long the only voter waits for a snapshot that takes the place of damaged or deleted files. This
@@ -29,7 +33,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_millis(1200);
 const RESPONSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl Server {
-    /// Transfers leadership, waits for requests in progress, syncs the log, and closes all
+    /// Transfers leadership, serves its clients until they have left, syncs the log, and closes all
     /// connections. This takes less than 5 s, even without a majority. A single node whose files are
     /// damaged takes up to 5 s more.
     pub async fn stop(self) {
@@ -38,23 +42,13 @@ impl Server {
     }
 
     pub(super) async fn shut_down(mut self) {
-        self.node.refuse_new_requests();
+        self.node.announce_stop();
         self.transfer_leadership().await;
-        let deadline = Instant::now() + REQUEST_DRAIN_TIMEOUT;
-        let inflight_count =
-            || self.api.metrics.inflight() + self.api.shared.etcd_call_metrics.inflight();
-        while 0 < inflight_count() && Instant::now() < deadline {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let in_progress = inflight_count();
-        if 0 < in_progress {
-            log::info!(
-                "stopping: {in_progress} requests are still in progress after {REQUEST_DRAIN_TIMEOUT:?}"
-            );
-        }
+        self.drain().await;
+        self.node.refuse_new_requests();
         self.node.abandon_streamed_puts(Instant::now() + ABANDON_TIMEOUT).await;
         self.wait_for_healing().await;
-        self.accept_loop.stop();
+        self.node.lifecycle.advance(Stage::Stopped);
         self.node_task.abort();
         let raft = self.raft_node.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(raft) = raft {
@@ -74,6 +68,30 @@ impl Server {
         self.accept_loop.finish(RESPONSE_FLUSH_TIMEOUT).await;
         self.metrics_task.shutdown().await;
         log::info!("stopped");
+    }
+
+    async fn drain(&self) {
+        let (lifecycle, started_at) = (&self.node.lifecycle, Instant::now());
+        lifecycle.advance(Stage::Draining);
+        self.node.watches.close();
+        self.wait_until_idle(started_at + REQUEST_DRAIN_TIMEOUT / 2).await;
+        lifecycle.advance(Stage::Closing);
+        self.wait_until_idle(started_at + REQUEST_DRAIN_TIMEOUT).await;
+        if let count @ 1.. = lifecycle.work_count() {
+            log::info!(
+                "stopping: {count} connections or requests are still in progress after {REQUEST_DRAIN_TIMEOUT:?}"
+            );
+        }
+    }
+
+    async fn wait_until_idle(&self, deadline: Instant) {
+        let mut busy_at = Instant::now();
+        while Instant::now() < deadline.min(busy_at + QUIET_TIME) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            if 0 < self.node.lifecycle.work_count() {
+                busy_at = Instant::now();
+            }
+        }
     }
 
     fn handle(&self) -> Option<Handle<SharedStore>> {

@@ -63,9 +63,16 @@ async fn handle_request<'a>(
     caller: Option<Caller>,
     body: Pin<&'a mut BodyStream<'a>>,
 ) -> Response {
-    let received_at = Instant::now();
     let _inflight = api.metrics.begin_request();
     let route_match = routes::find(path);
+    // Our own client, which names the cluster, and any with a timeout would rather ask another node.
+    if route_match.is_some_and(|(route, _)| route.accesses_keys)
+        && cluster_id::expected(headers).is_none()
+        && !query.split('&').any(|it| it.starts_with("timeout="))
+    {
+        api.shared.node.wait_for_start().await;
+    }
+    let received_at = Instant::now();
     let (mut pretty, mut client) = (false, None);
     let sender =
         Sender { caller: caller.as_ref(), authorization: headers.get(AUTHORIZATION), headers };

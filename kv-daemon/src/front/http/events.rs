@@ -18,6 +18,7 @@ use warp::{Reply, sse};
 use super::reply::Response;
 use super::request::{HttpApi, HttpError, RequestContext};
 use crate::connection::browsers::unbuffered;
+use crate::lifecycle::Stage;
 use crate::node::KvNode;
 use crate::node::access::Role;
 use crate::node::client::Client;
@@ -106,7 +107,8 @@ impl Sampler {
         let api = Arc::clone(&self.api);
         let node = &*api.shared.node;
         node.access_of(&self.client).ok()?;
-        let raft = node.require_serving().ok().filter(|_| !node.is_stopping())?;
+        let raft =
+            node.require_serving().ok().filter(|_| !node.lifecycle.has_reached(Stage::Draining))?;
 
         let core = &raft.status().core;
         let mut events = self.new_role_events(node);

@@ -22,6 +22,7 @@ use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
 use crate::connection::browsers::unbuffered;
+use crate::lifecycle::Stage;
 use crate::node::access::Modes;
 use crate::node::watches::WatchDriver;
 use crate::node::{KvNode, RunningRaft};
@@ -58,6 +59,9 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let raft = context.require_serving()?;
     if raft.status().is_restoring {
         return Err(Failure::from_reason(Reason::Restoring).into());
+    }
+    if context.node.lifecycle.has_reached(Stage::Draining) {
+        return Err(Failure::from_reason(Reason::ShuttingDown).into());
     }
     let last_event_id =
         context.headers.get(&LAST_EVENT_ID).map(|id| id.to_str().unwrap_or_default());

@@ -18,6 +18,7 @@ use twox_hash::XxHash64;
 
 use super::problems::{self, Code, Effect};
 use crate::compat;
+use crate::lifecycle::Stage;
 use crate::node::admin::members::status::{member_statuses, role_name};
 use crate::node::{KvNode, RunningRaft};
 use kv_service::admin::members::{node_id_hex, will_become_voter};
@@ -83,7 +84,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         ];
     };
     let status = raft.handle.status();
-    let is_stopping = node.is_stopping() || status.is_stop_requested;
+    let is_stopping = node.lifecycle.has_reached(Stage::HandingOver) || status.is_stop_requested;
     let verdict = node.check_readiness(Purpose::All);
     let (node_code, node_problem) = match &verdict {
         _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),

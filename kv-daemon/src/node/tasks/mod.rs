@@ -4,6 +4,7 @@ pub mod compare;
 pub mod damaged_keys;
 pub mod disk_reports;
 pub mod doubts;
+pub mod first_clients;
 pub mod first_level;
 pub mod import;
 pub mod joining;

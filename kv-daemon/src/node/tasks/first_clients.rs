@@ -1,0 +1,42 @@
+//! Lets clients in once a restarted node can serve them, or has a lasting reason to tell them.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::lifecycle::Stage;
+use crate::node::{KvNode, RECHECK_INTERVAL, RunningRaft, START_WAIT_MAX};
+
+pub async fn run(node: Arc<KvNode>, election_timeout: Duration) {
+    // A majority has a leader by then.
+    let leader_timeout = START_WAIT_MAX.min(election_timeout.saturating_mul(10));
+    let mut loaded_at = Instant::now();
+    while node.cluster().is_some() && !node.lifecycle.has_reached(Stage::Serving) {
+        match node.raft().filter(|it| !it.status().is_restoring) {
+            None => loaded_at = Instant::now(),
+            Some(raft) => {
+                let has_leader = raft.status().leader().is_some();
+                let deadline = loaded_at + if has_leader { START_WAIT_MAX } else { leader_timeout };
+                let may_serve = has_leader && !node.rights.is_unsure.load(Ordering::Relaxed);
+                if deadline <= Instant::now()
+                    || !has_leader && lacks_majority(raft)
+                    || may_serve && raft.read_barrier(deadline).await.is_ok()
+                {
+                    break;
+                }
+            }
+        }
+        tokio::time::sleep(RECHECK_INTERVAL / 5).await;
+    }
+    node.lifecycle.advance(Stage::Serving);
+}
+
+/// A peer that is silent may only be slow.
+fn lacks_majority(raft: &RunningRaft) -> bool {
+    let (status, peers) = (raft.status(), raft.peers.stats());
+    let voters = status.core.membership.voters();
+    let refused = Some(ErrorKind::ConnectionRefused.to_string());
+    let down = peers.iter().filter(|it| it.failure_reason == refused && voters.contains(&it.id));
+    voters.len() <= 2 * down.count()
+}
