@@ -171,7 +171,7 @@ fn login_calls_cannot_use_up_the_memory_of_other_calls() {
     greedy_client.put("a", b"1");
     let mut other_logins = start_logins(&other_client);
     let last_result = other_client.block_on(other_logins[999].receive::<PutResponse>());
-    assert_eq!(last_result.unwrap_err().code, Code::ResourceExhausted);
+    assert_eq!(last_result.unwrap_err().message, "raft-kv: too many requests");
     other_client.put("a", b"2");
 }
 

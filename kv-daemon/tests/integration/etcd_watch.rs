@@ -188,3 +188,13 @@ fn a_put_succeeds_after_watches_have_reached_their_memory_limit() {
     assert!((0..4000).any(is_refused));
     grpc.put("a", b"1");
 }
+
+#[test]
+fn a_watch_whose_client_goes_away_is_counted() {
+    let node = OneNode::start("");
+    let grpc = GrpcClient::connect(node.port());
+    let _watch = grpc.watch(json!({}));
+    drop(grpc);
+    let sample = r#"grpc_code="Canceled",grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1"#;
+    wait_until("the watch is counted", || node.get("/metrics").text().contains(sample));
+}

@@ -50,6 +50,7 @@ mod etcd_comparison;
 mod etcd_floods;
 mod etcd_gateway;
 mod etcd_locks;
+mod etcd_logins;
 mod etcd_operations;
 mod etcd_programs;
 mod etcd_restore;

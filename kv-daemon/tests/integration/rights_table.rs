@@ -499,6 +499,13 @@ fn send_grpc(caller: &Caller, method: &str, fields: &[u8], key: &str) -> Verdict
     match error {
         Ok(reason) if reason.is_empty() => Verdict::Served,
         Ok(reason) if reason.ends_with(&*Status::PERMISSION_DENIED.message) => Verdict::Forbidden,
+        Ok(reason)
+            if [Status::NO_TOKEN, Status::INVALID_TOKEN]
+                .iter()
+                .any(|it| reason.ends_with(&*it.message)) =>
+        {
+            Verdict::Unknown
+        }
         Err(status) if [Status::NO_TOKEN, Status::INVALID_TOKEN].contains(&status) => {
             Verdict::Unknown
         }

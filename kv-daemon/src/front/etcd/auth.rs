@@ -5,40 +5,47 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kv_client::token::Credentials;
+use kv_proto::internal::{AddUserRequest, ChangePasswordRequest};
 use kv_proto::permission::Type;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     AuthEmptyRequest, AuthNameRequest, AuthRevisionResponse, AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
-    AuthRolesResponse, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
-    AuthenticateResponse, HeaderResponse, Permission,
+    AuthRolesResponse, AuthStatusRequest, AuthUserGrantRoleRequest, AuthUserListResponse,
+    AuthUserRevokeRoleRequest, AuthenticateRequest, AuthenticateResponse, HeaderResponse,
+    Permission,
 };
 use kv_service::internal::Purpose;
 use kv_service::internal::rights::{Change, Modes, Principal, Refusal, Rights, Role};
 use kv_service::key_range::KeyRange;
-use tokio::time::timeout;
 
+use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::canceled;
 use super::errors::{status_from_failure, status_from_reason, status_from_refusal};
+use crate::lifecycle::Stage;
+use crate::node::admin::passwords::decode_hash;
 use crate::node::admin::rights::change;
 use crate::node::rights::{random_secret, unix_time};
 
 type Done = Result<HeaderResponse, Status>;
 
-pub async fn authenticate(
-    context: Arc<Context>,
-    request: AuthenticateRequest,
-) -> Result<AuthenticateResponse, Status> {
-    let name = request.name.clone();
-    let result = log_in(&context, request).await;
+/// A login waits in the queue for as long as its client does.
+pub async fn authenticate(mut call: Call<'_>) -> Result<(), Status> {
+    let request: AuthenticateRequest = call.only_request().await?;
+    let (context, name) = (Arc::clone(&call.context), request.name.clone());
+    let result = tokio::select! {
+        result = log_in(&context, request) => result,
+        () = call.transport.canceled() => Err(canceled()),
+        () = context.shared.node.lifecycle.reached(Stage::Stopped) => Err(Status::STOPPED),
+    };
     if result.as_ref().is_err_and(|it| *it == Status::AUTH_FAILED) {
         // A name that no user has may be a password in the wrong field.
         let is_known = context.shared.node.rights().user(&name).is_ok();
         let who = if is_known { format!("{name:?}") } else { "an unknown user".to_owned() };
         context.client.write_audit_log(format_args!("log in as {who}: refused"));
     }
-    result
+    call.respond(result?).await
 }
 
 /// A token is also the password of its owner, and comes back as it is.
@@ -55,28 +62,37 @@ async fn log_in(
     // A client that hears that rights are off goes on without a token.
     let may_have_users =
         shared.node.may_have_rights_on() || shared.node.check_readiness(Purpose::Entry).is_err();
-    let is_current = shared.node.catch_up(true).await;
+    let is_current = shared.node.catch_up_within(true, REQUEST_TIMEOUT).await;
     if may_have_users && !is_current {
         return Err(Status::NO_LEADER);
     }
     if !shared.node.await_rights_of_store().await {
         return Err(status_from_refusal(Refusal::Awaited));
     }
-    let rights = shared.node.rights();
-    if !rights.is_enabled() {
-        return Err(if shared.node.tokens.is_some() {
-            Status::AUTH_FAILED
-        } else {
-            Status::AUTH_NOT_ENABLED
-        });
+    let refusal_without_rights = || match shared.node.tokens {
+        Some(_) => Status::AUTH_FAILED,
+        None => Status::AUTH_NOT_ENABLED,
+    };
+    if !shared.node.has_rights_on() {
+        return Err(refusal_without_rights());
     }
     if shared.node.find_owner(&credentials).is_some() {
         return respond(credentials.token);
     }
-    let hash = rights.user(&name).ok().and_then(|it| it.password_hash.clone());
-    let verified = timeout(REQUEST_TIMEOUT, shared.passwords.verify(credentials.token, hash)).await;
-    let is_right = verified.map_err(|_| Status::TIMED_OUT)?.map_err(status_from_reason)?;
-    respond(rights.sign_login(&name, unix_time()).filter(|_| is_right).ok_or(Status::AUTH_FAILED)?)
+    let hash_in = |rights: &Rights| rights.user(&name).ok().and_then(|it| it.password_hash.clone());
+    loop {
+        let hash = hash_in(&shared.node.rights());
+        let verified = shared.passwords.verify(&name, &credentials.token, hash.clone());
+        let is_right = verified.await.map_err(status_from_reason)?;
+        // The rights may have changed during the wait.
+        let rights = shared.node.rights();
+        if !rights.is_enabled() {
+            return Err(refusal_without_rights());
+        } else if hash_in(&rights) == hash {
+            let token = rights.sign_login(&name, unix_time()).filter(|_| is_right);
+            return respond(token.ok_or(Status::AUTH_FAILED)?);
+        }
+    }
 }
 
 pub async fn status(
@@ -99,26 +115,25 @@ pub async fn disable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
     apply(&context, vec![Change::Disable]).await
 }
 
-pub async fn add_user(context: Arc<Context>, request: AuthUserAddRequest) -> Done {
-    let AuthUserAddRequest { name, password, options } = request;
+pub async fn add_user(context: Arc<Context>, request: AddUserRequest) -> Done {
+    let AddUserRequest { name, password, options, hashed_password } = request;
     if name.is_empty() {
         return Err(Status::NO_TOKEN);
     }
     let mut changes = vec![Change::AddUser(name.clone())];
     if !options.is_some_and(|it| it.no_password) {
-        changes.push(set_password(&context, name, password).await?);
+        changes.push(set_password(&context, name, password, &hashed_password).await?);
     }
     apply(&context, changes).await
 }
 
-pub async fn change_password(
-    context: Arc<Context>,
-    request: AuthUserChangePasswordRequest,
-) -> Done {
-    // As in etcd, the empty password lets nobody in. A client that sends only a hash leaves it empty.
-    let change = match request.password.is_empty() {
+pub async fn change_password(context: Arc<Context>, request: ChangePasswordRequest) -> Done {
+    // As in etcd, the empty password lets nobody in.
+    let change = match request.password.is_empty() && request.hashed_password.is_empty() {
         true => Change::SetPassword { user: request.name, hash: None },
-        false => set_password(&context, request.name, request.password).await?,
+        false => {
+            set_password(&context, request.name, request.password, &request.hashed_password).await?
+        }
     };
     apply(&context, vec![change]).await
 }
@@ -223,8 +238,16 @@ async fn apply(context: &Context, changes: Vec<Change>) -> Done {
     Ok(HeaderResponse { header: context.response_header() })
 }
 
-async fn set_password(context: &Context, user: String, password: String) -> Result<Change, Status> {
-    let hash = context.shared.passwords.hash(password).await.map_err(status_from_reason)?;
+async fn set_password(
+    context: &Context,
+    user: String,
+    password: String,
+    hashed: &str,
+) -> Result<Change, Status> {
+    let hash = match password.is_empty() && !hashed.is_empty() {
+        true => decode_hash(hashed).map_err(status_from_refusal)?,
+        false => context.shared.passwords.hash(password).await.map_err(status_from_reason)?,
+    };
     Ok(Change::SetPassword { user, hash: Some(hash) })
 }
 

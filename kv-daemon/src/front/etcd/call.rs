@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::context::Context;
 use super::errors::{executed, status_of_loading};
+use super::retries;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
@@ -38,7 +39,7 @@ pub trait Transport: Send {
     fn send(&mut self, response: Bytes) -> BoxFuture<'_, Result<(), Status>>;
     /// Waits until the client has canceled the call.
     fn canceled(&mut self) -> BoxFuture<'_, ()>;
-    /// Gives up a response of which a part is sent, so that the client tries again.
+    /// Gives up a call that may be repeated, so that the client tries again.
     fn break_off(&mut self) {}
 }
 
@@ -54,18 +55,25 @@ pub struct Call<'a> {
     pub transport: &'a mut dyn Transport,
 }
 
+/// Records the end of a call, also if the call is dropped with its connection.
+struct End {
+    context: Arc<Context>,
+    code: Code,
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        self.context.record_end(self.code);
+    }
+}
+
 impl<'a> Call<'a> {
     /// Runs the handler of the method.
     pub async fn serve(self) -> Result<(), Status> {
-        let context = Arc::clone(&self.context);
-        let mut result = (context.method.handler)(self).await;
-        // etcd clients do not reopen a stream after the error "no leader", but they do after a
-        // timeout. So report a timeout. Exception: a client can ask for "no leader" errors with the
-        // `hasleader` header. `check_token_and_availability` returns the error for such a client.
-        if context.method.is_stream && result == Err(Status::NO_LEADER) {
-            result = context.check_token_and_availability().and(Err(Status::TIMED_OUT));
-        }
-        context.record_end(result.as_ref().map_or_else(|status| status.code, |()| Code::Ok));
+        let mut end = End { context: Arc::clone(&self.context), code: Code::Canceled };
+        let result = (end.context.method.handler)(self).await;
+        let result = result.map_err(|it| retries::for_admitted_client(&end.context, it));
+        end.code = result.as_ref().map_or_else(|status| status.code, |()| Code::Ok);
         result
     }
 
@@ -95,19 +103,17 @@ impl<'a> Call<'a> {
         F: Future<Output = Result<(R, LargeValues), Status>> + Send + 'static,
     {
         Box::pin(async move {
-            let (request, _inflight) = self.only_request().await?;
+            let request = self.only_request().await?;
             let response = handler(Arc::clone(&self.context), request).await?;
             self.respond_with_values(response).await
         })
     }
 
-    /// The request of a call that has only one. The call is in progress until the second result is
-    /// dropped.
-    pub async fn only_request<Q: Message>(&mut self) -> Result<(Q, Arc<()>), Status> {
+    /// The request of a call that has only one.
+    pub async fn only_request<Q: Message>(&mut self) -> Result<Q, Status> {
         let (request, context) = (self.transport.receive().await?, &self.context);
         let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
         context.check_token_and_availability()?;
-        let inflight = context.shared.etcd_call_metrics.track_inflight();
         let (encoding, is_long) = (context.encoding, SHORT_MESSAGE_BYTES_MAX < request.len());
         let request =
             context.run_in_background_if(is_long, async move { encoding.decode(request) });
@@ -116,7 +122,7 @@ impl<'a> Call<'a> {
             true => Status::invalid("the request is malformed; `name` and `password` are strings"),
             false => status,
         };
-        Ok((request.await.map_err(hide)?, inflight))
+        request.await.map_err(hide)
     }
 
     /// Sends the response of a call that has only one.

@@ -13,10 +13,12 @@ use super::errors::{
 };
 use super::leases;
 use super::methods::Method;
+use super::retries;
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
+use crate::lifecycle::Stage;
 use crate::node::access::{Denied, Exemption, Modes, Role, Sender};
 use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
@@ -26,6 +28,7 @@ use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
 use kv_service::internal::Fault;
+use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof};
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
 use kv_service::request::{Answer, ReadLevel, Request};
@@ -71,10 +74,10 @@ impl Connection {
     }
 
     /// An empty memory reservation, which the call enlarges as the bytes of its request arrive.
-    /// The reservation counts against `upload_allowance`, except for a method without a
-    /// `required_role`, which uses `login_allowance`.
-    pub fn new_request_reservation(&self, method: &Method) -> Reservation {
-        match method.required_role {
+    /// The reservation counts against `upload_allowance`, except for a client that was not let in, which
+    /// uses `login_allowance`.
+    pub fn new_request_reservation(&self, context: &Context) -> Reservation {
+        match context.method.required_role.filter(|_| context.refusal.is_none()) {
             Some(_) => self.upload_allowance.empty_reservation(),
             None => self.login_allowance.empty_reservation(),
         }
@@ -90,6 +93,8 @@ pub struct Context {
     /// The token, as the client has sent it.
     authorization: Option<HeaderValue>,
     pub client: Client,
+    /// Set for a stream of watches without a valid login, which only hears this for each watch.
+    pub refusal: Option<Box<Status>>,
     /// Whether the client wants the call to end if this node has no leader.
     needs_leader: bool,
     /// Whether a follower has passed the call on.
@@ -125,20 +130,29 @@ impl Context {
             authorization: authorization.as_ref(),
             headers,
         };
+        shared.node.wait_for_start().await;
         let (client, admitted) = admit(&shared.node, sender, method).await;
-        let context = Context {
+        let mut context = Context {
             shared,
             method,
             encoding,
             allowance,
             authorization,
             client,
+            refusal: None,
             needs_leader: has_metadata(&HAS_LEADER_HEADER, &HAS_LEADER_JSON_HEADER),
             may_scatter: has_metadata(&SCATTER_HEADER, &SCATTER_JSON_HEADER),
             lease_key: lease_key.map(|it| Bytes::copy_from_slice(it.as_bytes())),
             is_forwarded: encoding == Encoding::Json && headers.contains_key(&FORWARDED),
         };
-        admitted.inspect_err(|status| context.record_end(status.code))?;
+        if let Err(status) = admitted {
+            if !retries::asks_for_login(&status) || !context.is_refused_by_watch() {
+                context.record_end(status.code);
+                return Err(retries::for_client(&context, status));
+            }
+            context.allowance = Arc::clone(&connection.login_allowance);
+            context.refusal = Some(Box::new(status));
+        }
         if headers.contains_key(&IDEMPOTENCY_KEY) && method.may_write() {
             context.record_end(Code::InvalidArgument);
             return Err(Status::invalid(
@@ -147,6 +161,28 @@ impl Context {
             ));
         }
         Ok(Arc::new(context))
+    }
+
+    /// In JSON, a client that has never logged in gets the status 401 instead.
+    fn is_refused_by_watch(&self) -> bool {
+        let token = self.authorization.as_ref().and_then(|it| it.to_str().ok());
+        self.method.json_path == "watch"
+            && (self.encoding == Encoding::Grpc
+                || token.is_some_and(|it| it.contains(LOGIN_PREFIX)))
+    }
+
+    /// Whether the client may have a password. A token that has ended stays so.
+    pub fn may_log_in_again(&self) -> bool {
+        match self.client.principal() {
+            Principal::User(claim) => matches!(claim.proof, Proof::Login(_)),
+            principal => *principal == Principal::Anonymous,
+        }
+    }
+
+    /// Waits until the node tells its clients to leave, and returns the error for a call that would never end.
+    pub async fn drained(&self) -> Status {
+        self.shared.node.lifecycle.reached(Stage::Draining).await;
+        Status::STOPPED
     }
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {
@@ -176,17 +212,21 @@ impl Context {
         if self.shared.node.is_stopping() {
             return Err(Status::STOPPED);
         }
-        if self.needs_leader && self.is_leaderless_too_long() {
+        if self.lacks_required_leader() {
             return Err(Status::NO_LEADER);
         }
         Ok(())
+    }
+
+    pub fn lacks_required_leader(&self) -> bool {
+        self.needs_leader && self.is_leaderless_too_long()
     }
 
     /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
     /// election takes.
     fn is_leaderless_too_long(&self) -> bool {
         // A client would give up its watches for good, although the node is only starting.
-        let Some(raft) = self.shared.node.raft() else { return !self.method.is_stream };
+        let Some(raft) = self.shared.node.raft() else { return !self.method.keeps_stream_alive() };
         let (status, now) = (raft.status(), raft.now());
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
@@ -278,14 +318,7 @@ impl Context {
 
     /// Reserves memory within the limits of this connection.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
-        self.allowance.reserve(bytes).ok_or_else(|| self.no_memory_error())
-    }
-
-    /// The error for a failed memory reservation. A stream gets the code `Unavailable`, because
-    /// clients reopen a stream only after that code.
-    pub fn no_memory_error(&self) -> Status {
-        let code = if self.method.is_stream { Code::Unavailable } else { Code::ResourceExhausted };
-        Status { code, ..Status::TOO_MANY_REQUESTS }
+        self.allowance.reserve(bytes).ok_or(Status::TOO_MANY_REQUESTS)
     }
 
     /// Carries out slow work on a thread that serves no connections. First takes a permit from

@@ -24,6 +24,7 @@ use super::call::{Call, Transport};
 use super::context::{Connection, Context, REQUEST_TIMEOUT};
 use super::errors::canceled;
 use super::methods::Method;
+use super::retries;
 use crate::connection::accept::EndlessResponse;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
 use crate::connection::browsers::unbuffered;
@@ -36,6 +37,8 @@ use kv_proto::status::{Code, Status};
 use kv_service::internal::rights::mask_tokens;
 
 const QUIET_STREAM_DELAY: Duration = Duration::from_millis(250);
+/// A client that has closed its sending side may still wait for its login, but looks like one that is gone.
+const HALF_CLOSED_LOGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
     warp::any()
@@ -78,15 +81,24 @@ async fn serve_call(
     let bytes_max = method.request_bytes_max() as u64 * 4 / 3;
     let body =
         body::read(body, headers, bytes_max, shared.limits.body_timeout, &shared.body_budget)
-            .await?;
+            .await
+            .map_err(|it| retries::for_client(&context, it.into()))?;
     let (response_sender, responses) = mpsc::channel(1);
     let mut transport =
         JsonTransport { body, is_stream: method.is_stream, responses: response_sender };
     if !method.is_stream {
-        // From here on, the connection ends the call if its client is gone.
-        timer.filter(|_| method.is_waiting()).inspect(|it| it.begin_endless_response());
         let call = async move { Call { context, transport: &mut transport }.serve().await };
-        return unary_response(call.boxed(), responses).await;
+        let mut response = pin!(unary_response(call.boxed(), responses));
+        if method.is_login()
+            && let Ok(response) = timeout(HALF_CLOSED_LOGIN_TIMEOUT, &mut response).await
+        {
+            return response;
+        }
+        // From here on, the connection ends the call if its client is gone.
+        timer
+            .filter(|_| method.is_waiting() || method.is_login())
+            .inspect(|it| it.begin_endless_response());
+        return response.await;
     }
     if method.is_endless() && transport.body.bytes.trim_ascii().is_empty() {
         return Err(Status::invalid("the body contains no request"));

@@ -19,6 +19,7 @@ use super::call::{Call, Transport};
 use super::context::{Connection, Context};
 use super::errors::canceled;
 use super::methods::Method;
+use super::retries;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::{BodyError, time_allowed};
 use crate::connection::http2::{SendError, StreamHandlerFactory, send_data};
@@ -72,11 +73,11 @@ async fn serve_call(
         })?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers).await?;
         drop(head);
-        let _call_memory = context.reserve(CALL_OVERHEAD_BYTES)?;
+        let _call_memory =
+            context.reserve(CALL_OVERHEAD_BYTES).map_err(|it| retries::for_client(&context, it))?;
         // Some clients send their first request only after they have received the response headers,
         // so send the headers now.
         if method.is_stream {
-            context.check_token_and_availability()?;
             response_sender.open_body()?;
         }
         let mut stream = GrpcStream {
@@ -84,7 +85,7 @@ async fn serve_call(
             request_body,
             buffer: BytesMut::new(),
             waiting_since: None,
-            request_memory: connection.new_request_reservation(method),
+            request_memory: connection.new_request_reservation(&context),
             response_sender: &mut response_sender,
         };
         Call { context: Arc::clone(&context), transport: &mut stream }.serve().await
@@ -129,7 +130,7 @@ impl GrpcStream<'_> {
         };
         let Some(chunk) = chunk.transpose().map_err(|_| canceled())? else { return Ok(false) };
         if !self.request_memory.resize(self.buffer.len() + chunk.len()) {
-            return Err(self.context.no_memory_error());
+            return Err(Status::TOO_MANY_REQUESTS);
         }
         self.buffer.extend_from_slice(&chunk);
         self.request_body.flow_control().release_capacity(chunk.len()).map_err(|_| canceled())?;
@@ -184,9 +185,12 @@ impl Transport for GrpcStream<'_> {
 
     fn canceled(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Ok(body) = self.response_sender.open_body() {
-                let _ = poll_fn(|cx| body.poll_reset(cx)).await;
-            }
+            // This sends no headers, after which gRPC would not repeat the call.
+            let ResponseSender { responder, body, .. } = self.response_sender;
+            let _ = match body {
+                Some(body) => poll_fn(|cx| body.poll_reset(cx)).await,
+                None => poll_fn(|cx| responder.poll_reset(cx)).await,
+            };
         })
     }
 }

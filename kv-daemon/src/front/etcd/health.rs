@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::call::Call;
 use super::context::Context;
 use super::errors::canceled;
+use crate::lifecycle::Stage;
 use crate::node::observe::status::fatal_failure;
 use kv_proto::health_check_response::ServingStatus;
 use kv_proto::status::{Code, Status};
@@ -27,15 +28,17 @@ pub async fn check(
 }
 
 pub async fn watch(mut call: Call<'_>) -> Result<(), Status> {
-    let ((request, _), mut last_sent) = (call.only_request().await?, None);
+    let (request, mut last_sent) = (call.only_request().await?, None);
     loop {
         let status = status_of(&call.context, &request);
         if last_sent.replace(status) != Some(status) {
             call.send(HealthCheckResponse { status: status.into() }).await?;
         }
         call.context.check_token_and_availability()?;
-        if timeout(CHECK_INTERVAL, call.transport.canceled()).await.is_ok() {
-            return Err(canceled());
+        tokio::select! {
+            () = sleep(CHECK_INTERVAL) => {}
+            () = call.transport.canceled() => return Err(canceled()),
+            status = call.context.drained() => return Err(status),
         }
     }
 }
@@ -44,6 +47,7 @@ fn status_of(context: &Context, request: &HealthCheckRequest) -> ServingStatus {
     if !request.service.is_empty() {
         ServingStatus::ServiceUnknown
     } else if context.shared.node.check_readiness(Purpose::All).is_ok()
+        && !context.shared.node.lifecycle.has_reached(Stage::HandingOver)
         && fatal_failure(&context.shared.node).is_none()
     {
         ServingStatus::Serving

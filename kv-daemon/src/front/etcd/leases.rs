@@ -33,7 +33,7 @@ use raft_core::node::random_bits;
 const CONCURRENT_RENEWALS_MAX: usize = 64;
 /// Roughly how much memory one renewal uses while it is in progress.
 const RENEWAL_BYTES: usize = 2 << 10;
-/// How often an idle stream checks whether it must end, for example because the node is stopping.
+/// How often an idle stream checks whether it must end, for example because its login has ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn grant(
@@ -70,9 +70,17 @@ pub async fn revoke(
 }
 
 pub async fn keep_alive(mut call: Call<'_>) -> Result<(), Status> {
+    let (context, mut is_new) = (Arc::clone(&call.context), true);
     loop {
-        call.context.check_token_and_availability()?;
-        let Ok(first) = timeout(CHECK_INTERVAL, call.receive()).await else { continue };
+        context.check_token_and_availability()?;
+        // Many clients open a stream for a single renewal, which a draining node serves like any request.
+        let first = tokio::select! {
+            biased;
+            first = timeout(CHECK_INTERVAL, call.receive()) => first,
+            status = context.drained(), if !is_new => return Err(status),
+        };
+        is_new = false;
+        let Ok(first) = first else { continue };
         let Some(first) = first? else { return Ok(()) };
         // Also take the requests that have already arrived, so that their leases are renewed
         // together. Each additional request needs a reservation of memory.

@@ -1,7 +1,7 @@
 //! etcd's services `Lock` and `Election`. [`Contender`] has the rules of their queue.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{canceled, status_from_failure, status_from_refusal, unexpected_answer};
+use super::retries;
 use super::transaction::MEMORY_PER_OPERATION_BYTES;
 use super::{convert, keys};
 use crate::node::RequestOrigin;
@@ -33,12 +34,14 @@ use kv_service::store::command::{Command, Operation};
 
 /// About the memory of a contender's task.
 const TASK_BYTES: usize = 8 << 10;
+/// How long a place is kept for a client that was told to repeat its call. A stop leaves time to withdraw afterwards.
+const REPEAT_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The outer error is the refusal to send a request.
 type Served = Result<Result<Answer, Failure>, Status>;
 
 pub async fn lock(mut call: Call<'_>) -> Result<(), Status> {
-    let (LockRequest { name, lease }, _) = call.only_request().await?;
+    let LockRequest { name, lease } = call.only_request().await?;
     let won = contend(&mut call, CampaignRequest { name, lease, value: Bytes::new() }).await?;
     let header = call.context.response_header_at(won.revision);
     call.respond(LockResponse { header, key: won.place.key }).await
@@ -53,7 +56,7 @@ pub async fn unlock(
 }
 
 pub async fn campaign(mut call: Call<'_>) -> Result<(), Status> {
-    let (request, _) = call.only_request::<CampaignRequest>().await?;
+    let request = call.only_request::<CampaignRequest>().await?;
     let name = request.name.clone();
     let Won { place, lease, revision } = contend(&mut call, request).await?;
     let (key, rev, lease) = (place.key, place.create_revision as i64, lease as i64);
@@ -93,7 +96,7 @@ pub async fn leader(
 
 /// Sends the leader, and again whenever it or its value has changed.
 pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
-    let (LeaderRequest { name }, _) = call.only_request().await?;
+    let LeaderRequest { name } = call.only_request().await?;
     let (context, mut last_sent) = (Arc::clone(&call.context), None);
     loop {
         context.check_token_and_availability()?;
@@ -108,6 +111,7 @@ pub async fn observe(mut call: Call<'_>) -> Result<(), Status> {
         tokio::select! {
             _ = timeout(CHECK_INTERVAL, watch.changed()) => {}
             () = call.transport.canceled() => return Err(canceled()),
+            status = context.drained() => return Err(status),
         }
     }
 }
@@ -120,14 +124,19 @@ async fn contend(call: &mut Call<'_>, request: CampaignRequest) -> Result<Won, S
     context.check_one_cluster(&queue_range(&name))?;
     let memory = context.reserve(TASK_BYTES + 4 * name.len() + value.len())?;
     let (sender, receiver) = oneshot::channel();
+    let work = context.shared.node.lifecycle.begin_work();
     spawn::task(async move {
-        let _memory = memory;
+        let _held = (memory, work);
         drive(&context, &cleaner, Contender::new(name, lease as u64, value), sender).await;
     });
-    tokio::select! {
+    let won = tokio::select! {
         won = receiver => won.unwrap_or(Err(Status::STOPPED)),
         () = call.transport.canceled() => Err(canceled()),
+    };
+    if won == Err(Status::STOPPED) {
+        call.transport.break_off();
     }
+    won
 }
 
 async fn drive(
@@ -155,10 +164,16 @@ async fn drive(
             // A client that has lost its right must not keep its place in the queue.
             (step, None) => carry_out(cleaner, step, &mut watched).await,
         };
-        input = result.unwrap_or_else(|status| {
-            drop(caller.take().map(|it| it.send(Err(status))));
-            Input::Aborted
-        });
+        input = match result {
+            Ok(input) => input,
+            Err(status) => {
+                let is_repeated = status == Status::STOPPED || retries::asks_for_login(&status);
+                if caller.take().is_some_and(|it| it.send(Err(status)).is_ok()) && is_repeated {
+                    sleep(REPEAT_DELAY_MAX).await;
+                }
+                Input::Aborted
+            }
+        };
     }
 }
 
@@ -176,7 +191,10 @@ async fn carry_out(
         }
         (Step::Execute(command), _) => return execute(context, command).await.map(Input::Answered),
         (Step::Watch(key), _) => *watched = Some(watch(context, KeyRange::of_key(&key))),
-        (Step::WaitForChange(limit), Some(watch)) => _ = timeout(limit, watch.changed()).await,
+        (Step::WaitForChange(limit), Some(watch)) => tokio::select! {
+            _ = timeout(limit, watch.changed()) => {}
+            status = context.drained() => return Err(status),
+        },
         (Step::Sleep(pause), _) => sleep(pause).await,
         _ => return Err(unexpected_answer()),
     }

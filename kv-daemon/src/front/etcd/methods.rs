@@ -85,7 +85,7 @@ static METHODS: &[Method] = &[
     unary("Maintenance/Defragment", "maintenance/defragment", Some(Admin), |it| {
         it.serve_unary(maintenance::defragment)
     }),
-    unary("Auth/Authenticate", "auth/authenticate", None, |it| it.serve_unary(auth::authenticate)),
+    unary("Auth/Authenticate", "auth/authenticate", None, |it| auth::authenticate(it).boxed()),
     unary("Auth/AuthStatus", "auth/status", Some(Read), |it| it.serve_unary(auth::status)),
     unary("Auth/AuthEnable", "auth/enable", Some(Admin), |it| it.serve_unary(auth::enable)),
     unary("Auth/AuthDisable", "auth/disable", Some(Admin), |it| it.serve_unary(auth::disable)),
@@ -195,6 +195,15 @@ impl Method {
     /// Whether the only response waits for other clients.
     pub fn is_waiting(&self) -> bool {
         matches!(self.json_path, "lock/lock" | "election/campaign")
+    }
+
+    pub fn is_login(&self) -> bool {
+        self.json_path == "auth/authenticate"
+    }
+
+    /// Whether a client may give up a stream because this method fails.
+    pub fn keeps_stream_alive(&self) -> bool {
+        self.is_stream || self.is_login()
     }
 
     pub fn has_password(&self) -> bool {

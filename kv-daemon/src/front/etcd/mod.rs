@@ -28,6 +28,7 @@ mod members;
 mod methods;
 mod range;
 mod relay;
+mod retries;
 mod scatter;
 mod transaction;
 mod watch;

@@ -49,7 +49,7 @@ struct Parts {
 }
 
 pub async fn range(mut call: Call<'_>) -> Result<(), Status> {
-    let (request, _inflight) = call.only_request::<RangeRequest>().await?;
+    let request = call.only_request::<RangeRequest>().await?;
     if !convert::is_plain_get(&request) {
         return Box::pin(serve_query(call, request)).await;
     }

@@ -1,7 +1,7 @@
 //! Counts calls to the etcd API for the metrics, whether they arrive over gRPC or as JSON.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 use crate::telemetry::prometheus::MetricsWriter;
 use kv_proto::status::Code;
@@ -10,21 +10,9 @@ use kv_proto::status::Code;
 pub struct EtcdCallMetrics {
     /// The number of finished calls, by method, whether it is a stream, and status code.
     finished_counts: Mutex<BTreeMap<(&'static str, bool, Code), u64>>,
-    /// Each call in progress holds a clone, so the number of calls is the reference count minus
-    /// one.
-    inflight_token: Arc<()>,
 }
 
 impl EtcdCallMetrics {
-    /// Counts a call as in progress until the returned value is dropped.
-    pub fn track_inflight(&self) -> Arc<()> {
-        Arc::clone(&self.inflight_token)
-    }
-
-    pub fn inflight(&self) -> u64 {
-        Arc::strong_count(&self.inflight_token) as u64 - 1
-    }
-
     pub fn record_finished(&self, method: &'static str, is_stream: bool, code: Code) {
         let mut finished_counts =
             self.finished_counts.lock().unwrap_or_else(PoisonError::into_inner);

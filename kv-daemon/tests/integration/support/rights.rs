@@ -101,9 +101,19 @@ impl Caller {
         self.expect(200, &format!("PATCH /auth/roles/{role} {body}"));
     }
 
+    pub fn set_password(&self, name: &str, password: &str) {
+        self.expect(
+            200,
+            &format!(
+                "POST /v3/auth/user/changepw {}",
+                json!({ "name": name, "password": password })
+            ),
+        );
+    }
+
     pub fn log_in(&self, name: &str, password: &str) -> Caller {
         let request = json!({ "name": name, "password": password });
-        // A busy machine can delay the check of a password beyond the time of a call.
+        // The node may have no leader yet.
         let is_final = |it: &Value| it["code"] != 14;
         let login = || Some(self.etcd("auth/authenticate", request.clone())).filter(is_final);
         self.with_token_in(&wait_for("the answer to a login", login))

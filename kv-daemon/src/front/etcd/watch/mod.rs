@@ -5,16 +5,19 @@
 mod watcher;
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use self::watcher::{SendProgress, Watcher};
 use super::call::Call;
+use super::context::REQUEST_TIMEOUT;
 use super::errors::canceled;
+use super::retries;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_request::RequestUnion;
 use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -23,7 +26,7 @@ use kv_service::request::ReadLevel;
 /// The `watch_id` of a response that does not refer to one existing watch.
 const NO_WATCH: i64 = -1;
 /// How often a stream checks whether progress reports are due, and whether the stream must end, for
-/// example because the node is stopping.
+/// example because its login has ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct WatchStream<'a> {
@@ -36,10 +39,16 @@ struct WatchStream<'a> {
 }
 
 pub async fn watch(call: Call<'_>) -> Result<(), Status> {
+    let context = Arc::clone(&call.context);
+    if let Some(refusal) = &context.refusal {
+        let refusing = timeout(REQUEST_TIMEOUT, refuse_each(call, refusal));
+        return refusing.await.unwrap_or_else(|_| Err(retries::try_again(refusal)));
+    }
     let mut stream =
         WatchStream { call, watchers: BTreeMap::new(), wake_ups: SelectAll::new(), next_id: 0 };
     let mut check_timer = interval(CHECK_INTERVAL);
     check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut drained = pin!(context.drained());
     loop {
         tokio::select! {
             request = next_request(&mut stream.call) => stream.handle(request?).await?,
@@ -50,11 +59,31 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
                     tokio::task::yield_now().await;
                 }
             }
+            status = &mut drained => return Err(status),
             _ = check_timer.tick() => stream.send_due_progress_reports().await?,
         }
         // Yield now and then, because requests and events may keep this loop busy for a long time.
         tokio::task::consume_budget().await;
     }
+}
+
+/// Cancels each watch that the client creates. Its response tells nothing about the store.
+async fn refuse_each(mut call: Call<'_>, refusal: &Status) -> Result<(), Status> {
+    while let Some(request) = call.transport.receive().await? {
+        let WatchRequest { request_union } = call.context.encoding.decode(request)?;
+        if let Some(RequestUnion::CreateRequest(_)) = request_union {
+            let response = WatchResponse {
+                header: Some(Default::default()),
+                watch_id: NO_WATCH,
+                created: true,
+                canceled: true,
+                cancel_reason: cancel_reason(refusal.clone()),
+                ..Default::default()
+            };
+            call.send(response).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the next request. If the client has finished sending requests, this waits until the
@@ -107,9 +136,7 @@ impl WatchStream<'_> {
                 self.wake_ups.push(wake_ups);
             }
             // The client opens the stream again. After a cancellation, it would give up.
-            Err(status)
-                if status.code == Code::Unavailable && status != context.no_memory_error() =>
-            {
+            Err(status) if status.code == Code::Unavailable || retries::asks_for_login(&status) => {
                 return Err(status);
             }
             Err(status) => {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 
 use crate::connection::allowance::Reservation;
 use crate::front::etcd::call::Call;
@@ -77,7 +77,7 @@ impl Watcher {
             return Err(status_from_reason(Reason::Moved(Box::new(moved))));
         }
         if context.allowance.is_almost_full() {
-            return Err(context.no_memory_error());
+            return Err(Status::TOO_MANY_REQUESTS);
         }
         let memory =
             context.reserve(WATCH_OVERHEAD_BYTES + 2 * key.len() + request.range_end.len())?;
@@ -123,7 +123,7 @@ impl Watcher {
         last_revision: u64,
     ) -> Result<SendProgress, Status> {
         if self.driver.registration.source.has_ended() {
-            return Err(Status::NO_LEADER);
+            return Err(call.context.drained().now_or_never().unwrap_or(Status::NO_LEADER));
         }
         let (context, transport) = (&*call.context, &mut *call.transport);
         let (raft, mut reservation) =
@@ -199,7 +199,7 @@ fn encode_end(context: &Context, end: WatchEnd) -> Result<SendProgress, Status> 
             Ok(ended("one revision exceeds 256 MiB; watch with `fragment`"))
         }
         WatchEnd::Unavailable => context.require_serving().and(Err(Status::NO_LEADER)),
-        WatchEnd::NoMemory => Err(context.no_memory_error()),
+        WatchEnd::NoMemory => Err(Status::TOO_MANY_REQUESTS),
     }
 }
 
