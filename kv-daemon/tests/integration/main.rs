@@ -102,6 +102,7 @@ mod pause;
 mod peers_forward;
 mod peers_messages;
 mod peers_silence;
+mod planned_restarts;
 mod preflight;
 mod problems;
 mod process_limits;

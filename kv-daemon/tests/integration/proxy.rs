@@ -1,38 +1,21 @@
 //! Clients and browsers, behind nginx with nothing but `proxy_pass`.
 
-use std::fs;
-use std::process::Command;
-
 use crate::support::cluster::Cluster;
-use crate::support::etcd::is_installed;
 use crate::support::fake_server::{FakeServer, Reaction};
 use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv, kv_with_stdin, spawn_kv};
+use crate::support::nginx;
 use crate::support::process::{Exit, Process};
 use crate::support::wait_until;
 
-const NGINX: &str = "/usr/sbin/nginx";
-
 /// One node, nginx, and its port.
 fn start() -> Option<(Cluster, Process, u16)> {
-    let cluster = is_installed(NGINX, &["-e", "stderr", "-v"]).then(|| Cluster::start(1, &[]))?;
-    let (sandbox, node_port) = (&cluster.sandbox, cluster.ports()[0]);
-    let port = sandbox.reserve_port();
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    let paths = paths.map(|it| format!("{it}_temp_path {it};")).concat();
+    let cluster = Cluster::start(1, &[]);
+    let (port, node_port) = (cluster.sandbox.reserve_port(), cluster.ports()[0]);
     let config = format!(
-        "daemon off; master_process off; pid nginx.pid; events {{}}
-         http {{ access_log off; {paths} server {{
-             listen 127.0.0.1:{port};
-             location / {{ proxy_pass http://127.0.0.1:{node_port}; }}
-         }} }}"
+        "server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{node_port}; }} }}"
     );
-    fs::write(sandbox.path("nginx.conf"), config).unwrap();
-    let arguments = ["-e", "stderr", "-c", "nginx.conf", "-p"];
-    let nginx = Process::start("nginx", Command::new(NGINX).args(arguments).arg(sandbox.root()));
-    wait_until("nginx serves", || {
-        send_once(port, &Request::get("/readyz")).is_ok_and(|it| it.status == 200)
-    });
+    let nginx = nginx::start(&cluster.sandbox, port, &config)?;
     Some((cluster, nginx, port))
 }
 

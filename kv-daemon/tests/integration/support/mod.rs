@@ -14,6 +14,7 @@
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `rights` | clients with a token, and their users and roles |
 //! | `browser` | a headless Chromium, for the web page |
+//! | `nginx` | a proxy in front of nodes |
 //! | `peers` | the transport between nodes, with a fake Raft core |
 //! | `host_cluster` | a cluster on simulated hosts that can be disconnected |
 //! | `name_server` | a simulated host with a name server that the test controls |
@@ -45,6 +46,7 @@ pub mod members;
 pub mod mounts;
 #[cfg(target_os = "linux")]
 pub mod name_server;
+pub mod nginx;
 pub mod no_write_timeout;
 pub mod one_node;
 pub mod peers;
