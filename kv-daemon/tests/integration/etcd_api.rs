@@ -97,6 +97,10 @@ fn every_method_checks_the_token() {
     assert_eq!(login("a")["error"], *Status::AUTH_FAILED.message);
 
     let mut grpc = GrpcClient::connect(node.port());
+    assert_eq!(
+        grpc.block_on(grpc.open_stream("Watch/Watch").receive::<WatchResponse>()),
+        Err(Status::NO_TOKEN)
+    );
     grpc.channel.metadata.insert("token", tokens[3].parse().unwrap());
     let mut watch = grpc.watch(json!({ "key": base64("log/a") }));
     watch.send(&message_from_json::<WatchRequest>(json!({ "create_request": key_body })));

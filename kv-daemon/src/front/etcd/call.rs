@@ -72,7 +72,7 @@ impl<'a> Call<'a> {
     pub async fn serve(self) -> Result<(), Status> {
         let mut end = End { context: Arc::clone(&self.context), code: Code::Canceled };
         let result = (end.context.method.handler)(self).await;
-        let result = result.map_err(|it| retries::for_admitted_client(&end.context, it));
+        let result = result.map_err(|it| retries::for_running_call(&end.context, it));
         end.code = result.as_ref().map_or_else(|status| status.code, |()| Code::Ok);
         result
     }

@@ -39,9 +39,14 @@ pub fn for_client(context: &Context, status: Status) -> Status {
     }
 }
 
-/// Like [`for_client`], for a call that was let in. A new login may let it go on.
-pub fn for_admitted_client(context: &Context, status: Status) -> Status {
-    if context.method.is_stream && asks_for_login(&status) && context.may_log_in_again() {
+/// Like [`for_client`], for a call that has begun. A new login may let it go on.
+pub fn for_running_call(context: &Context, status: Status) -> Status {
+    let was_let_in = context.refusal.is_none();
+    if was_let_in
+        && context.method.is_stream
+        && asks_for_login(&status)
+        && context.may_log_in_again()
+    {
         return try_again(&status);
     }
     for_client(context, status)
@@ -51,7 +56,7 @@ pub fn asks_for_login(status: &Status) -> bool {
     [Status::NO_TOKEN, Status::INVALID_TOKEN].contains(status)
 }
 
-pub fn try_again(status: &Status) -> Status {
+fn try_again(status: &Status) -> Status {
     let cause = status.message.trim_start_matches("etcdserver: ");
     Status::new(Code::Unavailable, format!("raft-kv: {cause}"))
 }

@@ -42,7 +42,7 @@ pub async fn watch(call: Call<'_>) -> Result<(), Status> {
     let context = Arc::clone(&call.context);
     if let Some(refusal) = &context.refusal {
         let refusing = timeout(REQUEST_TIMEOUT, refuse_each(call, refusal));
-        return refusing.await.unwrap_or_else(|_| Err(retries::try_again(refusal)));
+        return refusing.await.unwrap_or_else(|_| Err(Status::clone(refusal)));
     }
     let mut stream =
         WatchStream { call, watchers: BTreeMap::new(), wake_ups: SelectAll::new(), next_id: 0 };
