@@ -238,7 +238,8 @@ async fn accept_connections(
                 #[cfg(target_os = "linux")]
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 let prefers_http2 = allowed_requests == AllowedRequests::All;
-                let handshake = security.accept(stream, remote_address, prefers_http2);
+                let handshake =
+                    security.accept(stream, remote_address, prefers_http2, departure.may_greet());
                 match tokio::time::timeout(limits.header_timeout, handshake).await {
                     Ok(Ok((stream, caller))) => {
                         serve(
