@@ -37,8 +37,8 @@ struct Access {
 /// Sends a few requests, none of which may fail. It gets the number of its round.
 type Round<'a> = Box<dyn Fn(u64) + Sync + 'a>;
 
-/// A stop has a second for its handover, and two for its clients. If a client fails after a node has said that this
-/// was too short, as it can be on a busy machine, the test begins anew.
+/// A stop has a second for its handover, and two for its clients; a start has ten. If a client fails after a node has
+/// said that this was too short, as it can be on a busy machine, the test begins anew.
 #[test]
 fn no_client_notices_a_restart() {
     if !is_installed("etcdctl", &["version"]) {
@@ -114,6 +114,10 @@ fn restart_beside_clients(is_late: &AtomicBool) {
             wait_for_progress();
             cluster.spawn_node(node);
             access.wait_leader();
+            is_late.fetch_or(
+                cluster.daemon(node).stderr().contains("has not caught up"),
+                Ordering::SeqCst,
+            );
         }
         wait_for_progress();
     });

@@ -20,6 +20,7 @@ use super::sharding::relay;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::cluster_id::{self, Refusal};
+use crate::lifecycle::Stage;
 use crate::node::access::{Denied, Role, Sender};
 use crate::node::client::Client;
 use crate::sharding::remote::NOT_IN_MAP;
@@ -65,14 +66,14 @@ async fn handle_request<'a>(
 ) -> Response {
     let _inflight = api.metrics.begin_request();
     let route_match = routes::find(path);
-    // Our own client, which names the cluster, and any with a timeout would rather ask another node.
-    if route_match.is_some_and(|(route, _)| route.accesses_keys)
-        && cluster_id::expected(headers).is_none()
-        && !query.split('&').any(|it| it.starts_with("timeout="))
-    {
-        api.shared.node.wait_for_start().await;
-    }
-    let received_at = Instant::now();
+    let received_at = match route_match {
+        Some((route, _))
+            if route.accesses_keys && !api.shared.node.lifecycle.has_reached(Stage::Serving) =>
+        {
+            Box::pin(wait_for_start(api, query, headers)).await
+        }
+        _ => Instant::now(),
+    };
     let (mut pretty, mut client) = (false, None);
     let sender =
         Sender { caller: caller.as_ref(), authorization: headers.get(AUTHORIZATION), headers };
@@ -148,6 +149,23 @@ async fn handle_request<'a>(
         response.headers_mut(),
     );
     response
+}
+
+/// Returns the time from which the request's timeout counts. Half of a `?timeout=` is left for the request itself.
+async fn wait_for_start(api: &HttpApi, query: &str, headers: &HeaderMap) -> Instant {
+    let arrived_at = Instant::now();
+    // Our own client, which names the cluster, would rather ask another node.
+    if cluster_id::expected(headers).is_some() {
+        return arrived_at;
+    }
+    let started = api.shared.node.wait_for_start();
+    let timeout = query.split('&').find_map(|it| parse_duration(it.strip_prefix("timeout=")?).ok());
+    let Some(timeout) = timeout else {
+        started.await;
+        return Instant::now();
+    };
+    let _ = tokio::time::timeout(timeout / 2, started).await;
+    arrived_at
 }
 
 struct IncomingRequest<'a> {

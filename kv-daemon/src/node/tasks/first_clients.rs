@@ -19,10 +19,11 @@ pub async fn run(node: Arc<KvNode>, election_timeout: Duration) {
                 let has_leader = raft.status().leader().is_some();
                 let deadline = loaded_at + if has_leader { START_WAIT_MAX } else { leader_timeout };
                 let may_serve = has_leader && !node.rights.is_unsure.load(Ordering::Relaxed);
-                if deadline <= Instant::now()
-                    || !has_leader && lacks_majority(raft)
-                    || may_serve && raft.read_barrier(deadline).await.is_ok()
-                {
+                if may_serve && raft.read_barrier(deadline).await.is_ok() {
+                    break;
+                }
+                if deadline <= Instant::now() || !has_leader && lacks_majority(raft) {
+                    log::info!("letting clients in, although this node has not caught up");
                     break;
                 }
             }
