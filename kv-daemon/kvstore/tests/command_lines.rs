@@ -79,6 +79,10 @@ fn three_servers_with_two_ports_each() {
     shell.run(r#"curl -sf -X POST http://127.0.0.1:8081/api/v1/cluster/nodes -H "Content-Type: application/json" -d '{"node_id": "node3", "address": "127.0.0.1:7003"}'"#, r#""id":"node3""#);
     shell.run(r#"curl -sf -X PUT http://127.0.0.1:8081/api/v1/kv/mykey -H "Content-Type: application/json" -d '{"key":"mykey","value":"SGVsbG8sIFdvcmxkIQ=="}'"#, "mykey");
 
+    // A new node is healthy only once it votes.
+    shell.wait_for(8083, "health");
+    shell.wait_for(8082, "health");
+
     // The client defaults to port 8081. This test replaces that port with a free one, so the client
     // needs an explicit `--server` flag.
     let server_flags = "--server http://127.0.0.1:8081 --timeout 30";
