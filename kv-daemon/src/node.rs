@@ -9,6 +9,7 @@ pub mod admin;
 mod apply_lag;
 pub mod client;
 mod clusters;
+mod copy;
 mod events;
 mod facts;
 mod integrity;

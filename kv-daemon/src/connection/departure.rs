@@ -26,7 +26,7 @@ impl Departure {
         Departure {
             lifecycle: lifecycle.clone(),
             due_at,
-            work: Some(lifecycle.begin_work()).into(),
+            work: Some(lifecycle.begin_connection()).into(),
         }
     }
 

@@ -75,6 +75,7 @@ impl KvNode {
     /// Lets a client in if this node's copy of the rights suffices for that. Otherwise, call [`KvNode::admit`].
     pub fn admit_at_once(&self, sender: Sender<'_>, role: Role) -> Option<Client> {
         let is_open = !self.must_catch_up(role, Exemption::None)
+            && !self.serves_as_copy()
             && self.check_readiness(Purpose::Entry).is_ok();
         is_open.then(|| self.check(sender, role, false).ok())?
     }
@@ -86,6 +87,10 @@ impl KvNode {
         role: Role,
         exemption: Exemption,
     ) -> Result<Client, Denied> {
+        // An operator has to be able to attach a copy.
+        if exemption == Exemption::None && role != Role::Admin {
+            self.check_way_in(sender.headers).await.map_err(Denied::Unready)?;
+        }
         if let Ok(Principal::Trusted | Principal::Declared(_)) = self.identify(sender, true) {
             return self.check(sender, role, true);
         }

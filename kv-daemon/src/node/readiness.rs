@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 
 use kv_service::internal::{Purpose, Readiness, Unready};
 use kv_service::request::Reason;
-use kv_service::sharding::own_urls::Standing;
 use raft_core::node::NodeStatus;
 
 use super::{KvNode, RunningRaft};
@@ -42,11 +41,7 @@ impl KvNode {
             lacks_store: lacks_store.map(Box::new),
             awaits_map_as: self.sharding.awaited_map.name(),
             is_known_member: self.sharding.awaited_map.member_name().is_some(),
-            has_unchecked_slots: self.has_unchecked_slots()
-                && !matches!(
-                    self.sharding.identity.standing(),
-                    Standing::Unlisted | Standing::Copy
-                ),
+            has_unchecked_slots: self.has_unchecked_slots() && !self.serves_as_copy(),
             is_raising_level: self.is_raising_level(),
             has_certificates: self.has_certificates(),
             token_gate: self.token_gate(),

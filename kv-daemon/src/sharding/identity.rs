@@ -5,10 +5,10 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use carp::ShardMap;
+use carp::{Member, ShardMap};
 pub use kv_service::internal::sharding::COPY_ADVICE;
 use kv_service::request::Reason;
-use kv_service::sharding::own_urls::Standing;
+use kv_service::sharding::own_urls::{Standing, Target};
 use kv_service::store::shared::SharedStore;
 
 /// How much a restore or a recovery adds to all revisions, at least.
@@ -23,6 +23,10 @@ pub struct ClusterIdentity(Mutex<State>);
 struct State {
     standing: Standing,
     has_new_address: bool,
+    /// What the newest known map has under this cluster's name.
+    listed_member: Option<Member>,
+    /// Its URLs were tried after this many connections had been accepted.
+    checked_connection_count: u64,
     /// The addresses that nodes have had since this process started, the latest last.
     addresses: VecDeque<String>,
 }
@@ -77,6 +81,27 @@ impl ClusterIdentity {
 
     pub fn set_standing(&self, standing: Standing) {
         self.lock().standing = standing;
+    }
+
+    pub fn listed_member(&self) -> Option<Member> {
+        self.lock().listed_member.clone()
+    }
+
+    pub fn set_listed_member(&self, member: Member) {
+        self.lock().listed_member = Some(member);
+    }
+
+    pub fn checked_connection_count(&self) -> u64 {
+        self.lock().checked_connection_count
+    }
+
+    /// Takes what a copy has found at the listed URLs.
+    pub fn note_check(&self, connection_count: u64, targets: &[Target]) {
+        let mut state = self.lock();
+        state.checked_connection_count = connection_count.max(state.checked_connection_count);
+        if targets.contains(&Target::Alias) {
+            state.standing = state.standing.after(targets, true);
+        }
     }
 
     /// Records that the only node has started at another address, perhaps on a copy of its directory.

@@ -9,7 +9,8 @@ use serde_json::json;
 
 use crate::support::SetOnDrop;
 use crate::support::daemon::{Daemon, Setup};
-use crate::support::http::{Request, send_once};
+use crate::support::forwarded_port::ForwardedPort;
+use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -205,6 +206,42 @@ fn a_copy_begins_to_wait_when_it_is_attached() {
     assert_waits(&copy, &key);
     store.clusters[2].spawn_node(0);
     copy.expect(200, &format!("GET /kv/{key}"));
+}
+
+#[test]
+fn a_copy_takes_no_write_that_comes_through_the_load_balancer_of_its_original() {
+    for reaches_itself in [true, false] {
+        let mut store = start(2);
+        let (key, restore, balanced) = (store.key_of(1, "k"), back_up_b(&store), at(&store, 1));
+        kv_ok(balanced.port, "--timeout 30s carp drain b", "");
+        store.clusters.iter_mut().for_each(|it| it.kill(0));
+        let sandbox = &store.clusters[1].sandbox;
+        let setup = Setup {
+            flags: vec![restore],
+            ..Setup::new(sandbox.root(), "copy", sandbox.reserve_port())
+        };
+        let mut node = setup.start();
+        node.wait_ready();
+        let (_balancer, host) = match reaches_itself {
+            true => (ForwardedPort::open(balanced.port, setup.port), "upstream".to_owned()),
+            false => (
+                ForwardedPort::open_for(balanced.port, setup.port, |it| !it.contains("/carp/ask")),
+                format!("127.0.0.1:{}", balanced.port),
+            ),
+        };
+        let mut connection = Connection::to_port(balanced.port);
+        let put = format!("PUT /kv/{key} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
+        connection.send(put.as_bytes()).unwrap();
+        let refusal = connection.receive("PUT").unwrap();
+        assert_eq!(refusal.status, 503);
+        assert_eq!(refusal.text().contains("kv carp attach here"), !reaches_itself);
+        store.clusters[0].start_node(0);
+        if !reaches_itself {
+            kv_ok(balanced.port, "--timeout 30s carp attach", "");
+        }
+        balanced.expect(201, &format!("PUT /kv/{key} new"));
+        assert_eq!(at(&store, 0).expect(200, &format!("GET /kv/{key}")).text(), "new");
+    }
 }
 
 #[test]

@@ -83,6 +83,7 @@ impl Admission<'_> {
         let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
         match moved_leases::advance(call, (now, view, input), self.store) {
             Intent::Forward(step) => {
+                self.check_slots(call)?;
                 self.check_level(call)?;
                 Ok(step)
             }
@@ -142,6 +143,14 @@ impl Admission<'_> {
     fn check_loaded(&self, now: Time, view: &LocalView<'_>) -> Checked {
         let may_doubt = self.readiness.has_unchecked_slots && view.phase == Phase::Restoring;
         poll_if(may_doubt, now, &Reason::Restoring)
+    }
+
+    /// The leader may not know yet that the shard map leads to its cluster, and serve as a copy.
+    fn check_slots(&self, call: &Call) -> Checked {
+        let is_in_doubt = self.readiness.has_unchecked_slots
+            && call.target_cluster.is_none()
+            && self.store.with_store(|it| it.doubtful_ownership().is_some());
+        if is_in_doubt { self.check_readiness(call) } else { Ok(()) }
     }
 
     fn check_readiness(&self, Call { user, request, .. }: &Call) -> Checked {

@@ -64,6 +64,8 @@ pub enum Unready {
     Map(ClusterName),
     /// The reports of the other clusters, to which slots of this one may have moved.
     Slots(ClusterName),
+    /// The place of this member in the shard map: it is a copy, but a client takes it for the member.
+    Attachment(ClusterName),
 }
 
 impl Readiness {
@@ -119,7 +121,9 @@ impl From<Unready> for Reason {
     fn from(unready: Unready) -> Reason {
         match unready {
             Unready::Store(reason) => *reason,
-            Unready::Map(cluster) | Unready::Slots(cluster) => Reason::MapMissing { cluster },
+            Unready::Map(cluster) | Unready::Slots(cluster) | Unready::Attachment(cluster) => {
+                Reason::MapMissing { cluster }
+            }
             Unready::RightsOfStore => Refusal::Awaited.into(),
             Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
                 Reason::NoLeader
@@ -143,6 +147,7 @@ impl fmt::Display for Unready {
             }
             Unready::RightsOfStore => f.write_str(Refusal::Awaited.to_string().trim_end_matches('.')),
             Unready::Map(name) => write!(f, "this cluster waits for its shard map as {name}"),
+            Unready::Attachment(name) => write!(f, "this is a copy of {name}, but was asked at that cluster's URL. If it replaces {name}, run kv carp attach here"),
             Unready::Slots(name) => write!(f, "{name} has restored data, and waits until the other clusters have reported their slots; kv doctor names them"),
         }
     }

@@ -254,6 +254,10 @@ impl From<Unready> for Box<Problem> {
                     (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
                 Problem::new(status, "no-tokens", title, to_sentence(&why.to_string()))
             }
+            Unready::Attachment(_) => {
+                let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this cluster is a copy");
+                Problem::new(status, "map-missing", title, to_sentence(&why.to_string()))
+            }
             Unready::Store(_) | Unready::Map(_) | Unready::Slots(_) | Unready::RightsOfStore => {
                 problem_of(why.into())
             }

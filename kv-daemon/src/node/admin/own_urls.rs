@@ -31,7 +31,7 @@ pub async fn find_targets(node: &KvNode, raft: &RunningRaft, own: &Member) -> Ve
     join_all(Vec::from_iter(own.urls.iter().map(|url| find_target(node, raft, own, url)))).await
 }
 
-async fn find_target(node: &KvNode, raft: &RunningRaft, own: &Member, url: &String) -> Target {
+pub async fn find_target(node: &KvNode, raft: &RunningRaft, own: &Member, url: &String) -> Target {
     if node_addresses(raft).iter().any(|address| names(url, address)) {
         return Target::Node;
     }
@@ -74,7 +74,7 @@ pub fn node_addresses(raft: &RunningRaft) -> BTreeSet<String> {
 }
 
 /// Whether a URL has the address of a node.
-fn names(url: &str, address: &str) -> bool {
+pub fn names(url: &str, address: &str) -> bool {
     let normalize = |it: &str| it.to_ascii_lowercase().replace("localhost:", "127.0.0.1:");
     url.parse::<ServerUrl>().is_ok_and(|url| normalize(url.authority()) == normalize(address))
 }

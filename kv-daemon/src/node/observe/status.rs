@@ -88,9 +88,10 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let verdict = node.check_readiness(Purpose::All);
     let (node_code, node_problem) = match &verdict {
         _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),
-        Ok(()) | Err(Unready::RightsOfStore | Unready::Map(_) | Unready::Slots(_)) => {
-            (Code::NotServing, wrong_cluster_problem(raft, &status))
-        }
+        Ok(())
+        | Err(
+            Unready::RightsOfStore | Unready::Map(_) | Unready::Slots(_) | Unready::Attachment(_),
+        ) => (Code::NotServing, wrong_cluster_problem(raft, &status)),
         Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
         Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
         Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),

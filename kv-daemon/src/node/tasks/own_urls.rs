@@ -55,6 +55,7 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
         };
         // Clients still come to the address of a member that has left the map.
         let listed = newest.as_ref().and_then(|it| it.member(&own.id)).unwrap_or(&own);
+        identity.set_listed_member(listed.clone());
         let targets = find_targets(&node, raft, listed).await;
         // An operator has attached this cluster meanwhile.
         if identity.standing() != before {
