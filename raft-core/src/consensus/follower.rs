@@ -101,6 +101,8 @@ impl Raft {
             return common
                 .note_important_decision(|_| format!("append from {from} dropped: {violation}"));
         }
+        // A read index may have overtaken these entries.
+        let commit = commit.max(follower.reads.highest_index);
         follower.leader_commit = follower.leader_commit.max(commit);
         let committed = common.log.committed();
         if committed < prev.index && !common.log.contains(prev) {

@@ -4,18 +4,21 @@
 //!
 //! Reads are batched: a round confirms the reads that were waiting when its heartbeats were *sent*,
 //! never reads that arrive later. A follower batches its reads too: it asks the leader for one read
-//! index for all waiting reads, and then answers them from its own state.
+//! index for all waiting reads, and then answers them from its own state. Rounds overlap, and so do
+//! requests, so that a read waits for one round trip. No clock decides whether a read is confirmed.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 
 use super::event::ReadRefusal;
 use super::leader::Leader;
-use super::quorum;
+use super::quorum::{self, VoteResult};
 use super::raft::{CommonState, Raft, Role};
 use crate::config::Config;
 use crate::message::Body;
 use crate::types::{Index, NodeId, ReadId, Time};
+
+/// With this many unanswered rounds or requests, new reads wait for an answer or for a timer.
+const IN_FLIGHT_MAX: usize = 32;
 
 /// A read that waits for a read index: either a local read, or a follower's request.
 #[derive(Debug)]
@@ -49,16 +52,20 @@ struct ReadRound {
 pub(crate) struct FollowerReads {
     /// Reads that wait for the next request to the leader.
     waiting: Vec<ReadId>,
-    /// The request for a read index that the leader has not answered yet.
-    in_flight: Option<ReadIndexRequest>,
+    /// The requests that the leader has not answered yet, oldest first.
+    in_flight: VecDeque<ReadIndexRequest>,
+    /// The message id of the newest request or retry, and when it was sent.
+    newest_id: u64,
+    sent_at: Time,
+    /// The highest read index from this leader. Its log is committed that far.
+    pub(crate) highest_index: Index,
 }
 
 #[derive(Debug)]
 struct ReadIndexRequest {
-    /// The message ids from the first attempt to the latest retry. An answer to any of these
-    /// attempts is valid, because the reads were already waiting when the first attempt was sent.
-    attempt_ids: RangeInclusive<u64>,
-    sent_at: Time,
+    /// The reads were waiting when this message was sent. So an answer to it confirms them, and so
+    /// does an answer to any later request.
+    id: u64,
     reads: Vec<ReadId>,
 }
 
@@ -78,10 +85,10 @@ impl LeaderReads {
 }
 
 impl Leader {
-    /// Starts a round for the waiting reads, if none is in progress.
+    /// Starts a round for the waiting reads, unless too many are in progress.
     pub(crate) fn start_read_round(&mut self, common: &mut CommonState) {
         if self.reads.waiting.is_empty()
-            || !self.reads.rounds.is_empty()
+            || IN_FLIGHT_MAX <= self.reads.rounds.len()
             || !self.has_committed_in_term(&common.log)
         {
             return;
@@ -151,9 +158,11 @@ impl Leader {
 impl FollowerReads {
     /// The time at which the follower repeats an unanswered request for a read index.
     pub(crate) fn retry_deadline(&self, config: &Config) -> Time {
-        self.in_flight
-            .as_ref()
-            .map_or(Time::NEVER, |in_flight| in_flight.sent_at + config.heartbeat_interval * 2)
+        if self.in_flight.is_empty() {
+            Time::NEVER
+        } else {
+            self.sent_at + config.heartbeat_interval * 2
+        }
     }
 
     /// All reads that are not answered yet.
@@ -162,31 +171,44 @@ impl FollowerReads {
     }
 
     fn count(&self) -> usize {
-        self.waiting.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.reads.len())
+        self.waiting.len() + self.in_flight.iter().map(|it| it.reads.len()).sum::<usize>()
+    }
+
+    fn send_request(&mut self, common: &mut CommonState, leader: NodeId) -> u64 {
+        self.newest_id = common.send_request(leader, Body::ReadIndex);
+        self.sent_at = common.now;
+        self.newest_id
+    }
+
+    /// Takes the reads that were waiting when the request `id` was sent. For later reads, its answer
+    /// may miss writes that finished before they began (pitfall 54 in `docs/raft.md`).
+    fn take_answered(&mut self, id: u64) -> Vec<ReadId> {
+        // A higher id than ours was used before a restart.
+        let count = self.in_flight.partition_point(|it| (it.id..=self.newest_id).contains(&id));
+        self.in_flight.drain(..count).flat_map(|it| it.reads).collect()
     }
 }
 
 impl super::follower::Follower {
-    /// Asks the leader for a read index for all waiting reads, if no other request is in progress.
+    /// Asks the leader for a read index for all waiting reads, unless too many requests are in progress.
     pub(crate) fn request_read_index(&mut self, common: &mut CommonState) {
         let Some(leader) = self.leader else { return };
-        if self.reads.waiting.is_empty() || self.reads.in_flight.is_some() {
+        if self.reads.waiting.is_empty() || IN_FLIGHT_MAX <= self.reads.in_flight.len() {
             return;
         }
         let reads = std::mem::take(&mut self.reads.waiting);
-        let request_id = common.send_request(leader, Body::ReadIndex);
+        let id = self.reads.send_request(common, leader);
         common.note_decision(|_| format!("-> {leader} read index? for {} reads", reads.len()));
-        let attempt_ids = request_id..=request_id;
-        self.reads.in_flight = Some(ReadIndexRequest { attempt_ids, sent_at: common.now, reads });
+        self.reads.in_flight.push_back(ReadIndexRequest { id, reads });
     }
 }
 
 impl Raft {
-    /// Whether reads that arrive now have to wait until the current round or request is finished.
+    /// Whether a round of heartbeats for reads, or a request for a read index, is in progress.
     pub fn is_confirming_reads(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => !leader.reads.rounds.is_empty(),
-            Role::Follower(follower) => follower.reads.in_flight.is_some(),
+            Role::Follower(follower) => !follower.reads.in_flight.is_empty(),
             Role::PreCandidate(_) | Role::Candidate(_) => false,
         }
     }
@@ -219,7 +241,19 @@ impl Raft {
         // A node that was removed gets no more entries, so it could never apply the log up to the
         // read index. Its request is therefore refused.
         let is_member = self.common.membership().contains(from);
+        // The sender was in our term after its reads had begun, and we still are. If the two of us
+        // are a quorum, no later term had a leader by then. That says nothing about other reads.
+        let me = self.common.config.id;
+        let is_in_term = |id| Some(id == me || id == from);
+        let is_confirmed =
+            quorum::vote_result(self.common.membership(), is_in_term) == VoteResult::Won;
         match &mut self.role {
+            Role::Leader(leader)
+                if is_member && is_confirmed && leader.has_committed_in_term(&self.common.log) =>
+            {
+                let index = Some(self.common.log.committed());
+                self.common.reply(from, request_id, Body::ReadIndexReply { index });
+            }
             Role::Leader(leader)
                 if is_member && leader.reads.count < self.common.config.reads_max =>
             {
@@ -233,32 +267,30 @@ impl Raft {
     /// Handles the leader's answer: our reads can be answered once `index` is applied.
     pub(crate) fn handle_read_index_reply(&mut self, request_id: u64, index: Option<Index>) {
         let Raft { common, role: Role::Follower(follower) } = self else { return };
-        // Only an answer to the current request counts. The index in an answer to an older request
-        // may miss writes that finished before our reads began (pitfall 54 in `docs/raft.md`).
-        let is_answered =
-            |in_flight: &mut ReadIndexRequest| in_flight.attempt_ids.contains(&request_id);
-        let Some(in_flight) = follower.reads.in_flight.take_if(is_answered) else { return };
-        let result = index.ok_or(ReadRefusal::NotLeader { leader: follower.leader });
-        common.note_decision(|_| match index {
-            Some(index) => format!("{} reads wait for index {index}", in_flight.reads.len()),
-            None => format!("{} reads refused by the leader", in_flight.reads.len()),
-        });
-        for id in in_flight.reads {
-            common.outbox.effects.reads.push((id, result));
-        }
-    }
-
-    /// Repeats a request that was not answered in time. Reads that arrived after the first attempt
-    /// are not added to the retry; they wait for the next request.
-    pub(crate) fn retry_read_index(&mut self) {
-        let Raft { common, role: Role::Follower(follower) } = self else { return };
-        if common.now < follower.reads.retry_deadline(&common.config) {
+        let reads = follower.reads.take_answered(request_id);
+        if reads.is_empty() {
             return;
         }
-        if let (Some(leader), Some(in_flight)) = (follower.leader, &mut follower.reads.in_flight) {
-            let retry_id = common.send_request(leader, Body::ReadIndex);
-            in_flight.attempt_ids = *in_flight.attempt_ids.start()..=retry_id;
-            in_flight.sent_at = common.now;
+        // Otherwise the reads would wait for the leader's next append or heartbeat.
+        if let Some(index) = index {
+            follower.reads.highest_index = follower.reads.highest_index.max(index);
+            common.log.commit(index.min(follower.matching_index));
+        }
+        let result = index.ok_or(ReadRefusal::NotLeader { leader: follower.leader });
+        common.note_decision(|_| match index {
+            Some(index) => format!("{} reads wait for index {index}", reads.len()),
+            None => format!("{} reads refused by the leader", reads.len()),
+        });
+        common.outbox.effects.reads.extend(reads.into_iter().map(|id| (id, result)));
+    }
+
+    /// Asks again if the newest request was not answered in time. One retry stands for all requests.
+    pub(crate) fn retry_read_index(&mut self) {
+        let Raft { common, role: Role::Follower(follower) } = self else { return };
+        if let Some(leader) = follower.leader
+            && follower.reads.retry_deadline(&common.config) <= common.now
+        {
+            follower.reads.send_request(common, leader);
         }
     }
 }

@@ -780,6 +780,17 @@ fn pitfall_54_ids_differ_across_a_restart() {
     assert!(id_before_restart.abs_diff(read_request_id(&story)) > 1000);
 }
 
+#[test]
+fn unanswered_reads_cause_a_bounded_number_of_messages() {
+    for (node, message_count) in [(1, 2 * 32), (2, 32)] {
+        let mut story = Story::from_commands("cluster 3\nlead 1");
+        story.run(&format!("read {node}\n").repeat(50));
+        assert_eq!(story.cluster.in_transit.len(), message_count);
+        story.run("settle");
+        assert_eq!(story.cluster.read_results.values().flatten().count(), 50);
+    }
+}
+
 /// pitfall 55: a node ignores an outdated request to start an election.
 #[test]
 fn pitfall_55_a_late_order_to_campaign_is_ignored() {

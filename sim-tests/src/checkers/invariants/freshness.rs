@@ -44,9 +44,9 @@ impl Freshness {
     }
 }
 
-/// Checks that a leader hears from a quorum between a request for a read index and its reply. A
-/// wrong quorum seldom shows as a stale read, because the leader steps down at about the time at
-/// which the next one is elected.
+/// Checks that a leader hears from a quorum between a request for a read index and its reply. The
+/// request counts for its sender. A wrong quorum seldom shows as a stale read, because the leader
+/// steps down at about the time at which the next one is elected.
 #[derive(Debug, Default)]
 pub struct ReadConfirmations {
     /// Numbers the received messages.
@@ -72,7 +72,8 @@ impl ReadConfirmations {
     pub fn check_reply(&self, reply: &Message, membership: &Membership) -> CheckResult {
         let Message { from, to, id, .. } = reply;
         let request = self.requests.get(&(*to, *id));
-        let has_confirmed = |it: &&NodeId| *it == from || request < self.heartbeat_replies.get(it);
+        let has_confirmed =
+            |it: &&NodeId| [from, to].contains(it) || request < self.heartbeat_replies.get(it);
         let is_confirmed = [membership.voters(), membership.outgoing()]
             .iter()
             .all(|it| it.is_empty() || it.len() / 2 < it.iter().filter(has_confirmed).count());
