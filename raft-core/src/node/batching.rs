@@ -4,14 +4,17 @@
 //!
 //! There are two reasons to hold requests back:
 //!
-//! - **A batch is in flight**: it is being replicated to a majority. New requests would have to
-//!   wait in the consensus core anyway.
+//! - **A batch is in flight**: it is being replicated to a majority. The requests that arrive
+//!   meanwhile form the next batch.
 //! - **A batch was just answered.** Clients that wait for each answer (a closed loop) are about to
 //!   send their next requests, so the next batch waits for them. For example, 30 clients were just
 //!   answered while 4 requests were queued. The next batch then waits until it has 34 requests.
 //!   Without this wait, batches of 4 and of 30 would alternate forever. Clients that send without
 //!   waiting for answers (an open loop) gain nothing from this wait. So if the expected requests do
 //!   not arrive, the wait is skipped more and more often.
+//!
+//! Holding back only saves processor time, so the waits are also limited in proportion to the load.
+//! A node with few requests admits each at once, and its rounds overlap.
 //!
 //! Both waits are measured in *rounds*: a round begins when a batch is admitted (taken by a pass),
 //! and ends when the batch is answered. This file uses no clock and no lock: the step loop passes
@@ -27,8 +30,8 @@ use crate::types::Time;
 const IN_FLIGHT_WAIT_MIN: Duration = Duration::from_millis(1);
 const IN_FLIGHT_WAIT_MAX: Duration = Duration::from_millis(10);
 
-/// Limits the wait for the next requests of clients that were just answered. The actual limit is
-/// this value or the average round time, whichever is longer.
+/// Limits the wait for the next requests of clients that were just answered. Under load, the
+/// limit is the average round time if that is longer.
 ///
 /// With a larger value, queued requests wait longer for clients that have gone away. With a smaller
 /// value, a quarter of the clients would miss the batch when the processor is busy sending answers.
@@ -37,6 +40,17 @@ const CLIENT_WAIT_MAX: Duration = Duration::from_millis(2);
 /// A wait fails if too few of the answered clients send another request. After this many failed
 /// waits in a row, only one round in 2^6 = 64 is followed by a wait.
 const FAILED_WAITS_MAX: u32 = 6;
+
+/// The *load* is the number of requests in about this much time.
+const LOAD_WINDOW: Duration = Duration::from_millis(100);
+
+/// The wait that each request of the load allows: 1 ms at 4,000 requests a second. So at no load do more
+/// than 2,000 rounds a second begin beside another. With a larger value, requests wait although the
+/// processor idles. With a smaller one, a slow processor gets smaller batches.
+const WAIT_PER_REQUEST: Duration = Duration::from_nanos(2500);
+
+/// This many bytes of commands take as much processor time as one more request.
+const BYTES_PER_REQUEST: usize = 2048;
 
 /// What the next batch waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +68,8 @@ pub(crate) struct BatchWindow {
     admitted_at: Time,
     /// A moving average of how long rounds take.
     average_round_time: Duration,
+    /// The longest wait that the load allows.
+    load_limit: Duration,
     expected_clients: Option<ExpectedClients>,
     /// How many waits for answered clients have failed in a row.
     failed_waits: u32,
@@ -76,7 +92,7 @@ impl BatchWindow {
     pub(crate) fn current_wait(&self, now: Time, is_in_flight: bool) -> Option<BatchWait> {
         if is_in_flight {
             let limit = (self.average_round_time * 2).clamp(IN_FLIGHT_WAIT_MIN, IN_FLIGHT_WAIT_MAX);
-            let deadline = self.admitted_at + limit;
+            let deadline = self.admitted_at + limit.min(self.load_limit);
             return (now < deadline).then_some(BatchWait { target_count: usize::MAX, deadline });
         }
         let ExpectedClients { answered_count, held_back_count, deadline } = self.expected_clients?;
@@ -103,7 +119,16 @@ impl BatchWindow {
                 self.rounds_to_skip = (1 << self.failed_waits) - 1;
             }
         }
+        let kept_share = LOAD_WINDOW.div_duration_f64(LOAD_WINDOW + now.since(self.admitted_at));
+        self.load_limit = self.load_limit.mul_f64(kept_share) + WAIT_PER_REQUEST * count as u32;
         self.admitted_at = now;
+    }
+
+    /// Adds the size of an admitted command to the load.
+    pub(crate) fn record_size(&mut self, bytes: usize) {
+        if BYTES_PER_REQUEST <= bytes {
+            self.load_limit += WAIT_PER_REQUEST * (bytes / BYTES_PER_REQUEST) as u32;
+        }
     }
 
     /// Records that `count` requests were answered while `held_back_count` others were waiting.
@@ -120,7 +145,8 @@ impl BatchWindow {
         }
         // Wait up to two rounds: one round is too short when the processor is busy sending the
         // answers.
-        let deadline = now + (round_time * 2).min(CLIENT_WAIT_MAX.max(self.average_round_time));
+        let limit = CLIENT_WAIT_MAX.max(self.average_round_time.min(self.load_limit));
+        let deadline = now + (round_time * 2).min(limit);
         self.expected_clients =
             Some(ExpectedClients { answered_count: count, held_back_count, deadline });
     }
@@ -137,7 +163,7 @@ mod tests {
     #[test]
     fn the_wait_for_a_batch_in_flight_has_a_deadline() {
         let mut window = BatchWindow::default();
-        window.record_admitted(at(5000), 1);
+        window.record_admitted(at(5000), 1000);
         let wait = Some(BatchWait { target_count: usize::MAX, deadline: at(6000) });
         assert_eq!(window.current_wait(at(5100), true), wait);
         assert_eq!(window.current_wait(at(6000), true), None);
@@ -152,7 +178,7 @@ mod tests {
                 window.record_admitted(at(begin), 1);
                 window.record_answered(at(begin + round_micros), 1, 0);
             }
-            window.record_admitted(at(60_000_000), 1);
+            window.record_admitted(at(60_000_000), 10_000);
             window
                 .current_wait(at(60_000_000), true)
                 .map(|wait| wait.deadline.since(at(60_000_000)))
@@ -160,6 +186,30 @@ mod tests {
         let wait = wait_after_rounds(&mut window, 3000).expect("a batch is under way");
         assert!(Duration::from_micros(5900) < wait && wait <= Duration::from_micros(6000));
         assert_eq!(wait_after_rounds(&mut window, 90_000), Some(IN_FLIGHT_WAIT_MAX));
+    }
+
+    /// How many rounds begin in the second of two seconds, while one is always in flight.
+    fn count_rounds(requests_per_second: u64, bytes: usize) -> usize {
+        let average_round_time = Duration::from_millis(20);
+        let mut window = BatchWindow { average_round_time, ..BatchWindow::default() };
+        let (mut held_count, mut round_count) = (0, 0);
+        for number in 0..2 * requests_per_second {
+            let now = at(number * 1_000_000 / requests_per_second);
+            held_count += 1;
+            if window.current_wait(now, true).is_none() {
+                window.record_admitted(now, held_count);
+                window.record_size(bytes * std::mem::take(&mut held_count));
+                round_count += usize::from(requests_per_second <= number);
+            }
+        }
+        round_count
+    }
+
+    #[test]
+    fn rounds_overlap_until_the_load_is_high() {
+        assert_eq!([100, 1500].map(|rate| count_rounds(rate, 0)), [100, 1500]);
+        assert!((2..30).all(|thousands| count_rounds(1000 * thousands, 0) <= 2000));
+        assert_eq!([count_rounds(50_000, 0), count_rounds(1000, 128 << 10)], [100, 100]);
     }
 
     #[test]
