@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_are_written_only_in_advance_and_only_for_small_batches() {
+    fn a_whole_segment_is_zeroed_only_in_advance_and_only_for_small_batches() {
         for is_encrypted in [false, true] {
             let disk = SimulatedDisk::default();
             let mut writer = new_writer(&disk, is_encrypted);
@@ -337,6 +337,25 @@ mod tests {
             assert_eq!(writer.storage.stats().segments, 2);
             assert!(op_counts[1] < op_counts[0] + 16, "8 MiB take 16 steps: {op_counts:?}");
             assert_eq!(steps_of_job(&mut writer), 0);
+        }
+    }
+
+    #[test]
+    fn small_batches_zero_an_allocated_segment_in_steps() {
+        for is_encrypted in [false, true] {
+            let disk = SimulatedDisk::default();
+            let (mut writer, mut ids) = (new_writer(&disk, is_encrypted), 1..);
+            // Each batch takes one write and one sync.
+            let mut extra_ops = |count: u64, bytes| {
+                let before = disk.op_count();
+                for id in ids.by_ref().take(count as usize) {
+                    writer.run_due_writes(Time(0), vec![command_write(id, bytes)], false).unwrap();
+                }
+                (disk.op_count() - before) - 2 * count
+            };
+            assert_eq!(extra_ops(16, 100 << 10), 0, "large values are written once");
+            assert_eq!(extra_ops(4, 100), 0, "also between small ones");
+            assert_eq!(extra_ops(380, 100), 3);
         }
     }
 

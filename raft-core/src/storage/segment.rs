@@ -49,6 +49,7 @@ pub struct NewSegment {
     pub(super) file: Box<dyn DiskFile>,
     pub(super) path: String,
     pub(super) header: SegmentHeader,
+    pub(super) fill: Fill,
     _job_guard: Arc<()>,
 }
 
@@ -62,7 +63,7 @@ impl SegmentJob {
     pub(crate) fn run_with_rests(self, rest: impl FnMut(u64)) -> Result<NewSegment, StorageError> {
         let SegmentJob { disk, path, header, fill, job_guard } = self;
         let file = write_segment(&*disk, &path, &header, &[], fill, rest)?;
-        Ok(NewSegment { file, path, header, _job_guard: job_guard })
+        Ok(NewSegment { file, path, header, fill, _job_guard: job_guard })
     }
 }
 
@@ -70,7 +71,7 @@ impl NewSegment {
     /// Wraps a segment file that already has its final name, not a temporary one.
     pub(super) fn with_final_name(file: Box<dyn DiskFile>, header: SegmentHeader) -> NewSegment {
         let path = segment_path(header.sequence);
-        NewSegment { file, path, header, _job_guard: Arc::default() }
+        NewSegment { file, path, header, fill: Fill::Allocated, _job_guard: Arc::default() }
     }
 
     /// Whether somebody has deleted the file, cut it short, or put a copy in its place.

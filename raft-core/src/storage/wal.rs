@@ -55,6 +55,8 @@ pub(super) struct Wal {
     file: Box<dyn DiskFile>,
     checksum: SegmentChecksum,
     write_offset: u64,
+    /// From here on, the current segment may be only allocated.
+    zeroed_end: u64,
     last_batch: BatchHeader,
     /// `false` if the last batch contains data, and no later batch proves yet that it was synced.
     /// A batch without data needs no proof.
@@ -96,6 +98,9 @@ const IDLE_BUFFER_BYTES_MAX: usize = 8 << 20;
 
 /// From this mean size of a batch on, writing zeroes in advance costs more than it saves the syncs.
 const LARGE_BATCH_BYTES: u64 = 64 << 10;
+
+/// How much of an allocated segment is zeroed at a time. One small batch in 128 waits for that.
+const ZEROED_AHEAD_BYTES: u64 = 512 << 10;
 
 impl SegmentFactory {
     pub fn new_header(&mut self, sequence: u64, length: u64) -> SegmentHeader {
@@ -239,6 +244,7 @@ impl Wal {
             file,
             checksum: SegmentChecksum::new(header.salt),
             write_offset: end_offset,
+            zeroed_end: 0,
             last_batch: last_batch.unwrap_or(examined.last_batch),
             is_last_batch_proven: true,
             torn_bytes: 0,
@@ -294,6 +300,7 @@ impl Wal {
             // The current segment is still empty, so a larger one can replace it.
             let header = self.factory.new_header(self.current_header().sequence, needed_bytes);
             self.file = self.factory.create_segment(&header, &[])?;
+            self.zeroed_end = 0;
             self.checksum = SegmentChecksum::new(header.salt);
             self.segments.last_mut().expect("there is always a segment").header = header;
         }
@@ -500,6 +507,7 @@ impl Wal {
         self.write_batch(&[LogRecord::Close.encode()])?;
         let next = self.next_segment.take().expect("it was there a moment ago");
         self.file = next.file;
+        self.zeroed_end = if next.fill == Fill::Zeroes { next.header.length } else { 0 };
         self.checksum = SegmentChecksum::new(next.header.salt);
         self.write_offset = PAGE as u64;
         // The close record needs no proof: it contains no data that could be lost.
@@ -561,6 +569,9 @@ impl Wal {
         let write_result = self.file.write_at(self.write_offset, &self.buffer);
         write_result.map_err(|error| self.write_error(error))?;
         self.torn_bytes = 0;
+        if records.iter().any(|it| it.kind == RecordKind::Entry) {
+            self.zero_ahead(end)?;
+        }
         let sync_result = self.file.sync();
         sync_result.map_err(|error| self.fatal_error("sync", error))?;
         let sync_duration = sync_started_at.elapsed();
@@ -571,6 +582,25 @@ impl Wal {
         self.buffer.clear();
         self.buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
         Ok(sync_duration)
+    }
+
+    /// The first write to allocated space makes its sync commit the file system's journal. So while
+    /// batches are small, the one that ends at `end` does that for many that follow.
+    fn zero_ahead(&mut self, end: u64) -> Result<(), StorageError> {
+        let is_small = self.mean_batch_bytes.max(end - self.write_offset) < LARGE_BATCH_BYTES / 2;
+        if end <= self.zeroed_end || !is_small {
+            return Ok(());
+        }
+        self.zeroed_end = self.current_header().length.min(end + ZEROED_AHEAD_BYTES);
+        // In the cache, zeroes that find no room might fail the sync.
+        if !self.file.bypass_cache() {
+            return Ok(());
+        }
+        match self.file.write_zeroes(end, self.zeroed_end - end).map_err(|it| self.write_error(it))
+        {
+            Err(StorageError::NoSpace { .. }) => Ok(()),
+            result => result,
+        }
     }
 
     fn write_error(&self, error: io::Error) -> StorageError {
