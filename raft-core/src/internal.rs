@@ -126,6 +126,11 @@ pub fn may_link_segments(store: &ValueStore) -> bool {
     store.may_link()
 }
 
+/// Asks the disk for the first of these values, without waiting for it. Returns for how many.
+pub fn prefetch_values(store: &ValueStore, ids: &[ValueId]) -> usize {
+    store.prefetch(ids)
+}
+
 /// Whether a value is known to be damaged or missing. Reads no file.
 pub fn is_value_wanted(store: &ValueStore, id: ValueId) -> bool {
     store.table().wanted.contains(&id)

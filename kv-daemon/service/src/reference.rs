@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use raft_core::internal::prefetch_values;
 use raft_core::values::{ValueId, ValueStore};
 
 use crate::request::{
@@ -129,14 +130,25 @@ pub trait Records {
     /// # Errors
     /// [`Reason::damaged_value`]. The node repairs the value if it can, so try again for a while.
     fn load(&mut self, values: &ValueStore) -> Result<(), Reason> {
-        let mut result = Ok(());
-        self.for_each_record(&mut |record| match record
-            .is_reference()
-            .then(|| read_value(values, &record.value))
-        {
-            Some(Ok(value)) => fill(record, value),
-            Some(Err(reason)) => result = Err(reason),
-            None => {}
+        let mut ids = Vec::new();
+        self.for_each_record(&mut |record| {
+            if record.is_reference() {
+                ids.extend(ValueId::list(&record.value));
+            }
+        });
+        let (mut result, mut read_count, mut prefetched_count) = (Ok(()), 0, 0);
+        self.for_each_record(&mut |record| {
+            if !record.is_reference() {
+                return;
+            }
+            if prefetched_count <= read_count {
+                prefetched_count = read_count + prefetch_values(values, &ids[read_count..]);
+            }
+            read_count += ValueId::list(&record.value).len();
+            match read_value(values, &record.value) {
+                Ok(value) => fill(record, value),
+                Err(reason) => result = Err(reason),
+            }
         });
         result
     }

@@ -220,6 +220,9 @@ pub trait DiskFile: Send {
     fn len(&self) -> io::Result<u64>;
     /// Makes the next reads come from the device instead of a cache, if that is possible.
     fn forget_cached(&self) {}
+    /// A hint that these bytes will be read next. It does not wait for them.
+    #[doc(hidden)]
+    fn prefetch(&self, _offset: u64, _bytes: u64) {}
     /// A hint that whole pages will be written, and not read soon. Returns whether they will go
     /// straight to the device. They still need a `sync`.
     fn bypass_cache(&mut self) -> bool {

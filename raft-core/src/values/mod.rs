@@ -67,8 +67,10 @@ mod cache;
 mod id;
 mod message;
 mod pin;
+mod prefetch;
 pub(crate) mod table;
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, mem};
@@ -156,6 +158,8 @@ pub struct ValueStats {
 pub(crate) trait PackReader: Send + Sync {
     /// The value, if its hash is right. The error names file and offset.
     fn read(&self, id: ValueId, place: Place) -> Result<Bytes, String>;
+    /// Lets the disk begin to read these bytes of a pack.
+    fn prefetch(&self, pack: u32, range: Range<u64>);
     /// Closes the files of a pack that is being removed.
     fn close(&self, pack: u32);
     /// Makes the next reads of a pack come from the device, and from the file that has its name now.

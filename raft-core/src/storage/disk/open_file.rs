@@ -62,6 +62,13 @@ impl DiskFile for OpenFile {
     }
 
     #[cfg(target_os = "linux")]
+    fn prefetch(&self, offset: u64, bytes: u64) {
+        if let length @ Some(_) = std::num::NonZeroU64::new(bytes) {
+            let _ = rustix::fs::fadvise(&self.file, offset, length, rustix::fs::Advice::WillNeed);
+        }
+    }
+
+    #[cfg(target_os = "linux")]
     fn try_allocate(&mut self, bytes: u64) -> bool {
         rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, bytes).is_ok()
     }

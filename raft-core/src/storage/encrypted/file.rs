@@ -226,6 +226,10 @@ impl DiskFile for EncryptedFile {
         self.inner.forget_cached();
     }
 
+    fn prefetch(&self, offset: u64, bytes: u64) {
+        self.inner.prefetch(offset.saturating_add(HEADER_PAGE_BYTES), bytes);
+    }
+
     fn inode(&self) -> Option<u64> {
         self.inner.inode()
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroU32;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -44,20 +45,28 @@ impl OpenPacks {
     }
 
     fn read_checked(&self, id: ValueId, place: Place) -> io::Result<Bytes> {
-        let mut files = lock(&self.files);
-        let open = files.iter().rposition(|it| it.0 == place.pack).map(|at| files.remove(at).1);
-        drop(files);
-        let file = open.map_or_else(|| self.disk.open(&self.path_of_values(place.pack)), Ok)?;
+        let file = self.take_file(place.pack)?;
         let value = read(&*file, place.offset.get().into(), id.length())?;
         if ValueId::of(&value) != id {
             return Err(io::Error::other("the bytes do not match their hash"));
         }
+        self.put_back(place.pack, file);
+        Ok(value.into())
+    }
+
+    fn take_file(&self, pack: u32) -> io::Result<Box<dyn DiskFile>> {
         let mut files = lock(&self.files);
-        files.push((place.pack, file));
+        let open = files.iter().rposition(|it| it.0 == pack).map(|at| files.remove(at).1);
+        drop(files);
+        open.map_or_else(|| self.disk.open(&self.path_of_values(pack)), Ok)
+    }
+
+    fn put_back(&self, pack: u32, file: Box<dyn DiskFile>) {
+        let mut files = lock(&self.files);
+        files.push((pack, file));
         if OPEN_FILES_MAX < files.len() {
             files.remove(0);
         }
-        Ok(value.into())
     }
 }
 
@@ -67,6 +76,13 @@ impl PackReader for OpenPacks {
             let file = self.disk.display_path(&self.path_of_values(place.pack));
             format!("{file} at byte {}: {error}", place.offset)
         })
+    }
+
+    fn prefetch(&self, pack: u32, range: Range<u64>) {
+        if let Ok(file) = self.take_file(pack) {
+            file.prefetch(range.start, range.end - range.start);
+            self.put_back(pack, file);
+        }
     }
 
     fn close(&self, pack: u32) {
