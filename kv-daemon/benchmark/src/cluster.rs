@@ -3,9 +3,11 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::grpc::Channel;
+use kv_client::tls::ClientTls;
 use kv_client::{Client, HttpRequest, ServerUrl, Settings};
 use kv_harness::internal::command::add_etcd_member_flags;
 use kv_harness::internal::log::{Log, end_of_log};
@@ -19,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::delay::Relay;
 use crate::hosts::Hosts;
 use crate::programs::command;
-use crate::{Result, Run, load, machine, note};
+use crate::{Result, Run, load, machine, note, tls};
 
 pub const NODE_COUNT: usize = 3;
 
@@ -53,6 +55,8 @@ pub struct Cluster {
     dir: TempDir,
     /// Added to each round trip between nodes.
     delay: Duration,
+    /// Set if the nodes use TLS, with the certificates in `dir`.
+    tls: Option<Arc<ClientTls>>,
     relays: Vec<Relay>,
     ports: Ports,
 }
@@ -63,6 +67,7 @@ pub struct Node {
     pub url: ServerUrl,
     /// Where the other nodes reach it.
     peer_address: String,
+    tls: Option<Arc<ClientTls>>,
     command: Command,
     log: Log,
     process: Option<Process>,
@@ -76,27 +81,37 @@ impl Cluster {
 
     /// Like [`Cluster::start`]. Each round trip between nodes takes `delay` longer.
     pub async fn start_with_delay(run: &Run, system: System, delay: Duration) -> Result<Cluster> {
-        let mut cluster = Cluster::prepare_with_delay(run, system, None, delay)?;
+        let mut cluster = Cluster::prepare_with(run, system, None, delay, false)?;
+        cluster.start_nodes(&[]).await?;
+        Ok(cluster)
+    }
+
+    /// Like [`Cluster::start_with_delay`], with TLS for clients and between nodes.
+    pub async fn start_with_tls(run: &Run, system: System, delay: Duration) -> Result<Cluster> {
+        let mut cluster = Cluster::prepare_with(run, system, None, delay, true)?;
         cluster.start_nodes(&[]).await?;
         Ok(cluster)
     }
 
     /// Chooses addresses and directories, but starts nothing. With `hosts`, node `i` is on host `i`.
     pub fn prepare(run: &Run, system: System, hosts: Option<&Hosts>) -> Result<Cluster> {
-        Cluster::prepare_with_delay(run, system, hosts, Duration::ZERO)
+        Cluster::prepare_with(run, system, hosts, Duration::ZERO, false)
     }
 
-    fn prepare_with_delay(
+    fn prepare_with(
         run: &Run,
         system: System,
         hosts: Option<&Hosts>,
         delay: Duration,
+        uses_tls: bool,
     ) -> Result<Cluster> {
+        let dir = TempDir::new_in(&run.data_dir)?;
         let mut cluster = Cluster {
             nodes: Vec::new(),
             system,
             wait_max: WAIT_MAX,
-            dir: TempDir::new_in(&run.data_dir)?,
+            tls: uses_tls.then(|| tls::make_certificates(run, dir.path())).transpose()?,
+            dir,
             delay,
             relays: Vec::new(),
             ports: Ports::default(),
@@ -106,8 +121,10 @@ impl Cluster {
         }
         let addresses = cluster.nodes.iter().map(|it| it.peer_address.clone());
         let addresses: Vec<String> = addresses.collect();
-        let etcd_members =
-            cluster.nodes.iter().map(|it| format!("{}=http://{}", it.name, it.peer_address));
+        let etcd_members = cluster
+            .nodes
+            .iter()
+            .map(|it| format!("{}={}://{}", it.name, cluster.scheme(), it.peer_address));
         let etcd_members = Vec::from_iter(etcd_members).join(",");
         for (i, node) in cluster.nodes.iter_mut().enumerate() {
             let peers = [&addresses[..i], &addresses[i + 1..]].concat().join(",");
@@ -119,13 +136,17 @@ impl Cluster {
         Ok(cluster)
     }
 
+    fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
+    }
+
     fn prepare_node(&mut self, run: &Run, hosts: Option<&Hosts>) -> Result<&mut Node> {
-        let i = self.nodes.len();
+        let (i, scheme) = (self.nodes.len(), self.scheme());
         let name = format!("node{}", i + 1);
         let host = hosts.map_or(Ipv4Addr::LOCALHOST.to_string(), |hosts| hosts.address(i));
         let [port, peer_port] =
             [self.ports.reserve(1)?, self.ports.reserve(1)?].map(|it| it.to_string());
-        let [url, peer_url] = [&port, &peer_port].map(|port| format!("http://{host}:{port}"));
+        let [url, peer_url] = [&port, &peer_port].map(|port| format!("{scheme}://{host}:{port}"));
         let program = match self.system {
             System::RaftKv => &run.programs.daemon,
             _ => &run.programs.etcd.as_ref().ok_or("etcd is not installed")?.0,
@@ -147,6 +168,9 @@ impl Cluster {
             add_etcd_member_flags(&mut command, &name, &url, &peer_url);
             command.arg("--quota-backend-bytes=8589934592");
         }
+        if self.tls.is_some() {
+            tls::add_flags(&mut command, self.system, self.dir.path());
+        }
         let is_ours = self.system == System::RaftKv;
         let mut peer_address = format!("{host}:{}", if is_ours { port } else { peer_port });
         if !self.delay.is_zero() {
@@ -155,7 +179,7 @@ impl Cluster {
             self.relays.push(relay);
             command.arg(match is_ours {
                 true => format!("--advertise={peer_address}"),
-                false => format!("--initial-advertise-peer-urls=http://{peer_address}"),
+                false => format!("--initial-advertise-peer-urls={scheme}://{peer_address}"),
             });
         }
         if self.system == System::EtcdWithOurTimeouts {
@@ -167,6 +191,7 @@ impl Cluster {
             name,
             url: url.parse()?,
             peer_address,
+            tls: self.tls.clone(),
             command,
             log,
             process: None,
@@ -295,7 +320,11 @@ impl Node {
 
     /// A client of our HTTP API that uses only this node, and waits long for answers.
     pub fn client(&self) -> Client {
-        Client::new(Settings { timeout: WAIT_MAX, ..Settings::new(vec![self.url.clone()]) })
+        Client::new(Settings {
+            timeout: WAIT_MAX,
+            tls: self.tls.clone(),
+            ..Settings::new(vec![self.url.clone()])
+        })
     }
 
     /// Opens a gRPC connection.

@@ -16,6 +16,7 @@ mod options;
 mod parts;
 mod programs;
 mod report;
+mod tls;
 
 use std::fs;
 use std::io::{self, Write};

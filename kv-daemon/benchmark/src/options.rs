@@ -49,6 +49,8 @@ pub struct Options {
 pub(crate) enum Part {
     /// PUT and linearizable GET with 1, 16, 64 and 256 clients
     Throughput,
+    /// The latency at nodes that are 1 and 20 ms apart, with TLS, rights and clients at all nodes
+    Distance,
     /// Sustained writes, reads and lists of values from 4 KiB to 1 MB
     Sizes,
     /// Counts, pages, old revisions, updates, locks and leases, and how their cost grows with the store
@@ -179,6 +181,7 @@ impl Part {
     pub fn name(self) -> &'static str {
         match self {
             Part::Throughput => "throughput",
+            Part::Distance => "distance",
             Part::Sizes => "sizes",
             Part::Shapes => "shapes",
             Part::Kubernetes => "kubernetes",

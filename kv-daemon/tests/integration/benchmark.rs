@@ -53,6 +53,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
     assert!(setup.contains(concat!("raft-kv ", env!("CARGO_PKG_VERSION"))), "{setup}");
     for (part, row_count) in [
         ("throughput", 2 * 4 * (2 + etcd)),
+        ("distance", 2 * 4),
         ("sizes", 2 * 5 * (1 + etcd)),
         ("shapes", 7 + 6),
         ("failover", 2 * (1 + 2 * etcd)),

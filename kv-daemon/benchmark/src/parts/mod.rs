@@ -1,6 +1,7 @@
 //! The measurements. Each returns its section of the page: tables, their sizes, and what failed.
 
 mod charts;
+mod distance;
 mod failover;
 mod kubernetes;
 mod maintenance;
@@ -19,6 +20,7 @@ use crate::{Result, Run};
 pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
     match part {
         Part::Throughput => throughput::measure(run).await,
+        Part::Distance => distance::measure(run).await,
         Part::Sizes => sizes::measure(run).await,
         Part::Shapes => shapes::measure(run).await,
         Part::Kubernetes => kubernetes::measure(run).await,
