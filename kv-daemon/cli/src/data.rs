@@ -33,6 +33,7 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
         if args.create { Precondition::Absent } else { precondition_of(args.if_rev) };
     let options = PutOptions { precondition, expiry: args.expiry.expiry() };
     let response = value.put(session, &key, options, args.expiry.keep_ttl).await?;
+    let revision = session.revision_of_write(&key, response.revision).await;
     match session.format {
         Format::Json => {
             let mut fields = Map::new();
@@ -40,11 +41,14 @@ pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
             fields.insert("revision".to_owned(), response.revision.into());
             fields.insert("version".to_owned(), response.version.into());
             fields.insert("created".to_owned(), response.created.into());
+            if revision.cluster.is_some() {
+                fields.insert("undo".to_owned(), revision.to_string().into());
+            }
             output::print_json(&fields)?;
         }
         Format::Plain | Format::Table => {
             let outcome = if response.created { "created" } else { "replaced" };
-            session.print_note(format!("{outcome}, revision {}", response.revision));
+            session.print_note(format!("{outcome}, revision {revision}"));
         }
     }
     Ok(())

@@ -1,9 +1,10 @@
 //! `kv delete`.
 
 use bytes::Bytes;
+use kv_client::internal::history::locate_write;
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{delete_prefix, format_position};
-use kv_client::{KeyRange, ListOptions};
+use kv_client::{DeleteResult, KeyRange, ListOptions};
 use serde_json::json;
 
 use crate::args::{DeleteArgs, Format};
@@ -37,7 +38,7 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     };
     if args.dry_run {
         let range = if args.prefix { KeyRange::with_prefix(&key) } else { KeyRange::of_key(&key) };
-        require_right_to_write(session, &range).await?;
+        require_right_to_write(session, "delete", [range.clone()]).await?;
         let KeyRange { start, end } = range;
         let options = ListOptions { start, end, keys_only: true, ..ListOptions::default() };
         let (count, _) = print_keys(session, options, &[], u64::MAX).await?;
@@ -53,6 +54,15 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
         true => delete_prefix(&session.client, &key, &mut steps).await,
         false => session.client.delete(&key, precondition_of(args.if_rev)).await,
     };
+    if let (false, Ok(DeleteResult { deleted: 1.., revision })) = (args.prefix, &result) {
+        steps.extend(
+            Some(session.revision_of_write(&key, *revision).await)
+                .filter(|it| it.cluster.is_some()),
+        );
+    }
+    for step in steps.iter_mut().filter(|it| it.cluster.is_none()) {
+        *step = locate_write(&session.client, &KeyRange::with_prefix(&key), step.number).await;
+    }
     let undo = (!steps.is_empty()).then(|| format_position(&steps));
     let response = result.inspect_err(|_| {
         undo.iter()
@@ -69,7 +79,11 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
         _ => "deleted".to_owned(),
     };
     let revision = undo.clone().unwrap_or(response.revision.to_string());
-    session.print_note(format!("{outcome}, revision {revision}{}", hint(response.deleted)));
+    // Without a change, the revision is that of somebody else's write.
+    session.print_note(match response.deleted {
+        0 => outcome + &hint(0),
+        _ => format!("{outcome}, revision {revision}"),
+    });
     if let Some(undo) = undo {
         session.print_note(format!("while the history has it, this takes it back: kv undo {undo}"));
     }
@@ -77,12 +91,20 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
 }
 
 /// Servers before 0.4.0 do not say what a client may do.
-async fn require_right_to_write(session: &Session, range: &KeyRange) -> Result<(), CliError> {
+pub async fn require_right_to_write(
+    session: &Session,
+    verb: &str,
+    ranges: impl IntoIterator<Item = KeyRange>,
+) -> Result<(), CliError> {
     let Ok(status) = read::<AuthStatus>(&session.client, "/auth").await else { return Ok(()) };
-    let mut writable = status.write.iter().filter_map(|it| range_of(it).ok());
-    match writable.any(|it| it.intersection(range.clone()) == *range) {
+    let writable = Vec::from_iter(status.write.iter().filter_map(|it| range_of(it).ok()));
+    let is_writable =
+        |range: KeyRange| writable.iter().any(|it| it.clone().intersection(range.clone()) == range);
+    match ranges.into_iter().all(is_writable) {
         true => Ok(()),
-        false => Err(CliError::new(DENIED, "you may not delete these keys; see kv auth whoami")),
+        false => {
+            Err(CliError::new(DENIED, format!("you may not {verb} these keys; see kv auth whoami")))
+        }
     }
 }
 

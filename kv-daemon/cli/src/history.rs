@@ -23,6 +23,7 @@ struct Part {
     next: Option<u64>,
     oldest_revision: u64,
     is_limited: bool,
+    moved_at: Option<u64>,
 }
 
 pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliError> {
@@ -41,8 +42,10 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
         }
     }
     let mut table = Table::new(&[">revision", "change", "key", "value"]);
-    let (mut items, mut next, mut failures) = (vec![], vec![], vec![]);
-    for start in &starts {
+    let (mut items, mut next, mut failures, mut moves) = (vec![], vec![], vec![], vec![]);
+    let mut read_count = 0;
+    while let Some(start) = &starts.get(read_count).cloned() {
+        read_count += 1;
         let name = |number| Revision { number, ..start.clone() };
         let part = match read(session, start, &range, args.limit.unwrap_or(LIMIT_DEFAULT)).await {
             Ok(part) => part,
@@ -67,9 +70,24 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
         if part.next.is_none() && part.oldest_revision != 0 {
             warnings.insert(format!("the history begins at {}", name(part.oldest_revision)));
         }
+        if let Some(revision) = part.moved_at {
+            moves.push(name(revision));
+            // Their former owner has their earlier changes.
+            for cluster in clusters_of(&session.client, &KeyRange::default()).await? {
+                if is_first_page && starts.iter().all(|it| it.cluster != cluster) {
+                    starts.push(Revision { cluster, number: u64::MAX });
+                }
+            }
+        }
         if part.is_limited {
             warnings.insert("only the keys that you may read are shown".to_owned());
         }
+    }
+    if !moves.is_empty() {
+        warnings.insert(format!(
+            "keys have moved between clusters at {}; what a cluster that has left the store did to them is not known",
+            format_position(&moves)
+        ));
     }
     let next = next.iter().any(|it| it.number != 1).then(|| format_position(&next));
     output::print_data(session.format, &table, &json!({ "items": items, "next": next }))?;
@@ -99,7 +117,7 @@ async fn read(
         let page = page(&session.client, start.cluster.as_ref(), range, (part.next, limit)).await?;
         part.summaries.extend(page.items);
         (part.next, part.oldest_revision) = (page.next, page.oldest_revision);
-        part.is_limited = page.is_limited;
+        (part.is_limited, part.moved_at) = (page.is_limited, page.moved_at);
     }
     Ok(part)
 }

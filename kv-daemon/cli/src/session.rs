@@ -11,9 +11,10 @@ use futures_util::future::select_ok;
 use hyper::header::CONTENT_LENGTH;
 use kv_client::connect::look_up;
 use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
+use kv_client::internal::history::locate_write;
 use kv_client::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
-use kv_client::{Client, Exchange, ServerUrl, Settings};
+use kv_client::{Client, Exchange, KeyRange, Revision, ServerUrl, Settings};
 use kv_service::request::ReadLevel;
 
 use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
@@ -97,6 +98,14 @@ impl Session {
         if select_ok(lookups).await.is_ok() {
             settings.timeout += 2 * Duration::from_secs(started_at.elapsed().as_secs());
             self.client = Client::new(settings);
+        }
+    }
+
+    /// The revision of a write to this key, as `kv undo` takes it.
+    pub async fn revision_of_write(&self, key: &[u8], number: u64) -> Revision {
+        match self.quiet && self.format != Format::Json {
+            true => number.into(),
+            false => locate_write(&self.client, &KeyRange::of_key(key), number).await,
         }
     }
 

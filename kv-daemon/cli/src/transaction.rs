@@ -33,6 +33,14 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
     let result = session.client.transaction(&command).await?;
     output::print_json(&TransactionResultJson(&result, ValueEncoding::Text))?;
+    let branch = if result.succeeded { &command.then } else { &command.otherwise };
+    let written_key = branch.iter().find_map(|it| match it {
+        Operation::Put { key, .. } | Operation::Delete(KeyOrRange::One(key)) => Some(key),
+        _ => None,
+    });
+    if let Some(key) = written_key {
+        note_cluster(session, key, result.revision).await;
+    }
     match result.succeeded {
         true => Ok(()),
         // The error has an empty message, because the result was already printed.
@@ -53,6 +61,7 @@ pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     let TransactionResult { succeeded, revision, operations } =
         session.client.transaction(&command).await?;
     if succeeded {
+        let revision = session.revision_of_write(&key, revision).await;
         session.print_note(format!("replaced, revision {revision}"));
         return Ok(());
     }
@@ -94,12 +103,21 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
                     Format::Json => output::print_json(&json)?,
                     Format::Plain | Format::Table => output::print_json(&sum)?,
                 }
+                note_cluster(session, key, put_result.revision).await;
                 return Ok(());
             }
             // Another client changed the key after we read it: try again.
             Err(Error::ConditionFailed { .. }) => {}
             Err(error) => return Err(error.into()),
         }
+    }
+}
+
+/// Among several clusters, the number in the output does not tell which write it was.
+async fn note_cluster(session: &Session, key: &[u8], number: u64) {
+    let revision = session.revision_of_write(key, number).await;
+    if revision.cluster.is_some() {
+        session.print_note(format!("revision {revision}"));
     }
 }
 

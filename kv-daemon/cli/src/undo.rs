@@ -1,8 +1,13 @@
 //! `kv undo`: has the servers take revisions back, and says what they could not.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
-use kv_client::internal::history::{self, UndoAction, UndoReport, resolve};
+use carp::ClusterName;
+use kv_client::internal::history::{
+    self, UndoAction, UndoItem, UndoReport, UndoScope, clusters_of, resolve,
+};
+use kv_client::internal::{format_position, parse_position};
 use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;
 
@@ -11,31 +16,41 @@ use crate::exit::{CliError, FAILURE, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
+/// What one cluster takes back, by one plan.
+struct Part {
+    cluster: Option<ClusterName>,
+    scope: UndoScope,
+    range: KeyRange,
+}
+
 pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
-    let range = KeyRange::with_prefix(&session.bytes(&args.prefix)?);
-    let mut revisions = Vec::new();
-    for revision in args.revisions {
-        revisions.extend(resolve(&session.client, &[revision], &range).await?);
+    let parts = match args.to.is_empty() {
+        true => parts_of_revisions(session, &args).await?,
+        false => parts_of_position(session, &args).await?,
+    };
+    if 1 < parts.len() {
+        check_together(session, &parts).await?;
     }
-    // The oldest is the first to leave the history.
-    revisions.sort();
-    revisions.dedup();
-    let (mut total, mut failures) = (UndoReport::default(), Vec::new());
-    for revision in &revisions {
-        session.show_progress(&format!("revision {revision}"));
-        let result = history::undo(&session.client, revision, &range, args.dry_run).await;
-        session.show_progress("");
-        match result {
-            Ok(report) if key_count(&report) == 0 => {
-                let keys = if range.start.is_empty() { "key" } else { "key with this prefix" };
-                failures
-                    .push(CliError::other(format!("revision {revision} has changed no {keys}")));
+    let (mut total, mut failures, mut has_report) = (UndoReport::default(), Vec::new(), false);
+    for part in &parts {
+        match part.run(session, args.dry_run).await {
+            Ok(report) => {
+                let keys = if args.prefix.is_empty() { "key" } else { "key with this prefix" };
+                let is_empty = key_count(&report) == 0 && args.to.is_empty();
+                let empty =
+                    if is_empty { part.name() } else { part.name_of(&report.empty_revisions) };
+                if !empty.is_empty() {
+                    failures
+                        .push(CliError::other(format!("revision {empty} has changed no {keys}")));
+                }
+                has_report |= !is_empty;
+                add(&mut total, report);
             }
-            Ok(report) => add(&mut total, report),
-            Err(error) => failures.push(explain(revision, error)),
+            Err(error) => failures.push(error),
         }
     }
-    let has_report = failures.len() < revisions.len();
+    // The last one decides the exit code.
+    failures.sort_by_key(|it| it.code == OUTCOME_UNKNOWN);
     if has_report {
         print(session, &total, args.dry_run)?;
     }
@@ -51,8 +66,96 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
     if is_whole || args.dry_run { Ok(()) } else { Err(CliError::new(UNHEALTHY, "")) }
 }
 
+async fn parts_of_revisions(session: &Session, args: &UndoArgs) -> Result<Vec<Part>, CliError> {
+    let range = KeyRange::with_prefix(&session.bytes(&args.prefix)?);
+    let list = args.operands.join(std::ffi::OsStr::new(","));
+    let mut by_cluster = BTreeMap::<_, BTreeSet<u64>>::new();
+    for revision in parse_position(&list.to_string_lossy()).map_err(CliError::usage)? {
+        for Revision { cluster, number } in resolve(&session.client, &[revision], &range).await? {
+            by_cluster.entry(cluster).or_default().insert(number);
+        }
+    }
+    let part = |(cluster, numbers)| Part {
+        cluster,
+        scope: UndoScope::Revisions(numbers),
+        range: range.clone(),
+    };
+    Ok(by_cluster.into_iter().map(part).collect())
+}
+
+async fn parts_of_position(session: &Session, args: &UndoArgs) -> Result<Vec<Part>, CliError> {
+    let range = match (&args.operands[..], args.prefix.is_empty()) {
+        ([key], true) if !key.is_empty() => KeyRange::of_key(&session.bytes(key)?),
+        ([], false) => KeyRange::with_prefix(&session.bytes(&args.prefix)?),
+        _ => return Err(CliError::usage("--to needs either one key, or --prefix PREFIX")),
+    };
+    let position = resolve(&session.client, &args.to, &range).await?;
+    let part = |cluster: Option<ClusterName>| match position.iter().find(|it| it.cluster == cluster)
+    {
+        Some(it) => Ok(Part { cluster, scope: UndoScope::After(it.number), range: range.clone() }),
+        None => Err(CliError::usage(format!(
+            "--to needs a revision of cluster {}, which may have such keys; see kv history",
+            output::field_text(cluster)
+        ))),
+    };
+    clusters_of(&session.client, &range).await?.into_iter().map(part).collect()
+}
+
+/// Refuses what the plans of several clusters would do only by half.
+async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliError> {
+    let mut keys = BTreeSet::new();
+    for part in parts {
+        let items = match part.run(session, true).await {
+            Err(error) if matches!(part.scope, UndoScope::After(_)) => return Err(error),
+            plan => plan.unwrap_or_default().items,
+        };
+        if let Some(key) = items.iter().map(key_of).find(|it| !keys.insert(it.clone())) {
+            return Err(CliError::other(format!(
+                "`{key}` has moved to another cluster between these revisions, so they cannot be taken back \
+                 together; nothing was changed. --dry-run shows what each does alone"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl Part {
+    async fn run(&self, session: &Session, is_dry_run: bool) -> Result<UndoReport, CliError> {
+        session.show_progress(&format!("revision {}", self.name()));
+        let scope = (self.cluster.as_ref(), &self.scope);
+        let result = history::undo(&session.client, scope, &self.range, is_dry_run).await;
+        session.show_progress("");
+        result.map_err(|error| explain(&self.name(), error))
+    }
+
+    fn name(&self) -> String {
+        match &self.scope {
+            UndoScope::Revisions(numbers) => self.name_of(numbers),
+            UndoScope::After(number) => self.name_of([number]),
+        }
+    }
+
+    fn name_of<'a>(&self, numbers: impl IntoIterator<Item = &'a u64>) -> String {
+        let revision = |&number| Revision { cluster: self.cluster.clone(), number };
+        format_position(&Vec::from_iter(numbers.into_iter().map(revision)))
+    }
+}
+
+fn key_of(item: &UndoItem) -> String {
+    escaped(&item.key.decode().unwrap_or_default())
+}
+
+/// Such as "7 keys (`a`, `b`, ...)".
+fn count_and_name(report: &UndoReport, action: UndoAction, count: u64) -> String {
+    let items = report.first_changed.iter().filter(|it| it.action == action);
+    let names = Vec::from_iter(items.map(|it| format!("`{}`", key_of(it))));
+    let (keys, more) =
+        (count_with_noun(count, "key"), if (names.len() as u64) < count { ", ..." } else { "" });
+    if names.is_empty() { keys } else { format!("{keys} ({}{more})", names.join(", ")) }
+}
+
 fn key_count(report: &UndoReport) -> u64 {
-    let left = report.items.iter().filter(|it| why_left(it.action).is_some()).count() as u64;
+    let left = report.items.iter().filter_map(why_left).count() as u64;
     report.restored + report.removed + report.unchanged + report.hidden + left
 }
 
@@ -62,6 +165,7 @@ fn add(total: &mut UndoReport, report: UndoReport) {
     total.unchanged += report.unchanged;
     total.hidden += report.hidden;
     total.may_lack_ttl |= report.may_lack_ttl;
+    total.first_changed.extend(report.first_changed);
     total.items.extend(report.items);
 }
 
@@ -71,7 +175,7 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         writeln!(out, "{}", json!(report))?;
     } else {
         for item in &report.items {
-            let key = escaped(&item.key.decode().unwrap_or_default());
+            let key = key_of(item);
             writeln!(out, "{}\t{key}", output::field_text(item.action))?;
         }
     }
@@ -81,22 +185,22 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         false => ["restored", "removed", "left"],
     };
     let keys = |count: u64| count_with_noun(count, "key");
-    let mut summary = format!("{restored} {}", keys(report.restored));
+    let mut summary =
+        format!("{restored} {}", count_and_name(report, UndoAction::Restore, report.restored));
     if report.removed != 0 {
-        summary += &format!(" and {removed} {}", keys(report.removed));
+        summary += &format!(
+            " and {removed} {}",
+            count_and_name(report, UndoAction::Remove, report.removed)
+        );
     }
     if report.unchanged != 0 {
         summary += &format!("; already as before: {}", keys(report.unchanged));
     }
     session.print_note(summary);
-    let reasons =
-        [UndoAction::ChangedSince, UndoAction::LeaseEnded, UndoAction::Denied].map(|action| {
-            (report.items.iter().filter(|it| it.action == action).count() as u64, why_left(action))
-        });
-    for (count, why) in reasons {
-        if let (1.., Some(why)) = (count, why) {
-            session.print_warning(format!("{left} {} alone: {why}", keys(count)));
-        }
+    let mut reasons = BTreeMap::new();
+    report.items.iter().filter_map(why_left).for_each(|why| *reasons.entry(why).or_default() += 1);
+    for (why, count) in reasons {
+        session.print_warning(format!("{left} {} alone: {why}", keys(count)));
     }
     if report.hidden != 0 {
         session.print_warning(format!("{left} other keys alone: not yours to read"));
@@ -109,19 +213,28 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
     Ok(())
 }
 
-fn why_left(action: UndoAction) -> Option<&'static str> {
-    match action {
+fn why_left(item: &UndoItem) -> Option<&'static str> {
+    match item.action {
+        _ if item.has_moved => {
+            Some("moved between clusters, and no cluster that answers knows all changes since")
+        }
         UndoAction::Restore | UndoAction::Remove => None,
-        UndoAction::ChangedSince => Some("changed since; kv get --at reads an earlier value"),
+        UndoAction::ChangedSince => {
+            Some("changed since; kv undo --to REV KEY also takes later changes back")
+        }
         UndoAction::LeaseEnded => Some("the lease has ended; kv get --at reads the value"),
         UndoAction::Denied => Some("not yours to write"),
     }
 }
 
-fn explain(revision: &Revision, error: Error) -> CliError {
+fn explain(revision: &str, error: Error) -> CliError {
     let CliError { code, message } = match error {
         Error::InvalidRequest(problem) if problem.kind == "compacted" => {
-            CliError::new(FAILURE, "it has left the history; only a backup has the keys now")
+            let which = if revision.contains(',') { "the first" } else { "it" };
+            CliError::new(
+                FAILURE,
+                format!("{which} has left the history; only a backup has the keys now"),
+            )
         }
         Error::OutcomeUnknown(why) => CliError::new(
             OUTCOME_UNKNOWN,

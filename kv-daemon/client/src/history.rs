@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use carp::ClusterName;
 use hyper::Method;
+pub use kv_service::internal::history::UndoScope;
 
 use crate::classify::RequestKind;
 use crate::json::history::{HistoryPage, UndoReport, UsagePage};
@@ -39,6 +40,19 @@ pub async fn resolve(
     resolve_position(position, client.known_map().await?.as_ref(), range)
 }
 
+/// Adds the cluster to the revision of a write to this range. The map alone may be outdated, so a cluster is named
+/// only if its history has the write.
+pub async fn locate_write(client: &Client, range: &KeyRange, number: u64) -> Revision {
+    let map = client.known_map().await.ok().flatten().filter(|it| 1 < it.members().len());
+    if let Some(owner) = map.as_ref().and_then(|it| only_owner(it, range))
+        && let Ok(found) = page(client, Some(owner), range, (number.checked_add(1), 1)).await
+        && found.items.iter().any(|it| it.revision == number)
+    {
+        return Revision { cluster: Some(owner.clone()), number };
+    }
+    number.into()
+}
+
 /// Up to `limit` revisions below `before` that have changed the range.
 pub async fn page(
     client: &Client,
@@ -53,17 +67,22 @@ pub async fn page(
     parse_json(&client.request(None, RequestKind::Read, HttpRequest::get(target)).await?)
 }
 
-/// Takes back what a revision has done to the range. `revision` must be [resolved](resolve).
+/// Takes back what revisions of one cluster have done to the range.
 pub async fn undo(
     client: &Client,
-    revision: &Revision,
+    (cluster, scope): (Option<&ClusterName>, &UndoScope),
     range: &KeyRange,
     is_dry_run: bool,
 ) -> Result<UndoReport, Error> {
     // An undo may take minutes, but a cluster that is down must not.
-    let cluster = revision.cluster.as_ref();
     page(client, cluster, range, (Some(0), 1)).await?;
-    let target = format!("/undo?rev={}&dry_run={is_dry_run}", revision.number);
+    let scope = match scope {
+        UndoScope::Revisions(numbers) => {
+            format!("rev={}", Vec::from_iter(numbers.iter().map(u64::to_string)).join(","))
+        }
+        UndoScope::After(number) => format!("to={number}"),
+    };
+    let target = format!("/undo?{scope}&dry_run={is_dry_run}");
     let request = HttpRequest::new(Method::POST, target_of(target, cluster, range));
     let kind = if is_dry_run { RequestKind::Read } else { RequestKind::Write };
     let target = Target { attempt_timeout: Some(UNDO_TIMEOUT), ..Target::default() };

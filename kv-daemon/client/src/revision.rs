@@ -87,9 +87,8 @@ impl Revision {
             (Some(_), Some(name)) => Some(name),
             (Some(map), None) => Some(only_owner(map, range).ok_or_else(|| {
                 invalid(format!(
-                    "each cluster has its own revisions; name it as kv history does, such as {}={}",
-                    map.members()[0].id,
-                    self.number
+                    "each cluster has its own revisions; write CLUSTER={}, with the cluster that kv history KEY shows",
+self.number
                 ))
             })?),
         };

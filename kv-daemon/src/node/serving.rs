@@ -30,6 +30,7 @@ use crate::cluster::transport::Service;
 use crate::connection::batched_wake::with_batched_wake;
 use crate::connection::body::SMALL_BODY_BYTES;
 use crate::sharding::read_details::ReadDetails;
+use crate::sharding::written_in::WrittenIn;
 use crate::spawn;
 
 /// How long past the deadline this node waits for the answer to a forwarded request. The other node
@@ -56,6 +57,7 @@ pub struct RequestOrigin {
     pub is_barrier: bool,
     /// Whether the caller loads values itself, so that the answer may have references.
     pub takes_references: bool,
+    pub written_in: Option<WrittenIn>,
 }
 
 impl RequestOrigin {
@@ -67,6 +69,7 @@ impl RequestOrigin {
             map_epoch: None,
             is_barrier: false,
             takes_references: false,
+            written_in: None,
         }
     }
 
@@ -105,7 +108,7 @@ impl KvNode {
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
             .with_relay(!origin.is_barrier);
         let mut call = with_user(call, origin.client.principal().clone());
-        let takes_references = origin.takes_references;
+        let RequestOrigin { takes_references, written_in, .. } = origin;
         let serving = async move {
             let mut input = Input::Begin;
             // Read the clock only once per step, because reading it takes longer than a typical step.
@@ -127,6 +130,13 @@ impl KvNode {
                         if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = &result {
                             let epoch = raft.store.map_epoch().unwrap_or(0);
                             self.sharding.epoch_at_refusal.store(epoch, Ordering::Relaxed);
+                        }
+                        if let (Some(written_in), Ok(answer)) = (&written_in, &result) {
+                            written_in.note_local(
+                                answer,
+                                &raft.store,
+                                leader == Some(self.me.node_id),
+                            );
                         }
                         // A call reads no file, so only another node's answer can name a damaged value.
                         break result.map_err(Fault::from_wire);
@@ -187,6 +197,7 @@ impl KvNode {
                         let answer = Box::pin(forwarding).await;
                         if let ForwardResult::Answered(Ok(_)) = answer.result {
                             on_details(answer.details);
+                            written_in.as_ref().inspect(|it| it.note_remote(answer.written_in));
                         }
                         Input::Forwarded(answer.result)
                     }

@@ -1,12 +1,14 @@
-//! Carries out the plan that takes a revision back. `kv_service::internal::history` has the rules.
+//! Carries out the plan that takes revisions back. `kv_service::internal::history` has the rules.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_client::HttpRequest;
+use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{Obstacle, Reversal};
+use kv_service::internal::history::{Obstacle, Reversal, UndoScope};
 use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
 use kv_service::store::command::{Command, Operation};
@@ -20,6 +22,11 @@ use super::{KvNode, RequestOrigin};
 /// For each transaction, or part of a large value.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// For each node of the cluster to which keys have moved.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(6);
+
+const NAMED_KEYS_MAX: u64 = 5;
+
 /// One client's request for an undo.
 pub struct Undo {
     pub node: Arc<KvNode>,
@@ -29,28 +36,23 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// Takes back what `revision` has done. A failure after the first write has an unknown outcome.
-    pub async fn run(self, changes: Changes, revision: u64) -> Result<UndoReport, Fault> {
-        let (plan, withheld) = changes.plan_undo(revision)?;
+    /// A failure after the first write has an unknown outcome.
+    pub async fn run(self, changes: Changes, scope: UndoScope) -> Result<UndoReport, Fault> {
+        let (plan, withheld) = changes.plan_undo(&scope)?;
         let mut report = UndoReport { hidden: withheld.has_hidden.into(), ..UndoReport::default() };
         withheld.denied.iter().for_each(|key| self.note(&mut report, key, UndoAction::Denied));
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
-        for (key, obstacle) in plan.left {
-            let action = match obstacle {
-                Obstacle::Changed => UndoAction::ChangedSince,
-                Obstacle::LeaseEnded => UndoAction::LeaseEnded,
-            };
-            self.note(&mut report, &key, action);
-        }
+        report.empty_revisions = Vec::from_iter(plan.empty_revisions);
+        report.items.extend(plan.left.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
         let pins = self.node.require_serving()?.store.pins();
         let batches = changes.pin(pins, plan.batches.into_iter());
         let failure = loop {
             let batch = match batches.with(Iterator::next) {
-                Some(Some(batch)) => batch,
+                Some(Some(batch)) => self.clear_with_owner(batch, &mut report).await,
                 Some(None) => return Ok(report),
                 None => break Reason::Busy.into(),
             };
-            let actions = match self.is_dry_run {
+            let actions = match self.is_dry_run || batch.is_empty() {
                 true => Ok(batch.iter().map(action_of).collect()),
                 false => self.write(&batch).await,
             };
@@ -70,9 +72,44 @@ impl Undo {
     fn note(&self, report: &mut UndoReport, key: &[u8], action: UndoAction) {
         report.restored += u64::from(action == UndoAction::Restore);
         report.removed += u64::from(action == UndoAction::Remove);
-        if self.is_dry_run || !matches!(action, UndoAction::Restore | UndoAction::Remove) {
-            report.items.push(UndoItem { key: KeyJson::new(key), action });
+        let item = || UndoItem { key: KeyJson::new(key), action, has_moved: false };
+        let count = match action {
+            UndoAction::Restore => report.restored,
+            UndoAction::Remove => report.removed,
+            _ => return report.items.push(item()),
+        };
+        report.first_changed.extend((count <= NAMED_KEYS_MAX).then(item));
+        report.items.extend(self.is_dry_run.then(item));
+    }
+
+    /// If the keys have moved away, keeps those for which their new owner vouches.
+    async fn clear_with_owner(
+        &self,
+        mut batch: Vec<Reversal>,
+        report: &mut UndoReport,
+    ) -> Vec<Reversal> {
+        if batch[0].departure().is_some() {
+            let mut obstacles = self.ask_owner(&batch).await.into_iter().flatten();
+            batch.retain(|it| {
+                let obstacle = obstacles.next().unwrap_or(Some(Obstacle::Moved));
+                report.items.extend(obstacle.map(|why| left_item(&it.key, why)));
+                obstacle.is_none()
+            });
         }
+        batch
+    }
+
+    async fn ask_owner(&self, batch: &[Reversal]) -> Option<Vec<Option<Obstacle>>> {
+        self.node.require_original().ok()?;
+        let ownership = self.node.raft()?.ownership()?;
+        let (owner, _) = ownership.owner(ownership.shard_map().slot(&batch[0].key));
+        let mut request = HttpRequest::new(Method::POST, "/carp/departed");
+        request.body =
+            serde_json::to_vec(&Vec::from_iter(batch.iter().map(Reversal::departure))).ok()?.into();
+        let remote = &self.node.sharding.remote_clusters;
+        let reply =
+            remote.send_to_any_node(&owner.id, &owner.urls, &request, OWNER_TIMEOUT).await?;
+        serde_json::from_slice(&reply.body).ok()
     }
 
     /// Returns what has become of each key.
@@ -133,6 +170,14 @@ impl Undo {
     fn step_deadline(&self) -> Instant {
         self.deadline.min(Instant::now() + STEP_TIMEOUT)
     }
+}
+
+fn left_item(key: &[u8], obstacle: Obstacle) -> UndoItem {
+    let action = match obstacle {
+        Obstacle::Changed | Obstacle::Moved => UndoAction::ChangedSince,
+        Obstacle::LeaseEnded => UndoAction::LeaseEnded,
+    };
+    UndoItem { key: KeyJson::new(key), action, has_moved: obstacle == Obstacle::Moved }
 }
 
 fn action_of(reversal: &Reversal) -> UndoAction {

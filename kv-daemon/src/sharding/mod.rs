@@ -19,6 +19,7 @@ pub mod identity;
 pub mod initial_map;
 pub mod read_details;
 pub mod remote;
+pub mod written_in;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64};

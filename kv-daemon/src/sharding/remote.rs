@@ -26,12 +26,13 @@ use tokio::time::timeout_at;
 use super::read_details::ReadDetails;
 use kv_client::ServerUrl;
 use kv_client::headers::{CLUSTER, EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, STORE_ID, TIME_LEFT};
+use kv_client::json::problem::{ProblemJson, WriteOutcome};
 use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
 use kv_client::tls::ClientTls;
 use kv_service::call::ForwardResult;
 use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::internal::sharding::{ClientAccess, Sender, StoreId};
-use kv_service::request::{Failure, Reason, Request};
+use kv_service::request::{Failure, Outcome, Reason, Request};
 use kv_service::store::shared::SharedStore;
 
 /// The HTTP path that receives requests from other clusters.
@@ -59,6 +60,9 @@ pub static UNCHECKED_HEADER: HeaderName = HeaderName::from_static("kv-slots-unch
 /// The kind of problem with which a cluster refuses a sender of another store.
 pub const NOT_IN_MAP: &str = "not-in-map";
 
+/// In the answer to a write: the cluster to which its revision belongs.
+pub static WRITTEN_IN: HeaderName = HeaderName::from_static("kv-written-in");
+
 /// The result of a request to another cluster.
 #[derive(Debug)]
 pub struct RemoteAnswer {
@@ -76,6 +80,7 @@ pub struct RemoteAnswer {
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
     pub details: ReadDetails,
+    pub written_in: Option<ClusterName>,
 }
 
 impl RemoteAnswer {
@@ -91,6 +96,7 @@ impl RemoteAnswer {
             has_unchecked_slots: false,
             has_met_stranger: false,
             details: ReadDetails::default(),
+            written_in: None,
         }
     }
 
@@ -108,6 +114,7 @@ impl RemoteAnswer {
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
                 && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,
             details: ReadDetails::of(&reply),
+            written_in: reply.header(&WRITTEN_IN).and_then(ClusterName::new),
             result: decode_reply(reply),
         }
     }
@@ -246,15 +253,16 @@ impl RemoteClusters {
     }
 
     /// Like [`send_to_any_node`](Self::send_to_any_node), for a response of any length. If all nodes
-    /// fail, the last error that one has reported is returned.
+    /// fail, the last error that one has reported is returned, unless another may have made a change.
     pub async fn relay(
         &self,
         member: &Member,
         mut call: HttpRequest,
         deadline: Instant,
-    ) -> Option<(Parts, impl Stream<Item = hyper::Result<Bytes>> + use<>)> {
+    ) -> Result<(Parts, impl Stream<Item = hyper::Result<Bytes>> + use<>), Outcome> {
         let permit = Arc::clone(&self.permits).acquire_owned();
-        let permit = timeout_at(deadline.into(), permit).await.ok()?;
+        let permit = timeout_at(deadline.into(), permit).await.map_err(|_| Outcome::NotApplied)?;
+        let mut outcome = Outcome::NotApplied;
         self.add_sender(&mut call.headers, &member.id);
         let (urls, mut last) = (self.urls_in_order(&member.id, &member.urls), None);
         for (tried_count, (position, url)) in urls.iter().enumerate() {
@@ -262,17 +270,30 @@ impl RemoteClusters {
             let (now, untried_count) = (Instant::now(), (urls.len() - tried_count) as u32);
             let until = now + deadline.saturating_duration_since(now) / untried_count;
             let response = self.pool.open_response_stream(url, &call, until).await;
-            // Without that header, a proxy has answered.
-            let Some(response) = response.ok().filter(|it| it.headers().contains_key(&SERVED_BY))
-            else {
-                continue;
+            let response = match response {
+                // Without that header, a proxy has answered.
+                Ok(response) if response.headers().contains_key(&SERVED_BY) => response,
+                Err(ExchangeError::NothingSent(_)) => continue,
+                _ => {
+                    outcome = Outcome::Unknown;
+                    continue;
+                }
             };
-            if !last.insert(response).status().is_server_error() {
+            let is_final = !response.status().is_server_error();
+            if let Some(earlier) = last.replace(response)
+                && !call.method.is_safe()
+                && !was_not_applied(earlier, until).await
+            {
+                outcome = Outcome::Unknown;
+            }
+            if is_final {
                 self.prefer_url(&member.id, *position);
                 break;
             }
         }
-        let (head, body) = last?.into_parts();
+        let is_unchanged = call.method.is_safe() || outcome == Outcome::NotApplied;
+        let (head, body) =
+            last.filter(|it| is_unchanged || it.status().is_success()).ok_or(outcome)?.into_parts();
         // Until the body has arrived whole, the next request goes to another node.
         let (preferred, id) = (Arc::clone(&self.preferred_url_indexes), member.id.clone());
         let position = lock(&preferred).get(&id).copied().filter(|_| head.status.is_success());
@@ -282,7 +303,7 @@ impl RemoteClusters {
             drop(permit);
             Ok(Bytes::new())
         });
-        Some((head, body.into_data_stream().chain(end)))
+        Ok((head, body.into_data_stream().chain(end)))
     }
 
     /// Makes the next request to `cluster` go to another of its nodes.
@@ -361,6 +382,15 @@ pub fn remove_checksum(mut body: Bytes) -> Option<Bytes> {
     }
     let stored_checksum = body.get_u32_le();
     (crc32fast::hash(&body) == stored_checksum).then_some(body)
+}
+
+async fn was_not_applied(
+    refusal: hyper::Response<hyper::body::Incoming>,
+    deadline: Instant,
+) -> bool {
+    let body = http_body_util::Limited::new(refusal.into_body(), 64 << 10).collect();
+    let Ok(Ok(body)) = timeout_at(deadline.into(), body).await else { return false };
+    ProblemJson::parse(&body.to_bytes()).outcome == Some(WriteOutcome::NotApplied)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
-use crate::support::kv::{kv_at, kv_ok};
+use crate::support::kv::{kv_at, kv_ok, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::wait_until;
@@ -91,7 +91,7 @@ fn many_keys_and_large_values_come_back_through_a_follower_until_the_history_is_
     let earlier = undo[5..].parse::<u64>().unwrap() - 1;
     assert!(kv_ok(port, &format!("get app/large --at {earlier}"), "").stdout == large);
 
-    assert_eq!(kv_ok(port, &undo, "").stderr, "restored 3002 keys\n");
+    assert!(kv_ok(port, &undo, "").stderr.starts_with("restored 3002 keys (`app/0000`, "));
     assert_eq!((run(port, "du"), run(port, "list app/ --end app/a --all")), (before, lines));
     assert!(cluster.get(follower, "/kv/app/large") == large);
     assert!(cluster.get(follower, "/kv/app/medium") == large[..900_000]);
@@ -165,6 +165,8 @@ fn a_team_sees_and_takes_back_only_its_own_keys() {
     for line in ["du", "delete shared/ --prefix --dry-run"] {
         assert_eq!(kv_at(port, &format!("{as_team} {line}")).code, Some(7));
     }
+    let import = ["-p", &port.to_string(), "--token", &team.token, "import", "-", "--dry-run"];
+    assert_eq!(kv_with_stdin(&import, b"shared/c\t4\n").code, Some(7));
     assert!(kv_ok(port, &format!("-q {as_team} history"), "").stderr.contains("that you may read"));
     assert_eq!(run(port, &format!("{as_team} du pay/")), "6\t1\tpay/a\n");
 }

@@ -34,6 +34,7 @@ mod cli_mistakes;
 mod cli_moves;
 mod cli_tools;
 mod cli_transfers;
+mod cli_undo;
 mod client_failover;
 mod client_library;
 mod cluster;

@@ -205,7 +205,7 @@ const ROUTES: &[(Allowed, &[&str])] = &[
             "GET,PATCH,DELETE /auth/roles/{name}",
         ],
     ),
-    (Nodes, &["POST /carp/ask"]),
+    (Nodes, &["POST /carp/ask", "POST /carp/departed"]),
 ];
 
 /// A service, its methods, and the numbers of the nested fields that lead to the key of a request.

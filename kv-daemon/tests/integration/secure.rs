@@ -102,6 +102,7 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("POST", "/backup/pause?unknown", "a"),
     ("DELETE", "/backup/pause/1", "a"),
     ("POST", "/carp/ask", "n"),
+    ("POST", "/carp/departed", "n"),
     ("GET", "/auth", "r"),
     ("POST", "/auth/enable?unknown", "a"),
     ("POST", "/auth/disable", "a"),

@@ -271,6 +271,40 @@ fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_co
     browser.assert_clean_console(&["404"]);
 }
 
+#[test]
+fn one_undo_takes_back_a_delete_in_two_clusters_or_says_what_remains() {
+    let Some(browser) = Browser::start() else { return };
+    let dev = DevDir::new();
+    let port = dev.up(2, 1)[0];
+    let lines = String::from_iter((10..50).map(|number| format!("app/{number}\tfirst\n")));
+    kv_ok(port, "import -", &lines);
+    let tab = browser.open_panel(port, "keys?folder=app/");
+    tab.wait_text(".folder", "40 keys");
+    tab.click("button", "Delete folder");
+    tab.click("dialog .primary", "Delete");
+    tab.wait_text(".folder", "Deleted 40 keys");
+    tab.click("summary", "Recent changes");
+    tab.wait_text(".changes td", "deleted");
+    tab.click(".changes td button", "Undo");
+    tab.click("dialog .primary", "Undo");
+    tab.wait_text("dialog", "Restored");
+    assert_eq!(kv_ok(port, "list", "").text(), lines);
+    tab.click("dialog button", "Close");
+    tab.wait_for("!document.querySelector('.folder').innerText.includes('Deleted')");
+
+    // The page has not made these revisions as one action.
+    tab.wait_text(".changes tr:nth-child(2)", "created");
+    tab.click(".changes td button", "Undo");
+    tab.wait_text("dialog", "in other clusters remains");
+    tab.click("dialog button", "Cancel");
+
+    tab.evaluate("location.hash = '#keys?key=app/10'");
+    wait_for_editor_value(&tab, "first");
+    tab.click("button", "History");
+    tab.wait_text(".editor td", "first");
+    browser.assert_clean_console(&[]);
+}
+
 /// Regression: "Overwrite it" made the key permanent.
 #[test]
 fn overwriting_somebody_else_s_change_keeps_the_expiry() {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_service::internal::history::{Obstacle, UndoPlan, summarize};
+use kv_service::internal::history::{Obstacle, UndoPlan, UndoScope, summarize};
 use kv_service::internal::size_of_range;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{EventId, ListShape};
@@ -57,7 +57,8 @@ fn check_undo(store: &Store, revision: u64, range: &KeyRange) {
     let summary = summaries.iter().find(|it| it.revision == revision);
     assert_eq!(summary.map_or(0, |it| it.created + it.replaced + it.deleted), own.len() as u64);
 
-    let plan = UndoPlan::new(store, revision, |key| range.contains(key)).expect("it is kept");
+    let scope = UndoScope::Revisions([revision].into());
+    let plan = UndoPlan::new(store, &scope, range, |_| true).expect("it is kept");
     for reversal in plan.batches.iter().flatten() {
         let first = own.iter().find(|it| it.key == reversal.key).expect("it has an event");
         assert_eq!(first.previous, reversal.before);

@@ -485,6 +485,10 @@ described_enum! {
     DepartedLeaseIdRefused,
     /// a request followed a lease from a cluster that it had only passed through
     LeaseFollowedFromSecondHome,
+    /// a key's new owner allowed an undo of what its former owner had done
+    UndoOfDepartedKey,
+    /// a key's new owner knew of a later change, which an undo would have overwritten
+    UndoStoppedByNewOwner,
     /// several clusters were lost at once, and forgotten
     SeveralClustersForgotten,
     /// a cluster restarted empty, and was forgotten

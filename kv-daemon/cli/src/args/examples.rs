@@ -8,7 +8,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("get", "kv get color\n    kv get color --at 7"),
     ("delete", "kv delete color\n    kv delete old/ --prefix --dry-run"),
     ("history", "kv history color\n    kv history app/ --prefix"),
-    ("undo", "kv undo 7 --dry-run\n    kv undo a=12,b=7 --prefix app/flags/"),
+    (
+        "undo",
+        "kv undo 7 --dry-run\n    kv undo a=12,b=7 --prefix app/flags/\n    kv undo --to 6 color",
+    ),
     ("du", "kv du\n    kv du app/"),
     ("list", "kv list app/ --keys"),
     ("cas", "kv cas color blue red"),

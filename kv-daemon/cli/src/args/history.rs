@@ -33,9 +33,12 @@ pub struct HistoryArgs {
 /// `kv undo`.
 #[derive(Debug, Parser)]
 pub struct UndoArgs {
-    /// The revision, as `kv history` or `kv delete` prints it. Separate several by commas
-    #[arg(value_name = "REV", value_delimiter = ',', required = true)]
-    pub revisions: Vec<Revision>,
+    /// The revisions, as `kv history` or a write prints them, with commas between them. With --to, the key
+    #[arg(value_name = "REV|KEY", required_unless_present = "to")]
+    pub operands: Vec<OsString>,
+    /// Take a key or a prefix back to how it was at this revision; with several clusters, as in a=12,b=7
+    #[arg(long, value_name = "REV", value_delimiter = ',')]
+    pub to: Vec<Revision>,
     /// Only the keys that start with this prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: OsString,

@@ -162,6 +162,11 @@ impl Writer<'_> {
     async fn flush(&mut self) -> Result<(), CliError> {
         let mut unwritten = self.batch.take();
         if let Some(preview) = &mut self.preview {
+            if let (Expiry::WithLease { id }, Some((key, Some(_)))) =
+                (self.expiry.expiry(), unwritten.first_key_value())
+            {
+                self.client.lease(key, id).await?;
+            }
             return preview.show(self.session, unwritten).await;
         }
         let (mut new_keys, mut attempt) = (BTreeSet::new(), 1);

@@ -5,10 +5,12 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use kv_client::KeyRange;
 use kv_client::json::insert_bytes;
 use serde_json::{Map, Value};
 
 use crate::args::Format;
+use crate::delete::require_right_to_write;
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
@@ -29,6 +31,8 @@ impl Preview {
         session: &Session,
         changes: BTreeMap<Bytes, Option<Bytes>>,
     ) -> Result<(), CliError> {
+        require_right_to_write(session, "write", changes.keys().map(|it| KeyRange::of_key(it)))
+            .await?;
         let reads = stream::iter(changes).map(|(key, value)| async move {
             (session.client.get(&key, session.read_level).await, key, value)
         });

@@ -49,12 +49,12 @@ pub const GET_KEY: Operation =
         .returns(&[(200, BYTES), (206, BYTES), (304, None), (307, None)]);
 
 pub const PUT_KEY: Operation = Operation::new("PUT", "put_key", "Write a value")
-    .with(&[ONE_KEY, KEY_WRITE, EXPIRY, IDEMPOTENCY, ROUTING])
+    .with(&[ONE_KEY, KEY_WRITE, EXPIRY, IDEMPOTENCY, ROUTING, WRITTEN_IN])
     .takes(optional(BYTES))
     .returns(&[(200, json::<WrittenKey>()), (201, json::<WrittenKey>()), (204, None), (307, None)]);
 
 pub const DELETE_KEY: Operation = Operation::new("DELETE", "delete_key", "Delete a key")
-    .with(&[ONE_KEY, KEY_WRITE, IDEMPOTENCY, ROUTING])
+    .with(&[ONE_KEY, KEY_WRITE, IDEMPOTENCY, ROUTING, WRITTEN_IN])
     .returns(&[(200, json::<DeletedKeys>()), (204, None), (307, None)]);
 
 pub const LIST_KEYS: Operation = Operation::new("GET", "list_keys", "List keys in order")
@@ -68,7 +68,7 @@ pub const DELETE_KEYS: Operation =
 
 pub const RUN_TRANSACTION: Operation =
     Operation::new("POST", "run_transaction", "Read and write several keys atomically")
-        .with(&[IDEMPOTENCY, ROUTING])
+        .with(&[IDEMPOTENCY, ROUTING, WRITTEN_IN])
         .takes(json::<Transaction>())
         .returns(&[(200, json::<TransactionResult>())]);
 
@@ -104,10 +104,9 @@ pub const GET_HISTORY: Operation =
         .with(&[RANGE, HISTORY, OF_CLUSTER])
         .returns(&[(200, json::<HistoryPage>())]);
 
-pub const UNDO_REVISION: Operation =
-    Operation::new("POST", "undo_revision", "Take a revision back")
-        .with(&[RANGE, UNDO, OF_CLUSTER])
-        .returns(&[(200, json::<UndoReport>())]);
+pub const UNDO_REVISION: Operation = Operation::new("POST", "undo_revision", "Take revisions back")
+    .with(&[RANGE, UNDO, OF_CLUSTER])
+    .returns(&[(200, json::<UndoReport>())]);
 
 pub const GET_USAGE: Operation =
     Operation::new("GET", "get_usage", "Show the sizes of a folder and of its subfolders")
@@ -319,6 +318,11 @@ pub const ASK_CLUSTER: Operation = Operation::new("POST", "ask_cluster", "Betwee
     .with(&[&[required(header("KV-Time-Left-Ms", NUMBER, "how long the sender waits"))], ROUTING])
     .takes(BYTES)
     .returns(&[(200, BYTES)]);
+
+pub const CHECK_DEPARTED_KEYS: Operation =
+    Operation::new("POST", "check_departed_keys", "Between clusters only")
+        .takes(BYTES)
+        .returns(&[(200, BYTES)]);
 
 const RIGHTS_CHANGED: &[(u16, Option<Body>)] =
     &[(200, json::<RightsChanged>()), (202, json::<RightsChanged>())];

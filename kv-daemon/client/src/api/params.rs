@@ -115,7 +115,12 @@ pub const HISTORY: &[Param] = &[
 ];
 
 pub const UNDO: &[Param] = &[
-    required(query("rev", NUMBER, "the revision to take back")),
+    query("rev", NUMBER, "the revision to take back; separate several by commas"),
+    query(
+        "to",
+        NUMBER,
+        "instead of `rev`: take a key or a range back to how it was at this revision",
+    ),
     query("key", KEY, "only this key"),
     query("dry_run", FLAG, "change nothing, and list what would be done"),
 ];
@@ -169,6 +174,12 @@ pub const TOKEN_ID: &[Param] = &[path("id", TEXT, "the id of the token")];
 pub const WAIT_FOR_ROLE: &[Param] = &[query("wait", FLAG, "wait until the member has its role")];
 
 pub const CLUSTER_ID: &[Param] = &[path("id", TEXT, "the name of the cluster")];
+
+pub const WRITTEN_IN: &[Param] = &[response_header(
+    "KV-Written-In",
+    TEXT,
+    "the cluster to which the revision belongs, if there is a shard map",
+)];
 
 pub const CLUSTER_NAME: &[Param] =
     &[response_header("Carp-Cluster", TEXT, "the name of the cluster that answers")];

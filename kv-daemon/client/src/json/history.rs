@@ -19,6 +19,9 @@ pub struct HistoryPage {
     pub oldest_revision: u64,
     /// Whether the changes of some keys are left out, because the caller may not read them.
     pub is_limited: bool,
+    /// The last revision at which these keys may have moved. The page lacks what other clusters have done to them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moved_at: Option<u64>,
 }
 
 /// What one revision has changed. Its `key` is the longest prefix of all changed keys.
@@ -55,6 +58,12 @@ pub struct UndoReport {
     pub may_lack_ttl: bool,
     /// The keys that are left alone. In a dry run, also those to restore and remove.
     pub items: Vec<UndoItem>,
+    /// The first five keys that are restored, and the first five that are removed.
+    #[serde(default)]
+    pub first_changed: Vec<UndoItem>,
+    /// Those of the revisions that had changed no key in the range.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub empty_revisions: Vec<u64>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,6 +72,9 @@ pub struct UndoItem {
     #[serde(flatten)]
     pub key: KeyJson,
     pub action: UndoAction,
+    /// With `changed-since`: the key has moved between clusters, so that its later changes cannot be known.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_moved: bool,
 }
 
 /// The last three say why a key is left alone.

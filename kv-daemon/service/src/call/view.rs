@@ -19,7 +19,7 @@ use crate::store::pins::{Pinned, Pins};
 use crate::store::query::Query;
 use crate::store::revisions::{Summary, summarize};
 use crate::store::shared::SharedStore;
-use crate::store::undo::UndoPlan;
+use crate::store::undo::{UndoPlan, UndoScope};
 
 /// A user at a node.
 #[derive(Clone, Debug, Default)]
@@ -163,6 +163,12 @@ impl Changes {
         self.view.store.oldest_revision()
     }
 
+    /// The last revision at which keys of the range may have come from another cluster, or gone there.
+    pub fn moved_at(&self) -> Option<u64> {
+        let revision = self.view.store.last_move_revision_in(&self.view.range);
+        (self.oldest_revision().max(1) <= revision).then_some(revision)
+    }
+
     /// Whether the range has keys that the user may not read.
     pub fn is_limited(&self) -> bool {
         self.access
@@ -177,12 +183,11 @@ impl Changes {
         summarize(&self.view.store, is_selected, before, limit)
     }
 
-    /// Plans to take back what a revision has done to the keys that the user may read and write.
-    pub fn plan_undo(&self, revision: u64) -> Result<(UndoPlan, Withheld), Reason> {
+    /// Plans to take back what revisions have done to the keys that the user may read and write.
+    pub fn plan_undo(&self, scope: &UndoScope) -> Result<(UndoPlan, Withheld), Reason> {
         let mut withheld = Withheld::default();
-        let plan = UndoPlan::new(&self.view.store, revision, |key| {
+        let plan = UndoPlan::new(&self.view.store, scope, &self.view.range, |key| {
             match (self.allows(key, Modes::READ), self.allows(key, Modes::WRITE)) {
-                _ if !self.view.range.contains(key) => {}
                 (false, _) => withheld.has_hidden = true,
                 (true, false) => withheld.denied.push(Bytes::copy_from_slice(key)),
                 (true, true) => return true,

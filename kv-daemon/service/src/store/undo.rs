@@ -1,14 +1,14 @@
-//! Takes a revision back, with ordinary transactions. Each write has the condition that its key is still as
-//! that revision left it, so an undo never overwrites later work, and can be repeated after a failure.
+//! Takes revisions back, with ordinary transactions. Each write has the condition that its key is still as
+//! the plan has found it, so an undo never overwrites later work, and can be repeated after a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::Store;
 use super::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
-use super::history::Change;
-use super::record::StoredRecord;
+use super::record::{Key, StoredRecord};
 use super::records::RangeAt;
 use crate::key_range::KeyRange;
 use crate::request::{EventId, Expiry, Reason, Record};
@@ -17,7 +17,16 @@ const BATCH_KEYS_MAX: usize = 1000;
 /// A larger value has a batch of its own.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// How one key gets back to its state before a revision.
+/// What to take back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UndoScope {
+    /// These revisions together. A key gets the state that it had before the first of them.
+    Revisions(BTreeSet<u64>),
+    /// Everything after this revision.
+    After(u64),
+}
+
+/// How one key gets back to an earlier state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reversal {
     /// The key.
@@ -26,21 +35,45 @@ pub struct Reversal {
     pub before: Option<Record>,
     /// The `mod_revision` that the key must still have; 0 if it must not exist.
     expected_revision: u64,
+    /// The revision at which its slot has left this cluster, if it has.
+    left_at: Option<u64>,
 }
 
+/// A key that has moved away. Only its new owner knows whether it has changed there.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DepartedKey {
+    key: Vec<u8>,
+    left_at: u64,
+    lease: u64,
+}
+
+/// What the history says about one key.
+struct Trace<'a> {
+    first_revision: u64,
+    before: Option<&'a StoredRecord>,
+    expected_revision: u64,
+    /// Whether it has a later change that is not taken back.
+    has_other_change: bool,
+}
+
+type Traces<'a> = BTreeMap<&'a Key, Trace<'a>>;
+
 /// Why a key is left alone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Obstacle {
     /// It has changed again.
     Changed,
     /// Its lease has ended. Without it, a lock or the address of a dead service would stay for ever.
     LeaseEnded,
+    /// Its slot has moved, and its changes since then cannot be known.
+    Moved,
 }
 
-/// What it takes to undo a revision.
+/// What it takes to undo revisions.
 #[derive(Debug, Default)]
 pub struct UndoPlan {
-    /// Each is for one transaction: its keys have the same owner and lease.
+    /// Each is for one transaction: its keys have the same owner and lease. Before one is written or promised,
+    /// that owner has to [check](DepartedKey::obstacle) those that [have departed](Reversal::departure).
     pub batches: Vec<Vec<Reversal>>,
     /// The keys that cannot be taken back.
     pub left: Vec<(Bytes, Obstacle)>,
@@ -48,62 +81,89 @@ pub struct UndoPlan {
     pub unchanged_count: u64,
     /// Whether a key may have had a time to live, which the history does not record.
     pub may_lack_ttl: bool,
+    /// Those of the revisions that have changed no key in the range.
+    pub empty_revisions: BTreeSet<u64>,
 }
 
 impl UndoPlan {
-    /// Plans for the selected keys of a revision.
+    /// Plans for the selected keys of a range.
     pub fn new(
         store: &Store,
-        revision: u64,
+        scope: &UndoScope,
+        range: &KeyRange,
         mut is_selected: impl FnMut(&[u8]) -> bool,
     ) -> Result<UndoPlan, Reason> {
-        if store.revision < revision {
-            return Err(Reason::FutureRevision { current: store.revision });
-        }
-        if revision < store.oldest_revision() {
-            return Err(Reason::Compacted { oldest: store.oldest_revision() });
-        }
-        let changes = store.history.changes_from(EventId { revision, number: 0 });
-        let mut changes = Vec::from_iter(changes.take_while(|(id, _)| id.revision == revision));
-        // The sort is stable, so the changes of a key stay in their order.
-        changes.sort_by_key(|(_, change)| &change.key);
-        let (Some((_, first)), Some((_, last))) = (changes.first(), changes.last()) else {
-            return Ok(UndoPlan::default());
-        };
-        let end = KeyRange::of_key(last.key.as_bytes()).end;
-        let span = KeyRange { start: first.key.to_bytes(), end };
-        let changed_since = RangeAt::new(store, &span, revision).old_records(false);
-        let changed_since = BTreeSet::from_iter(changed_since.map(|(key, _)| key));
-
         let (mut plan, mut groups) = (UndoPlan::default(), BTreeMap::<_, Vec<_>>::new());
-        for of_key in changes.chunk_by(|a, b| a.1.key == b.1.key) {
-            let (Change { key, before, .. }, after) =
-                (of_key[0].1, &of_key[of_key.len() - 1].1.after);
-            let bytes = key.as_bytes();
-            if before.is_none() && after.is_none() || !is_selected(bytes) {
-                continue;
-            }
-            // If the key has moved away, its new owner checks the condition and the lease.
-            let (is_here, lease) = (store.serves(bytes), before.as_ref().map_or(0, |it| it.lease));
-            let has_changed = changed_since.contains(key);
-            if has_changed && is_here && content(store.map.get(key)) == content(before.as_ref()) {
+        let traces = match scope {
+            UndoScope::Revisions(revisions) => plan.trace_revisions(store, revisions, range)?,
+            UndoScope::After(revision) => trace_after(store, *revision, range)?,
+        };
+        for (key, trace) in traces.into_iter().filter(|(key, _)| is_selected(key.as_bytes())) {
+            let Trace { first_revision, before, expected_revision, has_other_change } = trace;
+            let (bytes, lease) = (key.as_bytes(), before.map_or(0, |it| it.lease));
+            let (is_here, boundary) = (store.serves(bytes), store.boundary_of(bytes));
+            // A named revision may have added only a time to live, which the same value takes away.
+            let is_rewritten =
+                matches!(scope, UndoScope::Revisions(_)) && !has_other_change && before.is_some();
+            if is_here && !is_rewritten && content(store.map.get(key)) == content(before) {
                 plan.unchanged_count += 1;
-            } else if has_changed {
+            } else if has_other_change {
                 plan.left.push((key.to_bytes(), Obstacle::Changed));
-            } else if is_here && lease != 0 && store.leases.number_of(lease).is_none() {
+            } else if first_revision < boundary.arrived_at {
+                plan.left.push((key.to_bytes(), Obstacle::Moved));
+            } else if before.is_none() && expected_revision == 0 {
+                plan.unchanged_count += 1;
+            } else if is_here && has_ended(store, lease) {
                 plan.left.push((key.to_bytes(), Obstacle::LeaseEnded));
             } else {
                 plan.may_lack_ttl |= before.is_some() && lease == 0 && store.leases.has_had_any();
                 let owner = store.ownership().map(|it| &it.owner(it.shard_map().slot(bytes)).0.id);
-                groups.entry((owner, lease)).or_default().push(Reversal {
+                groups.entry((is_here, owner, lease)).or_default().push(Reversal {
                     key: key.to_bytes(),
-                    before: before.as_ref().map(StoredRecord::to_record),
-                    expected_revision: after.as_ref().map_or(0, |_| revision),
+                    before: before.map(StoredRecord::to_record),
+                    expected_revision,
+                    left_at: (!is_here).then_some(boundary.left_at),
                 });
             }
         }
         groups.into_values().for_each(|group| plan.add_batches(group));
         Ok(plan)
+    }
+
+    fn trace_revisions<'a>(
+        &mut self,
+        store: &'a Store,
+        revisions: &BTreeSet<u64>,
+        range: &KeyRange,
+    ) -> Result<Traces<'a>, Reason> {
+        let (first, last) = revisions.first().zip(revisions.last()).unwrap_or((&0, &0));
+        check_kept(store, *first, *last)?;
+        self.empty_revisions = revisions.clone();
+        let mut traces = Traces::new();
+        let changes = store.history.changes_from(EventId { revision: *first, number: 0 });
+        for (id, change) in changes.take_while(|(id, _)| id.revision <= *last) {
+            if !revisions.contains(&id.revision) {
+                traces.entry(&change.key).and_modify(|it| it.has_other_change = true);
+            } else if range.contains(change.key.as_bytes())
+                && !store.history.is_of_step(*id, change)
+            {
+                self.empty_revisions.remove(&id.revision);
+                let trace = traces
+                    .entry(&change.key)
+                    .or_insert(Trace::new(id.revision, change.before.as_ref()));
+                trace.expected_revision = change.after.as_ref().map_or(0, |_| id.revision);
+            }
+        }
+        if let Some((lowest, highest)) = traces.keys().next().zip(traces.keys().next_back()) {
+            let span = KeyRange {
+                start: lowest.to_bytes(),
+                end: KeyRange::of_key(highest.as_bytes()).end,
+            };
+            let later = RangeAt::new(store, &span, *last).old_records(false);
+            let later = BTreeSet::from_iter(later.map(|(key, _)| key));
+            traces.iter_mut().for_each(|(key, it)| it.has_other_change |= later.contains(key));
+        }
+        Ok(traces)
     }
 
     fn add_batches(&mut self, group: Vec<Reversal>) {
@@ -125,7 +185,66 @@ impl UndoPlan {
     }
 }
 
+impl<'a> Trace<'a> {
+    fn new(first_revision: u64, before: Option<&'a StoredRecord>) -> Trace<'a> {
+        Trace { first_revision, before, expected_revision: 0, has_other_change: false }
+    }
+}
+
+fn trace_after<'a>(
+    store: &'a Store,
+    revision: u64,
+    range: &'a KeyRange,
+) -> Result<Traces<'a>, Reason> {
+    check_kept(store, revision, revision)?;
+    let then = store.range_at(range, revision).map_err(|it| {
+        Reason::invalid(format!(
+            "keys have moved between clusters at revision {}, so their state before that is not known: \
+             name the revisions to take back, from kv history",
+            it.oldest_revision
+        ))
+    })?;
+    Ok(Traces::from_iter(then.old_records(false).map(|(key, before)| {
+        let expected_revision = store.map.get(key).map_or(0, |it| it.mod_revision);
+        (key, Trace { expected_revision, ..Trace::new(revision, before) })
+    })))
+}
+
+fn check_kept(store: &Store, first: u64, last: u64) -> Result<(), Reason> {
+    if store.revision < last {
+        return Err(Reason::FutureRevision { current: store.revision });
+    }
+    let oldest = store.oldest_revision();
+    if first < oldest { Err(Reason::Compacted { oldest }) } else { Ok(()) }
+}
+
+fn has_ended(store: &Store, lease: u64) -> bool {
+    lease != 0 && store.leases.number_of(lease).is_none()
+}
+
+impl DepartedKey {
+    /// What a current store of the new owner knows against taking this key back.
+    pub fn obstacle(&self, store: &Store) -> Option<Obstacle> {
+        let (boundary, range) = (store.boundary_of(&self.key), KeyRange::of_key(&self.key));
+        // On any other way, the slot has passed through a cluster whose changes neither of the two has.
+        let has_come_directly =
+            store.serves(&self.key) && 0 < self.left_at && boundary.released_at == self.left_at;
+        let since = store.range_at(&range, boundary.arrived_at).ok().filter(|_| has_come_directly);
+        match since.map(|it| it.old_records(false).next()) {
+            None => Some(Obstacle::Moved),
+            Some(Some(_)) => Some(Obstacle::Changed),
+            Some(None) => has_ended(store, self.lease).then_some(Obstacle::LeaseEnded),
+        }
+    }
+}
+
 impl Reversal {
+    /// What to ask the key's owner, if that is another cluster by now.
+    pub fn departure(&self) -> Option<DepartedKey> {
+        let lease = self.before.as_ref().map_or(0, |it| it.lease);
+        Some(DepartedKey { left_at: self.left_at?, key: self.key.to_vec(), lease })
+    }
+
     /// The transaction for this key, with the value of `before`. It succeeds unless the key has changed.
     pub fn command(&self, value: Bytes) -> Command {
         let (key, one_key) = (|| self.key.clone(), || KeyOrRange::One(self.key.clone()));

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use proptest::collection::vec;
+use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 
-use crate::internal::history::{Obstacle, UndoPlan, summarize};
+use crate::internal::history::{Obstacle, UndoPlan, UndoScope, summarize};
 use crate::internal::size_of_range;
 use crate::key_range::KeyRange;
 use crate::request::{EventId, ListQuery};
@@ -49,34 +49,59 @@ fn carry_out(store: &mut Store, plan: &UndoPlan) {
     }
 }
 
+/// The values after an undo, and the keys that it leaves alone.
+fn model(
+    store: &Store,
+    scope: &UndoScope,
+    range: &KeyRange,
+) -> (BTreeMap<Bytes, Bytes>, Vec<(Bytes, Obstacle)>) {
+    let is_undone = |revision: &u64| match scope {
+        UndoScope::Revisions(revisions) => revisions.contains(revision),
+        UndoScope::After(last_kept) => last_kept < revision,
+    };
+    let changes = changes_from(store, range, 0);
+    let (mut values, mut left) = (values_at(store, store.revision()), Vec::new());
+    for key in BTreeSet::from_iter(changes.iter().map(|it| it.1.clone())) {
+        let revisions = changes.iter().filter(|it| it.1 == key).map(|it| it.0);
+        let revisions = Vec::from_iter(revisions.skip_while(|it| !is_undone(it)));
+        let Some(first) = revisions.first() else { continue };
+        match values_at(store, first - 1).remove(&key) {
+            old if old.as_ref() == values.get(&key) => {}
+            _ if !revisions.iter().all(is_undone) => left.push((key, Obstacle::Changed)),
+            Some(old) => _ = values.insert(key, old),
+            None => _ = values.remove(&key),
+        }
+    }
+    (values, left)
+}
+
 proptest! {
     #[test]
     fn an_undo_takes_back_exactly_the_keys_that_have_not_changed_since(
         mut store in any_store(),
-        revision in 2..12_u64,
+        revisions in btree_set(1..12_u64, 1..8),
+        goes_back_to_first: bool,
+        prefix in "[ab]?",
     ) {
-        let revision = revision.min(store.revision());
-        let (before, mut expected) = (values_at(&store, revision - 1), values_at(&store, store.revision()));
-        let changes = changes_from(&store, &KeyRange::default(), revision);
-        let (own, later): (Vec<_>, Vec<_>) = changes.into_iter().partition(|it| it.0 == revision);
-        let (after, mut left) = (values_at(&store, revision), BTreeSet::new());
-        for (_, key) in own.into_iter().filter(|(_, key)| before.contains_key(key) || after.contains_key(key)) {
-            match before.get(&key) {
-                old if old == expected.get(&key) => {}
-                _ if later.iter().any(|it| it.1 == key) => _ = left.insert(key),
-                Some(old) => _ = expected.insert(key, old.clone()),
-                None => _ = expected.remove(&key),
-            }
-        }
-        let plan = UndoPlan::new(&store, revision, |_| true).unwrap();
-        prop_assert_eq!(&plan.left, &Vec::from_iter(left.into_iter().map(|it| (it, Obstacle::Changed))));
+        let revisions = BTreeSet::from_iter(revisions.iter().map(|it| store.revision().min(*it)));
+        let scope = match goes_back_to_first {
+            true => UndoScope::After(*revisions.first().unwrap()),
+            false => UndoScope::Revisions(revisions),
+        };
+        let (range, planned_at) = (KeyRange::with_prefix(prefix.as_bytes()), store.revision());
+        let expected = model(&store, &scope, &range);
+        let plan = UndoPlan::new(&store, &scope, &range, |_| true).unwrap();
         carry_out(&mut store, &plan);
-        prop_assert_eq!(values_at(&store, store.revision()), expected);
+        prop_assert_eq!((values_at(&store, store.revision()), plan.left.clone()), expected);
+
+        // A dry run shows the plan.
+        let written = changes_from(&store, &KeyRange::default(), planned_at + 1);
+        prop_assert!(written.iter().map(|it| &it.1).eq(plan.batches.iter().flatten().map(|it| &it.key)));
 
         // Neither a late copy of its transactions nor a second undo changes anything.
         let done_at = store.revision();
         carry_out(&mut store, &plan);
-        let again = UndoPlan::new(&store, revision, |_| true).unwrap();
+        let again = UndoPlan::new(&store, &scope, &range, |_| true).unwrap();
         prop_assert_eq!((store.revision(), again.batches.len(), again.left), (done_at, 0, plan.left));
     }
 

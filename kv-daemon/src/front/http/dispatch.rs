@@ -23,7 +23,8 @@ use crate::front::cluster_id::{self, Refusal};
 use crate::lifecycle::Stage;
 use crate::node::access::{Denied, Role, Sender};
 use crate::node::client::Client;
-use crate::sharding::remote::NOT_IN_MAP;
+use crate::sharding::remote::{NOT_IN_MAP, WRITTEN_IN};
+use crate::sharding::written_in::WrittenIn;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
 use kv_client::pool::HttpRequest;
@@ -236,6 +237,7 @@ fn dispatch<'a>(
         pretty,
         encoding,
         client,
+        written_in: None,
         body_stream: body,
     };
     if let Some(name) = context.params.take_text("cluster")? {
@@ -256,6 +258,18 @@ fn dispatch<'a>(
         && let Some(response) = redirect::to_owner(&context, path, query)?
     {
         return Ok(Box::pin(std::future::ready(Ok(response))));
+    }
+    if (writes_key || matches!(route.path, "/txn" | "/carp/ask"))
+        && node.raft().is_some_and(|it| it.map_epoch().is_some())
+    {
+        let written_in = context.written_in.insert(WrittenIn::default()).clone();
+        let responding = handler(context);
+        return Ok(Box::pin(async move {
+            let mut response = responding.await?;
+            let name = written_in.cluster().and_then(|it| HeaderValue::from_str(it.as_str()).ok());
+            response.headers_mut().extend(name.map(|it| (WRITTEN_IN.clone(), it)));
+            Ok(response)
+        }));
     }
     Ok(handler(context))
 }

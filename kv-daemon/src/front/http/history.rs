@@ -1,4 +1,4 @@
-//! Handlers of `/history` and `/undo`: what recent revisions of this cluster have changed, and taking one back.
+//! Handlers of `/history` and `/undo`: what recent revisions of this cluster have changed, and taking them back.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use kv_client::internal::history::{HistoryPage, RevisionSummary};
 use kv_client::json::keys::KeyJson;
 use kv_service::internal::Changes;
-use kv_service::internal::history::Summary;
+use kv_service::internal::history::{DepartedKey, Summary, UndoScope};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, Reason};
+use kv_service::request::{Failure, Outcome, ReadLevel, Reason};
 use warp::http::StatusCode;
 
 use super::json_body::JsonBody;
 use super::lists::{take_key_or_range, take_limit};
-use super::reply::Response;
+use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::front::large_values::LargeValues;
 use crate::node::undo::Undo;
@@ -21,6 +21,8 @@ use crate::spawn;
 
 const REVISIONS_DEFAULT: u32 = 100;
 const SHOWN_VALUE_BYTES_MAX: usize = 200;
+/// A batch of an undo has less than a megabyte of keys, and JSON takes four bytes for each.
+const DEPARTED_KEYS_BYTES_MAX: u64 = 4 << 20;
 /// An undo may take long, but not to begin.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -38,6 +40,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
             cluster,
             items: summaries.into_iter().map(to_json).collect(),
             next,
+            moved_at: changes.moved_at(),
             is_limited: changes.is_limited(),
             oldest_revision: changes.oldest_revision(),
         }
@@ -49,8 +52,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
 /// `POST /undo`.
 pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let range = take_key_or_range(&mut context)?;
-    let revision = context.params.take_number("rev")?;
-    let revision = revision.ok_or_else(|| bad_param("give the revision as `rev`".to_owned()))?;
+    let scope = take_scope(&mut context, &range)?;
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let changes = changes_in(&mut context, range).await?;
@@ -63,11 +65,45 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
     // It goes on without its client, because its own writes may push the revision out of the history.
     let task = spawn::task(shared.run_in_background(async move {
         let _permit = permit;
-        undo.run(changes, revision).await
+        undo.run(changes, scope).await
     }));
-    let report = task.await.map_err(|_| Failure::from_reason(Reason::ShuttingDown))??;
+    let report = task
+        .await
+        .map_err(|_| Failure { reason: Reason::ShuttingDown, outcome: Some(Outcome::Unknown) })??;
     let body = JsonBody::new(&shared.response_budget, !is_dry_run);
     body.respond(StatusCode::OK, &report, LargeValues::default(), context.pretty)
+}
+
+fn take_scope(context: &mut RequestContext<'_>, range: &KeyRange) -> Result<UndoScope, HttpError> {
+    let why = match (context.params.take_text("rev")?, context.params.take_number("to")?) {
+        (Some(list), None) => match list.split(',').map(str::parse).collect() {
+            Ok(revisions) => return Ok(UndoScope::Revisions(revisions)),
+            Err(_) => "`rev` must be a revision such as 12, or several such as 12,13",
+        },
+        (None, Some(_)) if *range == KeyRange::default() => {
+            "`to` needs a `key`, a `prefix` or a range"
+        }
+        (None, Some(revision)) => return Ok(UndoScope::After(revision)),
+        _ => "give either the revisions to take back as `rev`, or the one to go back to as `to`",
+    };
+    Err(bad_param(why.to_owned()))
+}
+
+/// `POST /carp/departed`: tells a former owner of keys what stands against its undo.
+pub async fn check_departed_keys(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
+    context.refuse_unknown_params_and_conditions()?;
+    let body = context.read_body(DEPARTED_KEYS_BYTES_MAX).await?;
+    let keys: Vec<DepartedKey> = serde_json::from_slice(&body.bytes)
+        .map_err(|why| Problem::invalid(format!("The body is not a list of keys: {why}.")))?;
+    context.node.require_original()?;
+    let store = context
+        .node
+        .whole_store(&context.client, ReadLevel::Linearizable, context.deadline)
+        .await?;
+    let checking = async move { Vec::from_iter(keys.iter().map(|it| it.obstacle(&store))) };
+    let obstacles =
+        serde_json::json!(context.api.shared.run_in_background(checking).await).to_string();
+    Ok(reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, obstacles))
 }
 
 async fn changes_in(

@@ -27,6 +27,7 @@ use crate::node::access::{Access, Modes};
 use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
+use crate::sharding::written_in::WrittenIn;
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
@@ -80,6 +81,8 @@ pub struct RequestContext<'a> {
     /// How values are written in the JSON of the request and of the response.
     pub encoding: ValueEncoding,
     pub client: Client,
+    /// Set for a write whose response names its cluster.
+    pub written_in: Option<WrittenIn>,
     /// The body; read it with [`RequestContext::read_body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
 }
@@ -200,7 +203,10 @@ impl<'a> RequestContext<'a> {
     /// How many times the request was forwarded, and the epoch (version) of the client's shard map,
     /// if the client sent one.
     pub fn origin(&self) -> Result<RequestOrigin, HttpError> {
-        let origin = RequestOrigin::of(self.client.clone());
+        let origin = RequestOrigin {
+            written_in: self.written_in.clone(),
+            ..RequestOrigin::of(self.client.clone())
+        };
         if self.can_skip_header_lookups {
             return Ok(origin);
         }

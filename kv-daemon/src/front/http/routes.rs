@@ -137,7 +137,7 @@ pub static ROUTES: &[Route] = &[
     .accesses_keys(),
     Route::new(
         "/undo",
-        "takes a revision back: ?rev= ?dry_run",
+        "takes revisions back: ?rev= ?to= ?dry_run",
         &[(api::UNDO_REVISION, |it| Box::pin(history::undo(it)))],
     )
     .accesses_keys()
@@ -362,6 +362,12 @@ pub static ROUTES: &[Route] = &[
         "whether all clusters have the same map",
         &[(api::CHECK_MAP, |it| Box::pin(change::check(it)))],
     ),
+    Route::new(
+        "/carp/departed",
+        "between clusters only",
+        &[(api::CHECK_DEPARTED_KEYS, |it| Box::pin(history::check_departed_keys(it)))],
+    )
+    .allowed_users(AllowedUsers::Nodes),
     Route::new(
         "/carp/ask",
         "between clusters only",

@@ -6,9 +6,10 @@ import { button, confirm, count, el, inform, show, size, table } from "./dom.js"
 import { storeVersion } from "./live.js";
 import { mayReadAll } from "./rights.js";
 
-const [PAGE_REVISIONS, REFRESH_MS, NAMED_KEYS_MAX] = [10, 2000, 200];
+const [PAGE_REVISIONS, REFRESH_MS, NAMED_KEYS_MAX, ACTIONS_MAX] = [10, 2000, 200, 100];
 const REASONS = { "changed-since": "changed since", "lease-ended": "its lease has ended",
   denied: "not yours to write" };
+const MOVED = "it has moved, and its changes since are not known";
 
 const content = el("div");
 export const element = el("details.card.changes", { ontoggle: update },
@@ -16,6 +17,17 @@ export const element = el("details.card.changes", { ontoggle: update },
 
 /** `query` selects the keys. `before` has the revision at which each cluster's page ends, once paged. */
 let scope = { query: "", name: "all keys" };
+
+/** The deletes of this page, each as its pairs of a cluster and a revision. */
+const actions = [];
+
+export function rememberAction(steps) {
+  actions.unshift(steps);
+  actions.splice(ACTIONS_MAX);
+}
+
+const actionOf = (cluster, revision) => actions.find(steps =>
+  steps.some(it => it[0] === (cluster ?? null) && it[1] === `${revision}`)) ?? [[cluster, revision]];
 
 /** Follows a `key`, a `folder`, or without either all keys that the caller may read. */
 export function follow(kind, key) {
@@ -44,35 +56,41 @@ function turnTo(before) {
   update();
 }
 
+const describe = (item, isOne) => ["created", "replaced", "deleted"].filter(verb => item[verb])
+  .map(verb => (isOne ? verb : `${verb} ${count(item[verb], "key")}`)).join(", ");
+
 function draw() {
   const { name, query, pages, problem, before } = scope;
   const rows = (pages ?? []).flatMap(({ cluster, items }) => items.map(item => {
     const key = keyOfItem(item);
     const isOne = item.created + item.replaced + item.deleted === 1;
-    const what = ["created", "replaced", "deleted"].filter(verb => item[verb])
-      .map(verb => (isOne ? verb : `${verb} ${count(item[verb], "key")}`)).join(", ");
     return [cluster ? `${cluster}=${item.revision}` : item.revision,
-      [`${what} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
+      [`${describe(item, isOne)} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
         item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes))],
-      button("Undo", () => confirmUndo([[cluster, item.revision]], query))];
+      button("Undo", () => confirmUndo(actionOf(cluster, item.revision), query))];
   }));
   const older = new Map(pages?.filter(it => it.next).map(it => [it.cluster ?? null, it.next]));
   show(content,
     el("div.bar", el("span.grow.dim", `Of ${name}.`), query && button("All keys", () => follow()),
       before && button("Newest", () => turnTo()), 0 < older.size && button("Older", () => turnTo(older))),
     problem ? el("p.warn", problem.message) : rows.length ? table(["revision", "change", ""], rows)
-      : el("p.dim", !pages ? "Loading\u2026" : older.size ? "None so far." : "The history has none."));
+      : el("p.dim", !pages ? "Loading\u2026" : older.size ? "None so far." : "The history has none."),
+    pages?.some(it => it.moved_at)
+      && el("p.dim", "Keys have moved. What a cluster that has left the store did to them is not known."));
 }
 
 /** Shows what taking back these pairs of a cluster and a revision would do, and then does it. */
 export async function confirmUndo(revisions, query = "") {
   async function undo(more) {
-    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [] };
+    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [], first_changed: [] };
     for (const [cluster, revision] of revisions) {
       const path = `undo?rev=${revision}${query}${inCluster(cluster)}${more}`;
-      const report = await (await request("POST", path)).json();
+      const report = await request("POST", path).then(it => it.json(), problem => {
+        if (!more && total.restored + total.removed) problem.message += " A part is undone: try again for the rest.";
+        throw problem;
+      });
       for (const [field, sum] of Object.entries(total)) {
-        total[field] = sum.concat?.(report[field]) ?? sum + report[field];
+        total[field] = sum.concat?.(report[field] ?? []) ?? sum + report[field];
       }
     }
     return total;
@@ -84,18 +102,32 @@ export async function confirmUndo(revisions, query = "") {
   const named = revisions.map(pair => pair.filter(Boolean).join("=")).join(",");
   confirm("Undo", `This takes back revision ${named}. It restores ${keys(plan)}.`, async () => {
     const done = await undo("");
-    inform("Undone", el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done));
-  }, remarks(plan));
+    inform("Undone", el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done),
+      whatRemains(revisions));
+    element.dispatchEvent(new CustomEvent("undone", { detail: { revisions } }));
+  }, remarks(plan), whatRemains(revisions));
 }
 
-function remarks({ items, unchanged, hidden, may_lack_ttl }) {
+/** No cluster knows which revisions of the others belong to the same action. */
+function whatRemains(revisions) {
+  const [[cluster]] = revisions;
+  const others = (scope.pages ?? []).filter(it => it.cluster !== cluster && it.items.length);
+  return !actions.includes(revisions) && !scope.query.startsWith("&key") && 0 < others.length && el("p.warn",
+    `This is only about the keys of cluster ${cluster}. What the same action has done in other clusters remains, `,
+    "until you undo that too. Their newest changes: ",
+    others.map(({ cluster, items: [item] }) => `${cluster}=${item.revision} ${describe(item, false)}`).join("; "), ".");
+}
+
+function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed }) {
   const left = items.filter(it => it.action in REASONS);
   return el("div",
+    first_changed.map(it => el("div", `${it.action} `, el("code", keyText(keyOfItem(it))))),
+    first_changed.length < restored + removed && el("div", "\u2026"),
     0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),
     0 < may_lack_ttl && el("p.warn", "A key that had a time to live of its own comes back permanent."),
     0 < hidden && el("p.warn", "Keys that you may not read are left alone."),
     0 < left.length && el("p.warn", `Left alone: ${count(left.length, "key")}.`,
       NAMED_KEYS_MAX < left.length && ` These are the first ${NAMED_KEYS_MAX}; kv undo names all.`),
     el("div.left", left.slice(0, NAMED_KEYS_MAX).map(it =>
-      el("div", el("code", keyText(keyOfItem(it))), `: ${REASONS[it.action]}`))));
+      el("div", el("code", keyText(keyOfItem(it))), `: ${it.has_moved ? MOVED : REASONS[it.action]}`))));
 }

@@ -136,10 +136,12 @@ async function download({ key }) {
   setTimeout(() => URL.revokeObjectURL(href), 60000);
 }
 
-/** Reads a page of older versions, back to the key's creation or the start of the history. */
+/** Reads a page of older versions, also from before a delete. */
 async function readHistory(record) {
-  if (!oldest(record).version) {
-    const pages = await getFromAll(() => `history?limit=1&key=${encodeKey(record.key)}`);
+  const { version, revision } = oldest(record);
+  if (!(1 < version)) {
+    const before = version ? `&before=${revision}` : "";
+    const pages = await getFromAll(() => `history?limit=1&key=${encodeKey(record.key)}${before}`);
     const deletedAt = Math.max(...pages.flatMap(page => page.items.map(it => it.revision)));
     if (deletedAt < 0) throw new Error("The history has no earlier value of this key.");
     record.history.push(await read(record.key, deletedAt - 1));
@@ -194,7 +196,7 @@ function draw() {
     el("div.bar", action("Save", isEdited() || revision === 0, () => write("PUT", text.value)),
       action("Upload", 0 <= revision, () => { uploadFor = current; upload.click(); }),
       action("Download", revision, () => act(download)),
-      action("History", 1 < oldest(current).version || oldest(current).revision === 0, () => act(readHistory)),
+      action("History", 0 <= revision, () => act(readHistory)),
       action("Delete", revision,
         () => confirmWrite("Delete the key", "will be deleted", "DELETE"))),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1]),

@@ -1,7 +1,7 @@
 // Lists, counts and deletes the keys of a folder, in all clusters, and shows the folder that is open.
 
 import { encodeKey, get, keyOfItem, keyText, request } from "./api.js";
-import { confirmUndo } from "./changes.js";
+import { confirmUndo, element as changes, rememberAction } from "./changes.js";
 import { getFromAll } from "./clusters.js";
 import { button, confirm, count, el, show, size, sum } from "./dom.js";
 import { isSharded, live } from "./live.js";
@@ -13,6 +13,13 @@ export const element = el("section.card.folder", { hidden: true });
 
 /** The open folder: its `prefix`, its `keyCount` and `bytes`, when those were read, and a `message`. */
 let current = null;
+
+changes.addEventListener("undone", ({ detail }) => {
+  if (!current) return;
+  if (current.steps === detail.revisions) current.steps = null;
+  Object.assign(current, { countedAt: 0, message: null });
+  update();
+});
 
 const rangeOf = prefix => `prefix=${encodeKey(prefix)}${isSharded() ? "&scatter" : ""}`;
 const itemOf = listed => ({ key: keyOfItem(listed), revision: listed.revision });
@@ -110,6 +117,7 @@ async function confirmDelete(folder) {
     const response = await request("DELETE", `kv?${rangeOf(folder.prefix)}`);
     const { deleted, revision, position = `${revision}` } = await response.json();
     const steps = position.split(",").map(it => (it.includes("=") ? it.split("=") : [null, it]));
+    if (deleted) rememberAction(steps);
     const message = ["good", `Deleted ${count(deleted, "key")}.`];
     Object.assign(folder, { countedAt: 0, message, steps: deleted && steps });
     update();

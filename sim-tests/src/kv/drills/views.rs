@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_service::internal::history::UndoScope;
 use kv_service::internal::{
     Purpose, Readiness, Subscription, TokenGate, Viewer, WatchOptions, WatchSource, WatchStep,
 };
@@ -53,8 +54,8 @@ pub(super) fn visible_keys(viewer: &Viewer, store: &SharedStore, range: &KeyRang
         keys.extend(
             changes.summarize(None, REVISION_COUNT as usize).0.into_iter().map(|it| it.prefix),
         );
-        for (plan, withheld) in
-            (first_revision..=store.revision()).flat_map(|it| changes.plan_undo(it))
+        for (plan, withheld) in (first_revision..=store.revision())
+            .flat_map(|it| changes.plan_undo(&UndoScope::Revisions([it].into())))
         {
             assert!(changes.is_limited() || !withheld.has_hidden, "an undo hides readable keys");
             keys.extend(plan.batches.into_iter().flatten().map(|it| it.key));

@@ -46,9 +46,12 @@ pub fn to_cluster<'a>(
     }
     let (remote, deadline) = (&context.node.sharding.remote_clusters, context.deadline);
     Ok(Some(Box::pin(async move {
-        let Some((head, body)) = remote.relay(&member, request, deadline).await else {
-            return Err(Failure::from_reason(Reason::Unreachable { cluster: member.id }).into());
-        };
+        let is_write = !request.method.is_safe();
+        let (head, body) =
+            remote.relay(&member, request, deadline).await.map_err(|outcome| Failure {
+                reason: Reason::Unreachable { cluster: member.id },
+                outcome: is_write.then_some(outcome),
+            })?;
         let mut response: Response = warp::reply::stream(body).into_response();
         *response.status_mut() = head.status;
         let names = [&CONTENT_TYPE, &ETAG, &RETRY_AFTER, &WWW_AUTHENTICATE, &REVISION, &PAUSED_AT];

@@ -50,6 +50,7 @@ impl Client {
             match world.below(9) {
                 0..3 if client.store.has_ids.get() => client.use_lease().await?,
                 3 if client.store.has_ids.get() => client.store.use_range().await?,
+                4 if client.store.has_ids.get() => client.store.undo().await?,
                 _ => client.use_key().await?,
             }
             client.store.is_client_busy.set(false);
@@ -133,7 +134,7 @@ impl Client {
 
 impl Store {
     /// `None` if the request has failed without an effect.
-    async fn compare(
+    pub(super) async fn compare(
         &self,
         via: &Cluster,
         request: Request,

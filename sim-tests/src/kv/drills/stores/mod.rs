@@ -22,6 +22,7 @@ mod ranges;
 mod refusals;
 mod restore;
 mod rights;
+mod undos;
 mod watchers;
 
 use std::cell::{Cell, RefCell};

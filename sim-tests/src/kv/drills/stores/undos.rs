@@ -1,0 +1,92 @@
+//! Takes revisions back as a node does, while keys are written, slots move and clusters fail. The store without
+//! shards has all changes of each key, wherever they were made.
+
+use bytes::Bytes;
+use kv_service::internal::history::{Obstacle, Reversal, UndoPlan, UndoScope, summarize};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Answer, Event, EventId, Record};
+use kv_service::store::Store as State;
+use kv_service::store::command::Command;
+
+use super::Store;
+use super::client::put;
+use super::executor::Checked;
+use crate::observers::marks::AddedMark;
+
+impl Store {
+    pub(super) async fn undo(&self) -> Checked {
+        let is_known = self.loss_count.get() == 0 && self.doubtful_keys.borrow().is_empty();
+        let Some(via) = self.any_entry().filter(|_| is_known) else { return Ok(()) };
+        let (world, state) = (&self.world, via.store.view());
+        let (recent, _) = summarize(&state, |_| true, None, 1 + world.below(40) as usize);
+        let Some(oldest) = recent.last().map(|it| it.revision) else { return Ok(()) };
+        let some = recent.iter().map(|it| it.revision).filter(|_| world.below(3) == 0);
+        let scope = match world.below(4) {
+            0 => UndoScope::After(oldest),
+            _ => UndoScope::Revisions(some.chain([oldest]).collect()),
+        };
+        let range = KeyRange::with_prefix(b"key-");
+        let Ok(plan) = UndoPlan::new(&state, &scope, &range, |_| true) else { return Ok(()) };
+        let mut reversals = plan.batches.concat();
+        reversals.retain(|it| self.passes_at_owner(it));
+        reversals.iter().try_for_each(|it| self.check_reversal(&state, &scope, it))?;
+
+        let Some(reversal) = world.pick(&reversals) else { return Ok(()) };
+        let later_write = put(reversal.key.clone(), world.below(1 << 30).to_string().into());
+        let is_overtaken = world.below(3) == 0 && self.compare(&via, later_write).await?.is_some();
+        let command = reversal.command(value_of(&reversal.before).unwrap_or_default());
+        if let Ok(Answer::Transaction(result)) = via.serve(command.clone().into_request(), 0).await
+        {
+            ensure!(result.succeeded != is_overtaken, "{reversal:?} has the result {result:?}");
+            if result.succeeded {
+                self.oracle
+                    .must(Command { compares: Vec::new(), ..command }.into_request())
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A node with an outdated map may ask any cluster.
+    fn passes_at_owner(&self, reversal: &Reversal) -> bool {
+        let Some(key) = reversal.departure() else { return true };
+        let obstacle = key.obstacle(&self.any_member().store.view());
+        match obstacle {
+            None => self.world.hit(AddedMark::UndoOfDepartedKey),
+            Some(Obstacle::Changed) => self.world.hit(AddedMark::UndoStoppedByNewOwner),
+            Some(_) => {}
+        }
+        obstacle.is_none()
+    }
+
+    /// The changes that are taken back are the last ones of their key, in any cluster.
+    fn check_reversal(&self, state: &State, scope: &UndoScope, reversal: &Reversal) -> Checked {
+        let mut undone = events_of(state, &reversal.key);
+        undone.retain(|it| match scope {
+            UndoScope::Revisions(revisions) => revisions.contains(&it.id.revision),
+            UndoScope::After(revision) => *revision < it.id.revision,
+        });
+        let all = events_of(&self.oracle.store.view(), &reversal.key);
+        let values = |events: &[Event]| {
+            Vec::from_iter(events.iter().map(|it| [&it.previous, &it.record].map(value_of)))
+        };
+        ensure!(
+            values(&all).ends_with(&values(&undone)),
+            "{scope:?} overwrites a later change: {undone:?} of {all:?}"
+        );
+        ensure!(
+            undone.first().map(|it| &it.previous) == Some(&reversal.before),
+            "{scope:?} restores {reversal:?}"
+        );
+        Ok(())
+    }
+}
+
+fn events_of(state: &State, key: &[u8]) -> Vec<Event> {
+    let from = EventId { revision: state.oldest_revision(), number: 0 };
+    state.changes(&KeyRange::of_key(key), from, usize::MAX, usize::MAX).expect("they are kept").0
+}
+
+fn value_of(record: &Option<Record>) -> Option<Bytes> {
+    record.as_ref().map(|it| it.value.clone())
+}
