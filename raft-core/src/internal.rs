@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+pub use crate::bootstrap::option_names::FLAGS_WITH_TLS;
 use crate::integrity::Findings;
 pub use crate::node::sources::{Exclusion, Sources};
 use crate::node::{Handle, OpenedNode};

@@ -152,7 +152,7 @@ pub fn member_url(member: &MemberStatus) -> Result<ServerUrl, String> {
 /// `kv cluster-status`: exit code 0 if every cluster has a leader that reaches all members.
 pub async fn status(session: &Session) -> Result<(), CliError> {
     let (clusters, discovery) = clusters_to_diagnose(session).await;
-    let answers = join_all(clusters.iter().map(|it| leader_status(session, &it.servers))).await;
+    let answers = join_all(clusters.iter().map(|it| status_or_reason(session, &it.servers))).await;
 
     let headings =
         ["cluster", "member", "role", "url", "reachable", ">match", ">lag", ">rtt ms", "problem"];
@@ -189,6 +189,28 @@ pub async fn status(session: &Session) -> Result<(), CliError> {
     match problems.is_empty() {
         true => discovery,
         false => Err(CliError::new(UNHEALTHY, problems.join("; "))),
+    }
+}
+
+/// A node that has no status says why in its health.
+async fn status_or_reason(
+    session: &Session,
+    servers: &[ServerUrl],
+) -> Result<Received<ClusterStatus>, String> {
+    let reason_of = async |server| {
+        let reply =
+            session.client.request_to_server(server, HttpRequest::get("/health")).await.ok()?;
+        let health = serde_json::from_slice::<Health>(&reply.body).ok().filter(|it| !it.is_ok())?;
+        Some(format!("{server}: {}", health.status))
+    };
+    match leader_status(session, servers).await {
+        Err(why) => Err(join_all(servers.iter().map(reason_of))
+            .await
+            .into_iter()
+            .flatten()
+            .next()
+            .unwrap_or(why)),
+        status => status,
     }
 }
 
@@ -359,7 +381,7 @@ pub async fn get_json<T: DeserializeOwned>(
 }
 
 /// The message of an error, without the server's URL at its beginning.
-fn message_without_url(error: &Error) -> String {
+pub fn message_without_url(error: &Error) -> String {
     match error {
         Error::Unavailable(why) | Error::Timeout(why) => {
             why.split_once(": ").map_or(why.as_str(), |(_, why)| why).to_owned()

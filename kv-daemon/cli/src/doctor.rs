@@ -14,7 +14,7 @@ use serde_json::json;
 use self::usage::Usage;
 use crate::args::Format;
 use crate::check::names_and_urls;
-use crate::cluster::{clusters_to_diagnose, get_json, leader_status};
+use crate::cluster::{clusters_to_diagnose, get_json, leader_status, message_without_url};
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, count_with_noun};
 use crate::session::Session;
@@ -23,6 +23,7 @@ use crate::upgrade;
 /// What is known about one node.
 #[derive(Default)]
 struct Examination {
+    has_health: bool,
     problems: Vec<NodeProblem>,
     other_findings: Vec<String>,
     usages: Vec<Usage>,
@@ -34,11 +35,14 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
     let fetch_version =
         async |server: &ServerUrl| get_json::<Version>(&session.client, server, "/version").await;
     let versions = join_all(configured_servers.iter().map(fetch_version)).await;
-    let mut findings = Vec::from_iter(versions.into_iter().filter_map(Result::err));
+    let mut silent_servers = Vec::from_iter(
+        configured_servers.iter().zip(versions).filter_map(|(url, it)| Some((url, it.err()?))),
+    );
     let (clusters, discovery) = clusters_to_diagnose(session).await;
-    findings.extend(discovery.err().map(|error| error.message));
+    let (mut findings, mut discovery_error) = (Vec::new(), discovery.err().map(|it| it.message));
     for cluster in clusters {
         let name = cluster.name.clone().unwrap_or_else(|| "the cluster".to_owned());
+        let mut status_error = None;
         let members = match leader_status(session, &cluster.servers).await {
             Ok(status) => {
                 findings.extend(advice_on_voters(&status).map(|it| format!("{name} has {it}")));
@@ -54,12 +58,29 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
             }
             // A node that does not serve still says why.
             Err(why) => {
-                findings.push(format!("{name}: cannot get the status from any node: {why}"));
+                status_error = Some(format!("{name}: cannot get the status from any node: {why}"));
+                discovery_error = None;
                 cluster.servers.iter().map(|it| (it.to_string(), it.clone())).collect()
             }
         };
         let examinations = join_all(members.iter().map(|(_, it)| examine(session, it))).await;
-        for ((member, _), node) in members.iter().zip(examinations) {
+        let is_explained =
+            examinations.iter().any(|it| !it.problems.is_empty() || !it.other_findings.is_empty());
+        // Nodes without a status are known only by their URLs.
+        let of_cluster = cluster
+            .name
+            .filter(|_| status_error.is_some())
+            .map_or(String::new(), |it| format!(" (cluster {it})"));
+        findings.extend(status_error.filter(|_| !is_explained));
+        let reports =
+            examinations.iter().flat_map(|it| &it.problems).filter(|it| it.code == "member-down");
+        let reports = String::from_iter(reports.map(|it| &*it.message));
+        for ((member, url), mut node) in members.iter().zip(examinations) {
+            if !node.has_health {
+                silent_servers.retain(|(it, _)| address_of(it) != address_of(url));
+                // The leader's report has the reason and the advice.
+                node.other_findings.retain(|_| !reports.contains(&format!(" with {member}: ")));
+            }
             for problem in node.problems {
                 findings.push(format!("{member}: {}: {problem}", problem.code));
                 let NodeProblem { code, message, advice, .. } = problem;
@@ -67,7 +88,8 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
                     json!({ "node": member, "code": code, "message": message, "advice": advice }),
                 );
             }
-            findings.extend(node.other_findings.iter().map(|it| format!("{member}: {it}")));
+            findings
+                .extend(node.other_findings.iter().map(|it| format!("{member}{of_cluster}: {it}")));
             for usage in node.usages {
                 usages.push(usage.to_json(member));
                 if session.format != Format::Json {
@@ -76,6 +98,7 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
             }
         }
     }
+    findings.extend(silent_servers.into_iter().map(|(_, why)| why).chain(discovery_error));
     match session.format {
         Format::Json => output::print_json(
             &json!({ "ok": findings.is_empty(), "findings": findings, "problems": problems, "usage": usages }),
@@ -95,6 +118,10 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
     }
 }
 
+fn address_of(url: &ServerUrl) -> String {
+    url.authority().replace("localhost:", "127.0.0.1:")
+}
+
 fn advice_on_voters(status: &ClusterStatus) -> Option<String> {
     match status.members.iter().filter(|member| member.voter).count() {
         1 => Some("one voter, so one failed disk loses all data: add two nodes".to_owned()),
@@ -110,7 +137,7 @@ async fn examine(session: &Session, server: &ServerUrl) -> Examination {
     let only = |finding| Examination { other_findings: vec![finding], ..Examination::default() };
     let reply = match get("/health").await {
         Ok(reply) => reply,
-        Err(error) => return only(format!("does not answer: {error}")),
+        Err(error) => return only(format!("does not answer: {}", message_without_url(&error))),
     };
     let HealthReport { health, problems, .. } =
         serde_json::from_slice(&reply.body).unwrap_or_default();
@@ -132,5 +159,5 @@ async fn examine(session: &Session, server: &ServerUrl) -> Examination {
     }
     let metrics = get("/metrics").await.map(|reply| reply.body).unwrap_or_default();
     let usages = Usage::parse(&String::from_utf8_lossy(&metrics)).collect();
-    Examination { problems: problems.unwrap_or_default(), other_findings, usages }
+    Examination { has_health: true, problems: problems.unwrap_or_default(), other_findings, usages }
 }

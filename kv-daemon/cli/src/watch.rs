@@ -16,6 +16,7 @@ use crate::args::{Format, WatchArgs};
 use crate::exit::CliError;
 use crate::output::{self, escaped};
 use crate::session::Session;
+use crate::terminal::print_message;
 
 /// Linux starts no program that has a longer environment variable.
 const VARIABLE_BYTES_MAX: usize = (128 << 10) - "KV_VALUE=\0".len();
@@ -121,7 +122,7 @@ fn print_event(
     writeln!(out, "{kind}\t{}\t{value}", escaped(&event.key))
 }
 
-/// Runs a command with the event in its environment. The command's exit status is ignored.
+/// Runs a command with the event in its environment. If it fails, the watch says so and goes on.
 fn run_command(
     program: &str,
     arguments: &[String],
@@ -149,7 +150,14 @@ fn run_command(
         command.envs(variable.map(|it| ("KV_VALUE", it)));
     }
     let status = command.status();
-    status.map_err(|error| CliError::other(format!("cannot run {program}: {error}")))?;
+    let status =
+        status.map_err(|error| CliError::other(format!("cannot run {program}: {error}")))?;
+    if !status.success() {
+        print_message(&format!(
+            "{program} has failed for `{}`, with {status}",
+            escaped(&event.key)
+        ));
+    }
     Ok(())
 }
 

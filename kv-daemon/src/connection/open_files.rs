@@ -17,6 +17,8 @@ const RESERVED_FILES: u64 =
 pub const CLIENT_CONNECTIONS_PER_REMOTE_REQUEST: usize = 2;
 /// A node that cannot serve this many clients refuses to start.
 const CLIENTS_MIN: usize = 16;
+/// A limit that allows this many clients is worth no warning.
+const CLIENTS_AMPLE: usize = 2000;
 
 /// Raises the limit on open files if it is too low for `clients_wanted` clients. Returns how many
 /// clients can connect. If that is fewer than `CLIENTS_MIN`, returns an error that tells the
@@ -42,7 +44,8 @@ pub fn raise_limit_for_clients(clients_wanted: usize) -> Result<usize, String> {
         ));
     }
     if clients < clients_wanted {
-        log::warn!(
+        log::log!(
+            if clients < CLIENTS_AMPLE { log::Level::Warn } else { log::Level::Info },
             "the limit on open files is {files_max}, so at most {clients} clients can connect: {advice}"
         );
     }

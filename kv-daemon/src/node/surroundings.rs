@@ -25,6 +25,8 @@ pub struct Surroundings {
     pub store_problems: Vec<String>,
     /// Why a node with restored data still waits.
     pub slots_doubt: Option<String>,
+    /// What to say first if another cluster expects a member here. Empty unless `--id` may have been forgotten.
+    pub missing_id_advice: String,
     /// For each task that fails: when its first failure was seen, and the number and time of the last.
     pub failures: BTreeMap<&'static str, (Instant, u64, Instant)>,
     pub panicked_tasks: Vec<&'static str>,

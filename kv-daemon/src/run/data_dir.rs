@@ -53,10 +53,36 @@ pub fn open_dir(
 /// start those nodes. The hint helps a user who has started the node with the wrong `--port` or
 /// `--id`: the node then uses a new directory, and its empty store looks like lost data.
 pub fn other_nodes_hint(config: &Config) -> String {
-    let parent = parent_of(&config.data_dir);
-    let Ok(StartupFiles { data_dir_opener, .. }) = StartupFiles::read(config) else {
-        return String::new();
+    let parent = parent_of(&config.data_dir).display();
+    flags_of_siblings(config, |_, _| true).map_or(String::new(), |flags| {
+        format!("; {parent}/ also holds the data of other nodes: to serve it, start with {flags}")
+    })
+}
+
+/// The beginning of an explanation, for a node without a name beside the data of a stopped node that has one.
+pub fn missing_id_advice(config: &Config) -> String {
+    let is_running = |dir: &Path| {
+        let pid =
+            std::fs::read_to_string(dir.join("LOCK")).ok().and_then(|it| it.trim().parse().ok());
+        let pid = pid.filter(|it| 0 < *it).and_then(rustix::process::Pid::from_raw);
+        pid.is_some_and(|it| rustix::process::test_kill_process(it).is_ok())
     };
+    let has_default_name = |name: &str| {
+        name.strip_prefix("node-").is_some_and(|it| 4 <= it.len() && it.parse::<u16>().is_ok())
+    };
+    let has_no_name = config.flags.id.is_none() && config.flags.data_dir.is_none();
+    let flags = has_no_name.then(|| {
+        flags_of_siblings(config, |dir, name| !has_default_name(name) && !is_running(dir))
+    });
+    flags.flatten().map_or(String::new(), |flags| {
+        format!("this node was started without --id, and data/ has a stopped node: to run that one, start with {flags}. Otherwise, ")
+    })
+}
+
+/// `is_wanted` gets the directory and the name of each node.
+fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &str) -> bool) -> Option<String> {
+    let parent = parent_of(&config.data_dir);
+    let StartupFiles { data_dir_opener, .. } = StartupFiles::read(config).ok()?;
     let mut flags = Vec::new();
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let dir = entry.path();
@@ -64,19 +90,18 @@ pub fn other_nodes_hint(config: &Config) -> String {
         let disk = is_data_dir.then(|| data_dir_opener.open_read_only(&dir).ok()).flatten();
         let meta = disk.and_then(|disk| load_meta(&*disk).ok()?);
         // Skips new nodes, such as this one, because they have no data.
-        let Some(Meta { name, cluster: Some(_), .. }) = meta else { continue };
+        let Some(Meta { name, cluster: Some(_), .. }) = meta.filter(|it| is_wanted(&dir, &it.name))
+        else {
+            continue;
+        };
         let is_default_dir = config.flags.data_dir.is_none() && dir.ends_with(&name);
         flags.push(match is_default_dir {
             true => format!("--id {name}"),
             false => format!("--id {name} --data-dir {}", dir.display()),
         });
     }
-    if flags.is_empty() {
-        return String::new();
-    }
     flags.sort();
-    let (parent, flags) = (parent.display(), flags.join(" or "));
-    format!("; {parent}/ also holds the data of other nodes: to serve it, start with {flags}")
+    (!flags.is_empty()).then(|| flags.join(" or "))
 }
 
 /// The parent directory of `dir`, or `.` for a path without a parent, such as `data`.

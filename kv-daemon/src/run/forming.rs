@@ -25,6 +25,9 @@ pub fn cluster_settings(config: &Config, is_damaged: bool) -> Settings {
     settings.restores_backup = config.flags.restore.is_some();
     settings.formation_delay = config.formation_delay();
     settings.version = env!("CARGO_PKG_VERSION");
+    if config.security.client_tls.is_some() {
+        settings.option_names = raft_core::internal::FLAGS_WITH_TLS;
+    }
     settings
 }
 
@@ -74,9 +77,17 @@ impl NodeTask {
             |it: &Driver| !it.is_alone() || it.decision().is_some() || it.has_given_up(node.now());
         membership::drive_until(node, &self.peer_server, disk, has_waited).await;
         let is_alone = node.driver().is_alone();
+        let advice = node.surroundings().missing_id_advice.clone();
         match &self.damaged_dir {
             Some(damaged) if is_alone => return Err(damaged.give_up()),
             Some(damaged) => damaged.log_replacement(),
+            // Joining would remove that node from its cluster.
+            None if was_alone && !is_alone && !advice.is_empty() => {
+                return Err(Exit::usage(format!(
+                    "a cluster expects a member at this address, but {advice}start with --id {} to replace that member",
+                    node.me.name
+                )));
+            }
             None if was_alone && !is_alone => log::warn!(
                 "{dir} is new, but another node expects a member of its cluster here: this node joins \
                  that cluster again, and gets all data from it"

@@ -5,6 +5,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "long runs print what they measure")]
 
 // Tests start in the order of their names. These are long, because they wait for each other's ports.
+mod advice;
 #[path = "releases/mod.rs"]
 mod all_releases;
 mod backup;

@@ -26,7 +26,7 @@ mod admission;
 mod explain;
 mod hello;
 pub mod hex_id;
-mod option_names;
+pub(crate) mod option_names;
 mod restart;
 mod rounds;
 

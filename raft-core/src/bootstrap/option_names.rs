@@ -26,12 +26,7 @@ impl OptionNames {
         join: "--join",
         name: "--id",
         recover_command: "kv recover",
-        how_to_add: |node, member| {
-            format!(
-                "run `kv member add {} {}`, or start it with --join {member} instead of --peers",
-                node.name, node.address
-            )
-        },
+        how_to_add: |node, member| how_to_add_with_kv(node, member, "http"),
     };
 
     /// The options of [`Node::open_member`](crate::node::Node::open_member).
@@ -46,4 +41,20 @@ impl OptionNames {
             )
         },
     };
+}
+
+/// [`OptionNames::FLAGS`], for nodes whose clients use TLS.
+pub const FLAGS_WITH_TLS: OptionNames = OptionNames {
+    how_to_add: |node, member| how_to_add_with_kv(node, member, "https"),
+    ..OptionNames::FLAGS
+};
+
+fn how_to_add_with_kv(
+    Identity { name, address, .. }: &Identity,
+    member: &str,
+    scheme: &str,
+) -> String {
+    format!(
+        "run `kv member add {name} {address} -s {scheme}://{member}`, or start it with --join {member} instead of --peers"
+    )
 }

@@ -12,6 +12,8 @@ const ADMISSION_INTERVAL: Duration = Duration::from_millis(250);
 /// Most clusters form sooner than this.
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(3);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Somebody who starts the nodes by hand may take this long. Until then, the wait is no cause for alarm.
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct Search {
@@ -21,6 +23,7 @@ pub(super) struct Search {
     /// [`Time::NEVER`] while a request is in flight.
     ask_at: Time,
     warn_at: Time,
+    overdue_at: Time,
 }
 
 impl Search {
@@ -40,6 +43,7 @@ impl Search {
             alone_until: is_alone.then_some(now + formation_delay),
             ask_at: now,
             warn_at: now + FIRST_WARNING_AFTER,
+            overdue_at: now + OVERDUE_AFTER,
         }
     }
 
@@ -58,7 +62,8 @@ impl Search {
             && self.warn_at <= now
             && self.alone_until.is_none()
         {
-            log::warn!("not forming yet: {why}");
+            let level = if now < self.overdue_at { log::Level::Info } else { log::Level::Warn };
+            log::log!(level, "not forming yet: {why}");
             self.warn_at = now + WARNING_INTERVAL;
         }
         actions

@@ -22,6 +22,7 @@ use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::cluster_id::{self, Refusal};
 use crate::lifecycle::Stage;
 use crate::node::access::{Denied, Role, Sender};
+use crate::node::admin::upgrade::OWN_ACCORD;
 use crate::node::client::Client;
 use crate::sharding::remote::{NOT_IN_MAP, WRITTEN_IN};
 use crate::sharding::written_in::WrittenIn;
@@ -130,7 +131,12 @@ async fn handle_request<'a>(
         }
         response
     });
-    if route_match.is_some_and(|(route, _)| is_audited(route, method)) {
+    let is_first_rise = || {
+        path == "/cluster/upgrade/finish"
+            && headers.contains_key(&OWN_ACCORD)
+            && api.shared.node.admit_peer(sender.caller).is_some()
+    };
+    if route_match.is_some_and(|(route, _)| is_audited(route, method)) && !is_first_rise() {
         let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
         let revision = api.shared.node.revision();
         client.unwrap_or_else(|| sender.stranger()).write_audit_log(format_args!(

@@ -71,6 +71,7 @@ pub struct ProblemContext {
     pub term: u64,
     pub revision: u64,
     pub shortage: Option<Shortage>,
+    pub missing_id_advice: String,
 }
 
 impl ProblemContext {
@@ -85,6 +86,11 @@ impl ProblemContext {
             term: status.core.term.0,
             revision: raft.revision(),
             shortage: raft.shortage(),
+            missing_id_advice: if node.is_fenced() {
+                node.surroundings().missing_id_advice.clone()
+            } else {
+                String::new()
+            },
         }
     }
 }
@@ -191,6 +197,10 @@ impl Problem {
         if let Some(why) = context.shortage.filter(|_| self.kind == NO_SPACE) {
             self.detail =
                 format!("On {}, {why}: {}. Reads still work.", context.node_name, why.advice());
+        }
+        if self.kind == "expected-elsewhere" && !context.missing_id_advice.is_empty() {
+            self.detail =
+                to_sentence(&format!("{}GET /health says what to do", context.missing_id_advice));
         }
         let problem = ProblemJson {
             r#type: format!("urn:kv:{}", self.kind),
@@ -404,7 +414,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         .with_retry_after(SECOND),
         Reason::ExpectedByOtherCluster { cluster } => unavailable(
             "expected-elsewhere",
-            "this node has lost its data",
+            "this node does not have the data of its cluster",
             format!("Cluster {cluster} expects it as a member; GET /health says what to do."),
         ),
         Reason::Removed { others } => unavailable(

@@ -1,18 +1,41 @@
 // Asks each cluster of the store a question that is about one cluster, through the node of the page.
 
 import { get } from "./api.js";
+import { sleep } from "./dom.js";
 import { isSharded, live } from "./live.js";
+
+const POLL_MS = 3000;
 
 let [names, namesEpoch] = [[], null];
 
 export const inCluster = name => (name ? `&cluster=${encodeURIComponent(name)}` : "");
 
-/** The answer of each cluster to the path that `pathFor` makes of its name, which is null without a map. */
-export async function getFromAll(pathFor) {
+async function clusterNames() {
   const epoch = live.status.carp_epoch;
   if (isSharded() && namesEpoch !== epoch) {
     names = (await get("carp/stats?top=0")).members.map(member => member.id);
     namesEpoch = epoch;
   }
-  return Promise.all((isSharded() ? names : [null]).map(name => get(pathFor(name) + inCluster(name))));
+  return isSharded() ? names : [null];
 }
+
+/** The answer of each cluster to the path that `pathFor` makes of its name, which is null without a map. */
+export const getFromAll = async pathFor =>
+  Promise.all((await clusterNames()).map(name => get(pathFor(name) + inCluster(name))));
+
+/** Keeps `live.clusterNotes` up to date. */
+export async function followClusters(changed) {
+  for (; ; await sleep(live.clusterNotes ? POLL_MS : 200)) {
+    if (document.hidden || live.problem || !live.status || !isSharded()) continue;
+    const notes = await clusterNames().then(all => Promise.all(all.map(notesOn)), it => [it.message]);
+    const before = live.clusterNotes?.join();
+    live.clusterNotes = notes.flat();
+    if (live.clusterNotes.join() !== before) changed();
+  }
+}
+
+const notesOn = name => get(`cluster/status?timeout=3s${inCluster(name)}`).then(({ cluster, leader, members }) => {
+  if (cluster === live.status.cluster) return [];
+  if (!leader) return [`Cluster ${name} has no leader, so its keys are not served.`];
+  return members.filter(it => it.problem).map(it => `Cluster ${name} has a problem with ${it.id}: ${it.problem}`);
+}, problem => [`The keys of cluster ${name} are not served. ${problem.message}`]);

@@ -1,7 +1,7 @@
 // Says in plain words how the cluster is doing, and explains Raft using the cluster's live data.
 
 import { count, el, names } from "./dom.js";
-import { committed, live, majority } from "./live.js";
+import { committed, isSharded, live, majority } from "./live.js";
 
 /** The one-line summary of the cluster's health at the top of every panel. */
 export function verdict() {
@@ -28,7 +28,8 @@ export function verdict() {
   const text = voters.length === 1 ? `${leader} is the only voting node, so it must not fail.`
     : `${leader} leads. ${answer} ${reserve}`;
   if (down.length) return line("warn", `Working without ${names(down)}.`, text);
-  return live.health?.problems?.length ? line("warn", "Needs attention.", text)
+  if (live.health?.problems?.length || live.clusterNotes?.length) return line("warn", "Needs attention.", text);
+  return isSharded() && !live.clusterNotes ? line("warn", "Asking the other clusters.", text)
     : line("good", "Healthy.", text);
 }
 

@@ -12,6 +12,8 @@ export const live = {
   problem: null,
   /** The body of `/health`. */
   health: null,
+  /** What is wrong with the other clusters of the store; null until they were asked. */
+  clusterNotes: null,
   /** The newest entries of this node's log, without gaps. */
   entries: [],
   roles: [],
@@ -74,10 +76,11 @@ export async function followHealth(changed) {
   }
 }
 
-/** The node's problems, and the damage that it has found. */
+/** The node's problems, the damage that it has found, and the problems of other clusters. */
 export function healthNotes() {
   const { problems = [], damage } = live.health ?? {};
-  return [...problems.map(({ message, advice }) => `${message}; ${advice}`), damage].filter(Boolean);
+  return [...problems.map(({ message, advice }) => `${message}; ${advice}`), damage, ...live.clusterNotes ?? []]
+    .filter(Boolean);
 }
 
 /** The voters, split into `up` and `down`, the quorum, and `spare`: how many more may fail. */

@@ -3,6 +3,7 @@
 
 import * as access from "./access.js";
 import * as cluster from "./cluster.js";
+import { followClusters } from "./clusters.js";
 import { confirm, el, field, show } from "./dom.js";
 import { verdict } from "./explain.js";
 import * as keys from "./keys.js";
@@ -53,4 +54,5 @@ find("token").onclick = () => askForToken();
 onhashchange = update;
 follow(update);
 followHealth(update);
+followClusters(update);
 rates.collect();

@@ -198,7 +198,12 @@ pub(in crate::node) async fn ask_node(
     }
 }
 
+/// Marks a request that no operator has made, so that it stays out of the audit log.
+pub static OWN_ACCORD: hyper::header::HeaderName =
+    hyper::header::HeaderName::from_static("kv-own-accord");
+
 async fn post(node: &KvNode, address: &str, path: &str, body: Bytes) -> Result<NodeAnswer, String> {
-    let (tls, headers) = (node.tls.between_nodes.as_deref(), HeaderMap::new());
+    let (tls, headers) =
+        (node.tls.between_nodes.as_deref(), HeaderMap::from_iter([(OWN_ACCORD.clone(), 1.into())]));
     Ok(send_request(address, tls, Method::POST, path, body, headers, ANSWER_TIMEOUT).await?)
 }

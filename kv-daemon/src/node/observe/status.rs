@@ -91,7 +91,11 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
         Ok(())
         | Err(
             Unready::RightsOfStore | Unready::Map(_) | Unready::Slots(_) | Unready::Attachment(_),
-        ) => (Code::NotServing, wrong_cluster_problem(raft, &status)),
+        ) => (
+            Code::NotServing,
+            wrong_cluster_problem(raft, &status)
+                .map(|why| format!("{}{why}", node.surroundings().missing_id_advice)),
+        ),
         Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
         Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
         Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),
@@ -157,11 +161,20 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
 /// Why a node that has started does not use its store.
 fn explain_standing(node: &KvNode, status: &NodeStatus) -> String {
     match node.standing(status) {
-        Standing::Removed => format!(
-            "this node was removed from its cluster: stop it, or ask another node to add it again, with \
-             kv member add {} {}",
-            node.me.name, node.me.address
-        ),
+        Standing::Removed => {
+            let others = status.core.membership.members().filter(|(id, _)| *id != node.me.node_id);
+            let urls = Vec::from_iter(others.map(|(_, it)| node.tls.url(&it.address))).join(",");
+            format!(
+                "this node was removed from its cluster: stop it, or ask another node to add it again, with \
+                 `kv member add {} {} -s {}`",
+                node.me.name,
+                node.me.address,
+                if urls.is_empty() { "MEMBER" } else { &urls }
+            )
+        }
+        standing @ Standing::Fenced(_) => {
+            format!("{}{standing}", node.surroundings().missing_id_advice)
+        }
         _ if node.holds_requests() => "taking over the shard map of ac9c422".to_owned(),
         standing => standing.to_string(),
     }
