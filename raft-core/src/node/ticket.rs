@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -39,13 +40,19 @@ struct TicketState<T> {
     /// Whether a thread waits on the condition variable. If none does, the responder skips the
     /// notification, which saves a system call.
     has_blocked_thread: bool,
+    has_panicked: bool,
 }
 
 /// Creates a ticket and its responder. If the responder is dropped without answering, `fallback`
 /// supplies the answer.
 pub(crate) fn ticket<T>(fallback: fn() -> T) -> (Responder<T>, Ticket<T>) {
-    let state =
-        TicketState { answer: None, is_answered: false, waker: None, has_blocked_thread: false };
+    let state = TicketState {
+        answer: None,
+        is_answered: false,
+        waker: None,
+        has_blocked_thread: false,
+        has_panicked: false,
+    };
     let slot = Arc::new(TicketSlot { state: Mutex::new(state), answered: Condvar::new() });
     (Responder { slot: Some(Arc::clone(&slot)), fallback }, Ticket { slot })
 }
@@ -53,6 +60,14 @@ pub(crate) fn ticket<T>(fallback: fn() -> T) -> (Responder<T>, Ticket<T>) {
 impl<T> Responder<T> {
     pub(crate) fn answer(mut self, answer: T) {
         self.deliver(answer);
+    }
+
+    /// Answers with the result of the user's code, or with the fallback if that panics.
+    pub(crate) fn answer_with(self, compute: impl FnOnce() -> T) {
+        match catch_unwind(AssertUnwindSafe(compute)) {
+            Ok(answer) => self.answer(answer),
+            Err(_) => self.slot.iter().for_each(|it| lock(&it.state).has_panicked = true),
+        }
     }
 
     fn deliver(&mut self, answer: T) {
@@ -82,6 +97,12 @@ impl<T> Drop for Responder<T> {
 }
 
 impl<T> Ticket<T> {
+    /// Whether a read was answered with `Stopped` only because its closure has panicked. The node runs on
+    /// then. To keep the ticket for this question, await `&mut ticket`, or use [`wait_timeout`](Ticket::wait_timeout).
+    pub fn has_panicked(&self) -> bool {
+        lock(&self.slot.state).has_panicked
+    }
+
     /// Blocks until the answer arrives.
     ///
     /// # Panics

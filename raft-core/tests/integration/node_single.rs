@@ -317,9 +317,16 @@ fn after_a_panic_of_the_state_machine_all_clients_get_an_answer() {
 fn a_panic_in_a_read_affects_only_that_read() {
     let disk = SimulatedDisk::default();
     let node = start_single(&disk);
-    let read = node.read(|_| -> usize { panic!("this read panics") });
-    assert_eq!(read.wait(), Err(ReadRefusal::Stopped));
+    let handle = node.handle();
+    let has_panicked = || {
+        let mut read = handle.read(|_| -> usize { panic!("this read panics") });
+        assert_eq!(read.wait_timeout(Duration::MAX), Some(Err(ReadRefusal::Stopped)));
+        read.has_panicked()
+    };
+    assert!(has_panicked());
     assert_eq!(propose_expecting_applied(&node, "a"), 1);
+    node.stop().unwrap();
+    assert!(!has_panicked());
 }
 
 #[test]
