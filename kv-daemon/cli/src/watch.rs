@@ -81,7 +81,7 @@ async fn follow(
         let event = match tokio::time::timeout(interval, watcher.next()).await {
             Ok(Some(Ok(event))) => event,
             Ok(Some(Err(error @ kv_client::Error::Unavailable(_)))) => {
-                session.print_note(format!("{error}; trying again"));
+                session.print_warning(format!("{error}; trying again"));
                 continue;
             }
             Ok(Some(Err(error))) => return Err(error.into()),

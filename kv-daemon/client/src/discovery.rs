@@ -2,13 +2,12 @@
 //! cluster of the given servers, and the shard map. It cannot wait for a failure, since by then no
 //! known address may be left to ask.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 
-use crate::Client;
 use crate::failover::PROBE_TIMEOUT;
 use crate::health::Round;
 use crate::json::status::ClusterStatus;
@@ -16,6 +15,7 @@ use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::route_cache::Servers;
 use crate::url::ServerUrl;
+use crate::{Client, Inner};
 
 /// A client that ends sooner than this sends no request for discovery.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -32,23 +32,28 @@ impl Client {
 
     /// Starts the task, unless it runs. It ends after the last clone of the client is dropped.
     pub(super) fn start_discovery(&self) {
-        if !self.settings().use_shard_map || self.inner.is_discovering.swap(true, Ordering::Relaxed)
-        {
-            return;
+        if self.settings().use_shard_map {
+            self.inner.discovery.spawn_unless_running(|| {
+                let first_at = self.inner.first_answer_at.get_or_init(Instant::now);
+                Client::discover(
+                    Arc::downgrade(&self.inner),
+                    FIRST_DELAY.saturating_sub(first_at.elapsed()),
+                )
+            });
         }
-        let inner = Arc::downgrade(&self.inner);
-        tokio::spawn(async move {
-            for turn in 0.. {
-                tokio::time::sleep(if turn == 0 { FIRST_DELAY } else { INTERVAL }).await;
-                let Some(inner) = inner.upgrade() else { return };
-                let client = Client { inner, reported_count: AtomicU64::new(0) };
-                tokio::join!(
-                    client.learn_members(),
-                    client.return_to_given_servers(),
-                    client.check_shard_map(turn)
-                );
-            }
-        });
+    }
+
+    async fn discover(inner: Weak<Inner>, first_delay: Duration) {
+        for turn in 0.. {
+            tokio::time::sleep(if turn == 0 { first_delay } else { INTERVAL }).await;
+            let Some(inner) = inner.upgrade() else { return };
+            let client = Client { inner, reported_count: AtomicU64::new(0) };
+            tokio::join!(
+                client.learn_members(),
+                client.return_to_given_servers(),
+                client.check_shard_map(turn)
+            );
+        }
     }
 
     async fn learn_members(&self) {

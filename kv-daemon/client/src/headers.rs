@@ -40,6 +40,8 @@ pub static STORE_ID: HeaderName = HeaderName::from_static("kv-store-id");
 pub static BACKUP_SET: HeaderName = HeaderName::from_static("kv-backup-set");
 /// On a backup: the index of the pause during which it was taken.
 pub static PAUSED_AT: HeaderName = HeaderName::from_static("kv-paused-at");
+/// On a watch: the node has no leader, so its silence does not mean that nothing changes.
+pub static CUT_OFF: HeaderName = HeaderName::from_static("kv-cut-off");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 

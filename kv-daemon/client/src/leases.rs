@@ -18,7 +18,7 @@ use crate::url::push_param;
 use kv_service::request::{Expiry, LeaseInfo};
 use kv_service::store::command::{Command, Operation};
 
-/// A renewal that has no answer after each of these further delays is also sent to the next server.
+/// A renewal that has no answer after each of these further delays is also sent on a new connection, to the next server.
 /// The first delays fit the shortest time to live, and the last ones outlast an election.
 const RENEWAL_DELAYS_MS: [u64; 5] = [150, 250, 400, 600, 1000];
 
@@ -75,9 +75,7 @@ impl Client {
             if let Ok(Some(result)) = tokio::time::timeout(delay, renewals.next()).await {
                 return result;
             }
-            if 1 < self.inner.routes.all_servers().list().len() {
-                renewals.push(renew(renewals.len()));
-            }
+            renewals.push(renew(renewals.len()));
         }
         renewals.next().await.expect("no renewal has ended yet")
     }

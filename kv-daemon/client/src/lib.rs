@@ -62,6 +62,7 @@
 #[cfg(feature = "schema")]
 #[doc(hidden)]
 pub mod api;
+mod background;
 mod backup;
 mod classify;
 mod cluster_ids;
@@ -111,9 +112,9 @@ mod watch;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 pub use backup::BackupStream;
 pub use classify::problem_from_response;
@@ -248,7 +249,8 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// A client of the store. Clones share connections and the shard map. Needs a tokio runtime.
+/// A client of the store. Clones share connections and the shard map. Needs a tokio runtime, and may be used
+/// from several. A watch, a lease or a lock works only while the runtime that has begun it runs.
 #[derive(Debug)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -269,11 +271,11 @@ struct Inner {
     settings: Settings,
     pool: Pool,
     /// The connections for [`Protocol::Grpc`].
-    grpc_channels: tokio::sync::Mutex<HashMap<ServerUrl, grpc::Channel>>,
+    grpc_channels: tokio::sync::Mutex<HashMap<(tokio::runtime::Id, ServerUrl), grpc::Channel>>,
     routes: RouteCache,
-    /// Whether a task is fetching the shard map in the background.
-    is_fetching_map: AtomicBool,
-    is_discovering: AtomicBool,
+    map_fetch: background::Background,
+    discovery: background::Background,
+    first_answer_at: OnceLock<Instant>,
     health: Mutex<health::Health>,
     cluster_ids: Mutex<cluster_ids::ClusterIds>,
     /// The highest count of all clones, with which a new clone begins.
@@ -294,8 +296,9 @@ impl Client {
             pool,
             routes,
             grpc_channels: Default::default(),
-            is_fetching_map: false.into(),
-            is_discovering: false.into(),
+            map_fetch: Default::default(),
+            discovery: Default::default(),
+            first_answer_at: OnceLock::new(),
             health: Mutex::default(),
             cluster_ids: Mutex::default(),
             reported_count: 0.into(),

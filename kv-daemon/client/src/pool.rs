@@ -17,6 +17,7 @@ use hyper::header::{AUTHORIZATION, EXPECT, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft_core::transport::names;
+use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{timeout, timeout_at};
@@ -112,6 +113,8 @@ struct Sender<B = Full<Bytes>> {
     requests: http1::SendRequest<B>,
     address: SocketAddr,
     task: ConnectionTask,
+    /// The runtime of that task. It may pause or end while another one waits for an answer.
+    runtime: runtime::Id,
 }
 
 /// The task that reads and writes a connection. It ends when the sender is dropped or the server
@@ -172,6 +175,22 @@ pub struct Pool {
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
 }
 
+/// A request on a connection that was idle. If it gets no answer, a NAT or a load balancer may have forgotten
+/// that connection, and then also those that were idle with it.
+struct Reuse<'a> {
+    pool: &'a Pool,
+    server: &'a ServerUrl,
+    unanswered_since: Option<Instant>,
+}
+
+impl Drop for Reuse<'_> {
+    fn drop(&mut self) {
+        let Some(sent_at) = self.unanswered_since else { return };
+        let mut idle = self.pool.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        idle.get_mut(self.server).into_iter().for_each(|list| list.retain(|it| sent_at < it.1));
+    }
+}
+
 impl Pool {
     /// A pool that uses these certificates and sends this token with every request. Without `tls`,
     /// it trusts this machine's certificate authorities for `https://` URLs.
@@ -200,7 +219,7 @@ impl Pool {
         http_request: &HttpRequest,
         deadline: Instant,
     ) -> Result<HttpResponse, ExchangeError> {
-        self.exchange_or_stream(server, http_request, deadline, None).await
+        self.exchange_or_stream(server, http_request, deadline, None, true).await
     }
 
     /// Like [`Pool::exchange`], but leaves the long body of a success in `unread`, if that is given.
@@ -210,13 +229,14 @@ impl Pool {
         http_request: &HttpRequest,
         deadline: Instant,
         unread: Option<&mut Option<(ServerUrl, Incoming)>>,
+        may_reuse: bool,
     ) -> Result<HttpResponse, ExchangeError> {
         use ExchangeError::{MaybeSent, NothingSent};
 
         let timeout_message = || "no answer in time".to_owned();
         let mut request = Some(self.build_request(server, http_request).map_err(NothingSent)?);
         loop {
-            let idle_sender = self.take_idle(server);
+            let idle_sender = may_reuse.then(|| self.take_idle(server)).flatten();
             let is_new_connection = idle_sender.is_none();
             let open_result = match idle_sender {
                 Some(sender) => Ok(Ok(sender)),
@@ -237,6 +257,11 @@ impl Pool {
             }
             let unsent_request =
                 request.take().expect("the loop repeats only while the request is unsent");
+            let mut reuse = Reuse {
+                pool: self,
+                server,
+                unanswered_since: (!is_new_connection).then(Instant::now),
+            };
             let send_result =
                 timeout_at(deadline.into(), sender.requests.try_send_request(unsent_request)).await;
             let response = match send_result {
@@ -245,7 +270,7 @@ impl Pool {
                     // The server closed the connection before the first byte was sent. This is
                     // normal for an idle connection: use the next idle one, or open a new one.
                     Some(unsent) if !is_new_connection => {
-                        request = Some(unsent);
+                        (request, reuse.unanswered_since) = (Some(unsent), None);
                         continue;
                     }
                     Some(_) => {
@@ -255,6 +280,7 @@ impl Pool {
                 },
                 Err(_) => return Err(MaybeSent(timeout_message())),
             };
+            reuse.unanswered_since = None;
             if let Some(unread) = unread
                 && response.status().is_success()
                 && BUFFERED_BYTES_MAX < response.size_hint().lower()
@@ -339,7 +365,9 @@ impl Pool {
     fn take_idle(&self, server: &ServerUrl) -> Option<Sender> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let connections = idle.get_mut(server)?;
-        while let Some(connection) = connections.pop() {
+        let runtime = Handle::current().id();
+        while let Some(at) = connections.iter().rposition(|it| it.0.runtime == runtime) {
+            let connection = connections.remove(at);
             if is_usable(&connection) && !names::has_moved(server.authority(), connection.0.address)
             {
                 return Some(connection.0);
@@ -395,7 +423,12 @@ impl Pool {
         let (requests, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         let side = self.tls.as_deref().map_or(Side::CLIENT, ClientTls::side);
-        Ok(Sender { requests, address, task: ConnectionTask::spawn(side, connection) })
+        Ok(Sender {
+            requests,
+            address,
+            runtime: Handle::current().id(),
+            task: ConnectionTask::spawn(side, connection),
+        })
     }
 
     /// Opens a connection that is not part of the pool.

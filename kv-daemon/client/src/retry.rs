@@ -2,7 +2,6 @@
 //! to stop. What an answer means is decided in [`crate::classify`].
 
 use std::hash::{BuildHasher, Hasher, RandomState};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use carp::{Epoch, ShardMap, ShardMapError};
@@ -51,6 +50,8 @@ pub(super) struct Target<'a> {
 pub(super) enum Transfer<'a> {
     /// Both are in memory.
     Buffered,
+    /// The same on a new connection, because a copy of the request may be waiting on a dead one.
+    Hedged,
     Upload(Box<Upload<'a>>),
     /// A long response body is left here, with the server that sends it.
     Download(&'a mut Option<(ServerUrl, Incoming)>),
@@ -75,7 +76,8 @@ impl Client {
         request_kind: RequestKind,
         request: HttpRequest,
     ) -> Result<HttpResponse, Error> {
-        self.request_with(target, request_kind, request, Transfer::Buffered).await
+        let transfer = if target.skip_count == 0 { Transfer::Buffered } else { Transfer::Hedged };
+        self.request_with(target, request_kind, request, transfer).await
     }
 
     /// Like [`Client::request_for`], for bodies that may be streamed.
@@ -334,13 +336,10 @@ impl Client {
                 drop(self.fetch_map_within(deadline, MAP_FETCH_TIMEOUT, skip_count).await)
             }
             MapFetch::InBackground => {
-                if !self.inner.is_fetching_map.swap(true, Ordering::Relaxed) {
+                self.inner.map_fetch.spawn_unless_running(|| {
                     let client = self.clone();
-                    tokio::spawn(async move {
-                        let _ = client.fetch_map(deadline).await;
-                        client.inner.is_fetching_map.store(false, Ordering::Relaxed);
-                    });
-                }
+                    async move { drop(client.fetch_map(deadline).await) }
+                });
             }
         }
     }
@@ -460,14 +459,15 @@ impl Client {
         // An upload may crowd out the probes, so it sends them only when it has stalled.
         let can_fail_over = can_fail_over && !matches!(transfer, Transfer::Upload(_));
         let exchange = std::pin::pin!(async {
+            let may_reuse = !matches!(transfer, Transfer::Hedged);
             let unread = match transfer {
-                Transfer::Buffered => None,
+                Transfer::Buffered | Transfer::Hedged => None,
                 Transfer::Download(unread) => Some(&mut **unread),
                 Transfer::Upload(upload) => {
                     return upload.exchange(self, server, request, deadline).boxed().await;
                 }
             };
-            self.inner.pool.exchange_or_stream(server, request, deadline, unread).await
+            self.inner.pool.exchange_or_stream(server, request, deadline, unread, may_reuse).await
         });
         let result = match can_fail_over {
             true => self.unless_silent(server, exchange).await,

@@ -36,6 +36,7 @@ mod cli_moves;
 mod cli_tools;
 mod cli_transfers;
 mod cli_undo;
+mod client_connections;
 mod client_failover;
 mod client_library;
 mod cluster;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Channel, StreamingCall};
@@ -235,7 +236,7 @@ impl CallAttempt<'_> {
         let found = attempt.on_answer(&stream.response_headers);
         if self.cluster.zip(found).is_some_and(|(expected, found)| expected != found) {
             // The name may have led to an outdated address.
-            self.client.inner.grpc_channels.lock().await.remove(self.server);
+            self.client.inner.grpc_channels.lock().await.retain(|(_, it), _| it != self.server);
         }
         result.map_err(|status| match self.cluster.zip(found) {
             Some((expected, found)) if expected != found => {
@@ -255,7 +256,7 @@ impl CallAttempt<'_> {
             timeout_at(self.deadline, work).await.ok()
         };
         if result.is_none() {
-            self.client.inner.grpc_channels.lock().await.remove(self.server);
+            self.client.inner.grpc_channels.lock().await.retain(|(_, it), _| it != self.server);
         }
         result
     }
@@ -268,14 +269,18 @@ impl CallAttempt<'_> {
             channel.open(method).await
         };
         let channels = &self.client.inner.grpc_channels;
-        let cached = channels.lock().await.get(self.server).cloned();
+        let key = (tokio::runtime::Handle::current().id(), self.server.clone());
+        let cached = channels.lock().await.get(&key).cloned();
         if let Some(channel) = cached
             && let Ok(stream) = open_on(channel).await
         {
             return Ok(stream);
         }
         let channel = self.client.channel(self.server).await?;
-        channels.lock().await.insert(self.server.clone(), channel.clone());
+        let mut channels = channels.lock().await;
+        channels.retain(|_, it| !matches!(it.sender.clone().ready().now_or_never(), Some(Err(_))));
+        channels.insert(key, channel.clone());
+        drop(channels);
         open_on(channel).await.map_err(|status| status.message.into_owned())
     }
 }

@@ -23,6 +23,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::command::routing_key;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use self::messages::MessageReader;
@@ -32,7 +33,7 @@ use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::{Error, Problem};
 use crate::failover::PROBE_TIMEOUT;
-use crate::headers::{ANOTHER_CLUSTER, CLUSTER, EPOCH, REVISION, SERVED_BY};
+use crate::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, REVISION, SERVED_BY};
 use crate::health::Round;
 use crate::json::parse_event;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
@@ -44,6 +45,9 @@ use crate::url::{ServerUrl, push_param};
 /// an event or a keep-alive message at least every 15 seconds. Probes find a server that hangs as
 /// a whole much sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
+
+/// A node without a leader ends a watch sooner than this.
+const CUT_OFF_WATCH_MAX: Duration = Duration::from_secs(10);
 
 /// A position before all changes of a cluster. If a cluster joins the shard map while a watch runs,
 /// the watch reads that cluster from this position on, so that it misses none of its changes.
@@ -70,34 +74,55 @@ pub struct WatchOptions {
 pub struct Watcher {
     events: mpsc::Receiver<Delivery>,
     clusters: WatchedClusters,
-    started_at: Instant,
+    /// Reported first, if the beginning could not be fixed in time.
+    start_error: Option<Error>,
+    /// Where the connections are read; `None` once its end is reported.
+    runtime: Option<Handle>,
 }
 
 /// An event, with its cluster if the watch follows a range in a shard map.
 type Delivery = Result<(Event, Option<ClusterName>), Error>;
 
 impl Client {
-    /// Begins to follow changes.
+    /// Begins to follow changes. The watch has every change that is made after this call has returned. If some
+    /// cluster has not answered within the timeout, the first result of the watch says so.
     ///
     /// If the range spans several clusters, the watch merges the events of these clusters. The
     /// events of one cluster arrive in order, but events of different clusters can arrive in any
     /// order. So if a key moves to another cluster, a newer change of the key can arrive before an
     /// older one. The newer change always has the higher revision.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
-        self.begin_watch(options, None).await
+        let (starting, mut started) = mpsc::channel(1);
+        let starting = Some(starting).filter(|_| options.from.is_none());
+        let mut watcher = self.begin_watch(options, None, starting).await;
+        if tokio::time::timeout(self.settings().timeout, started.recv()).await.is_err() {
+            let why = "the watch has not begun in every cluster, and misses changes until it has";
+            watcher.start_error = Some(Error::Unavailable(why.to_owned()));
+        }
+        watcher
     }
 
     /// Continues a watch of a range in several clusters after its [`Watcher::position`].
     /// [`WatchOptions::from`] is ignored.
     pub async fn resume_watch(&self, options: WatchOptions, after: &WatchPosition) -> Watcher {
-        self.begin_watch(WatchOptions { from: None, ..options }, Some(after)).await
+        self.begin_watch(WatchOptions { from: None, ..options }, Some(after), None).await
     }
 
-    async fn begin_watch(&self, options: WatchOptions, after: Option<&WatchPosition>) -> Watcher {
+    async fn begin_watch(
+        &self,
+        options: WatchOptions,
+        after: Option<&WatchPosition>,
+        starting: Option<mpsc::Sender<()>>,
+    ) -> Watcher {
         // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
         let (sender, events) = mpsc::channel(1);
         let (routes, clusters) = (&self.inner.routes, WatchedClusters::default());
-        let watcher = Watcher { events, clusters: clusters.clone(), started_at: Instant::now() };
+        let watcher = Watcher {
+            events,
+            clusters: clusters.clone(),
+            start_error: None,
+            runtime: Some(Handle::current()),
+        };
         let fail = |watcher, error| {
             let _ = sender.try_send(Err(error));
             watcher
@@ -118,6 +143,8 @@ impl Client {
             resume_after: options.from.map(|first| id_before(first).to_string()),
             has_received_message: false,
             departure: Departure::default(),
+            starting: starting.clone(),
+            cut_off_at: None,
             event_sender: sender.clone(),
         };
         if let Some(key) = routing_key(&options.range) {
@@ -174,8 +201,8 @@ impl Watcher {
     /// Waits for the next event.
     ///
     /// # Errors
-    /// - [`Error::Unavailable`]: no server was reachable for the duration of the client's timeout.
-    ///   The watch keeps trying.
+    /// - [`Error::Unavailable`]: no server with a leader was reachable for the duration of the client's
+    ///   timeout, so the watch is not current. It keeps trying.
     /// - [`Error::Compacted`]: events may be missing. Either the cluster no longer has them, or the
     ///   cluster left the shard map and shut down before the watch had received all of them.
     /// - [`Error::InvalidRequest`] of the kind `another-cluster`: the cluster was restored,
@@ -184,11 +211,29 @@ impl Watcher {
     /// Every error except `Unavailable` ends the watch of one cluster. After the watches of all
     /// clusters have ended, `next` returns `None`.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
-        // The position of the first event should cover all clusters.
-        while !self.clusters.have_all_begun() && self.started_at.elapsed() < PROBE_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(2)).await;
+        if let Some(error) = self.start_error.take() {
+            return Some(Err(error));
         }
-        let delivery = self.events.recv().await?;
+        let delivery = loop {
+            let Some(runtime) = self
+                .runtime
+                .as_ref()
+                .filter(|it| Handle::try_current().is_ok_and(|own| own.id() != it.id()))
+            else {
+                break self.events.recv().await?;
+            };
+            let received = tokio::time::timeout(PROBE_TIMEOUT, self.events.recv()).await;
+            if let Ok(Some(delivery)) = received {
+                break delivery;
+            }
+            let ping = tokio::time::timeout(PROBE_TIMEOUT, runtime.spawn(async {})).await;
+            self.runtime.take_if(|_| received.is_ok());
+            if !matches!(ping, Ok(Ok(()))) {
+                break Err(Error::Unavailable(
+                    "the runtime that has begun the watch does not run".into(),
+                ));
+            }
+        };
         Some(delivery.map(|(event, cluster)| {
             cluster.inspect(|it| self.clusters.advance(it, Some(event.id)));
             event
@@ -219,6 +264,10 @@ struct ClusterWatch {
     resume_after: Option<String>,
     /// Whether the current connection has delivered a message, even if only a progress report.
     has_received_message: bool,
+    /// When the current connection was opened, if its node had no leader then.
+    cut_off_at: Option<Instant>,
+    /// Held until the beginning is fixed. [`Client::watch`] waits for all clones.
+    starting: Option<mpsc::Sender<()>>,
     departure: Departure,
     event_sender: mpsc::Sender<Delivery>,
 }
@@ -299,7 +348,9 @@ impl ClusterWatch {
             let round_number = (1 + attempt / self.servers.list().len()) as u32;
             let deadline = Instant::now() + timeout.min(PROBE_TIMEOUT * round_number);
             let end_reason = self.receive_from(&server_url, deadline).await;
-            if std::mem::take(&mut self.has_received_message) {
+            let is_cut_off =
+                self.cut_off_at.take().is_some_and(|at| at.elapsed() < CUT_OFF_WATCH_MAX);
+            if std::mem::take(&mut self.has_received_message) && !is_cut_off {
                 (attempt, failing_since) = (0, Instant::now());
             }
             let error = match end_reason {
@@ -314,9 +365,13 @@ impl ClusterWatch {
                     moved.owner
                 )),
                 EndReason::Fatal(error) => {
+                    self.starting = None;
                     let _ = self.event_sender.send(Err(error)).await;
                     return;
                 }
+                EndReason::Retry(_) if is_cut_off => Error::Unavailable(format!(
+                    "{server_url}: it has no leader, so the watch is not current"
+                )),
                 EndReason::Retry(why) => Error::Unavailable(format!("{server_url}: {why}")),
             };
             attempt += 1;
@@ -401,11 +456,17 @@ impl ClusterWatch {
                 head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
             self.resume_after = start_revision.map(str::to_owned);
         }
+        self.cut_off_at = head.headers.contains_key(&CUT_OFF).then(Instant::now);
+        if let Some((clusters, cluster)) = self.range_and_cluster() {
+            clusters.begin(cluster, self.resume_after.as_deref().and_then(parse_id));
+            self.starting = None;
+        }
         self.record_progress().await;
         let has_map = head.headers.contains_key(&EPOCH);
         if let Err(end_reason) = self.watch_new_members(server_url, has_map, deadline).await {
             return end_reason;
         }
+        self.starting = None;
         let mut messages = MessageReader::default();
         let can_be_probed = head.headers.contains_key(&SERVED_BY);
         loop {
@@ -458,7 +519,6 @@ impl ClusterWatch {
     async fn record_progress(&self) {
         let Some((clusters, cluster)) = self.range_and_cluster() else { return };
         let id = self.resume_after.as_deref().and_then(parse_id);
-        clusters.begin(cluster, id);
         let _free_channel = self.event_sender.reserve().await;
         clusters.advance(cluster, id);
     }
@@ -621,6 +681,8 @@ impl ClusterWatch {
                     resume_after,
                     has_received_message: false,
                     departure: Departure::default(),
+                    starting: self.starting.clone(),
+                    cut_off_at: None,
                     event_sender: self.event_sender.clone(),
                 };
                 watch.spawn();

@@ -40,11 +40,6 @@ impl WatchedClusters {
         self.lock().get_mut(cluster).into_iter().for_each(|known| *known = id.max(*known));
     }
 
-    pub fn have_all_begun(&self) -> bool {
-        let clusters = self.lock();
-        clusters.len() < 2 || clusters.values().all(Option::is_some)
-    }
-
     pub fn position(&self) -> Option<WatchPosition> {
         let clusters = self.lock();
         let known = BTreeMap::from_iter(

@@ -26,7 +26,7 @@ use crate::lifecycle::Stage;
 use crate::node::access::Modes;
 use crate::node::watches::WatchDriver;
 use crate::node::{KvNode, RunningRaft};
-use kv_client::headers::{REVISION, position_after_event};
+use kv_client::headers::{CUT_OFF, REVISION, position_after_event};
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
@@ -118,6 +118,9 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     // The client can resume from this revision if the connection breaks before the first event.
     let resume_revision = start.revision.saturating_sub(1);
     response.headers_mut().insert(&REVISION, HeaderValue::from(resume_revision));
+    if context.node.is_cut_off() {
+        response.headers_mut().insert(&CUT_OFF, 1.into());
+    }
     Ok(response)
 }
 
