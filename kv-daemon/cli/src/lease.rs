@@ -3,21 +3,15 @@
 //! Each lease belongs to one cluster. The `key` of a subcommand only selects that cluster: the
 //! request goes to the cluster that owns the key.
 
-use std::time::Duration;
-
-use bytes::Bytes;
 use kv_client::Error;
+use kv_client::internal::lock::keep_renewing;
 use kv_service::request::LeaseInfo;
 use serde_json::json;
-use tokio::time::sleep;
 
 use crate::args::{Format, LeaseCommand};
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
-
-/// The pause before `keepalive` asks again when no server was available.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliError> {
     let client = &session.client;
@@ -66,32 +60,15 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
     Ok(())
 }
 
-/// Without a given key, this names a key of the lease. So it follows the lease to another cluster, and
-/// outlives the one that has granted it.
-async fn keep_alive(session: &Session, id: u64, given_key: &[u8]) -> Result<(), CliError> {
-    let mut own_key: Option<Bytes> = None;
-    loop {
-        let key = own_key.as_deref().unwrap_or(given_key);
-        let pause = match session.client.renew_lease(key, id).await {
-            Ok(lease) => {
-                own_key =
-                    lease.keys.into_iter().next().or(own_key).filter(|_| given_key.is_empty());
-                Duration::from_millis(lease.ttl_ms / 3)
-            }
-            // Keep trying: the lease may still exist when a server becomes available again.
-            Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_))) => {
-                session.print_note(format!("{error}; trying again"));
-                RETRY_PAUSE
-            }
-            // The key may have left the lease, and moved without it.
-            Err(Error::InvalidRequest(problem))
-                if problem.kind == "no-lease" && own_key.is_some() =>
-            {
-                own_key = None;
-                Duration::ZERO
-            }
-            Err(error) => return Err(error.into()),
-        };
-        sleep(pause).await;
-    }
+async fn keep_alive(session: &Session, id: u64, key: &[u8]) -> Result<(), CliError> {
+    let Err(error) = keep_renewing(&session.client, key, id, |_, result| match result {
+        // The lease may still exist when a server becomes available again.
+        Err(error @ (Error::Unavailable(_) | Error::Timeout(_) | Error::NotApplied(_))) => {
+            session.print_note(format!("{error}; trying again"));
+            Ok(())
+        }
+        result => result.map(drop),
+    })
+    .await;
+    Err(error.into())
 }

@@ -4,10 +4,12 @@
 use std::time::Duration;
 
 use carp::ClusterName;
+use futures_util::future::try_join_all;
 use hyper::Method;
 pub use kv_service::internal::history::UndoScope;
 
 use crate::classify::RequestKind;
+use crate::headers::REVISION;
 use crate::json::history::{HistoryPage, UndoReport, UsagePage};
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
@@ -38,6 +40,28 @@ pub async fn resolve(
     range: &KeyRange,
 ) -> Result<Vec<Revision>, Error> {
     resolve_position(position, client.known_map().await?.as_ref(), range)
+}
+
+/// The position after all acknowledged writes to the range.
+pub(crate) async fn current_position(
+    client: &Client,
+    range: &KeyRange,
+) -> Result<Vec<Revision>, Error> {
+    // A failure here shows again below, with retries.
+    if client.settings().use_shard_map {
+        let _ = client.shard_map().await;
+    }
+    let revision_of = |cluster: Option<ClusterName>| async move {
+        let request =
+            HttpRequest::get(target_of("/history?before=0".to_owned(), cluster.as_ref(), range));
+        let number =
+            client.request(None, RequestKind::Read, request).await?.numeric_header(&REVISION);
+        Ok(Revision {
+            cluster,
+            number: number.ok_or(Error::InvalidAnswer("it has no revision".to_owned()))?,
+        })
+    };
+    try_join_all(clusters_of(client, range).await?.into_iter().map(revision_of)).await
 }
 
 /// Adds the cluster to the revision of a write to this range. The map alone may be outdated, so a cluster is named

@@ -25,6 +25,9 @@
 //! # }
 //! ```
 //!
+//! To coordinate programs, [`Client::hold_lease`] keeps keys alive for as long as a program runs, [`Client::lock`]
+//! elects one of several, and [`Client::follow`] keeps a copy of a prefix current. The example `service` uses all three.
+//!
 //! Rules:
 //!
 //! - A read is retried until its timeout. A write is retried only if none of its bytes were sent,
@@ -74,16 +77,19 @@ mod discovery;
 mod download;
 mod error;
 mod failover;
+mod follow;
 pub mod grpc;
 #[doc(hidden)]
 pub mod headers;
 mod health;
+mod held_lease;
 mod history;
 #[doc(hidden)]
 pub mod json;
 mod keys;
 mod leases;
 mod list;
+mod lock;
 mod members;
 #[doc(hidden)]
 pub mod pem;
@@ -120,11 +126,14 @@ pub use backup::BackupStream;
 pub use classify::problem_from_response;
 pub use download::ValueStream;
 pub use error::{Error, Problem};
+pub use follow::{Follower, Update};
+pub use held_lease::Lease;
 pub use json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedChange, PlannedMove,
 };
 pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
 pub use list::{Item, ListOptions, ListPage, Listing};
+pub use lock::Lock;
 pub use members::NewLeader;
 pub use pool::{ExchangeError, HttpRequest, HttpResponse};
 pub use revision::Revision;
@@ -354,6 +363,12 @@ pub mod internal {
     pub mod history {
         pub use crate::history::*;
         pub use crate::json::history::*;
+    }
+
+    /// The steps of a lock and of a lease, for `kv`, which also answers signals and guards a job.
+    pub mod lock {
+        pub use crate::held_lease::{LOST, NOT_RENEWED, keep_renewing, now};
+        pub use crate::lock::{join_queue, lease_state, prefix_of, wait_for_turn};
     }
 
     /// The requests to `/auth`, and their JSON bodies.

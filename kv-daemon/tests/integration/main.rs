@@ -39,6 +39,7 @@ mod cli_undo;
 mod client_connections;
 mod client_failover;
 mod client_library;
+mod client_recipes;
 mod cluster;
 mod damage;
 mod data_files;

@@ -11,8 +11,8 @@ use std::io::{self, Read};
 use std::process::Command;
 use std::time::Duration;
 
+use kv_client::internal::lock::now;
 use rustix::process::{Pid, Signal, WaitOptions, setsid, wait};
-use rustix::time::{ClockId, clock_gettime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -33,15 +33,6 @@ const LOST_GRACE_MAX: Duration = Duration::from_millis(500);
 const LEFTOVER_DELAY: Duration = Duration::from_millis(100);
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// The time on a clock that all processes share. On Linux it also runs while the machine sleeps.
-pub fn now() -> Duration {
-    #[cfg(target_os = "linux")]
-    let clock = ClockId::Boottime;
-    #[cfg(not(target_os = "linux"))]
-    let clock = ClockId::Monotonic;
-    clock_gettime(clock).try_into().unwrap_or_default()
-}
 
 /// Runs the guard if the arguments ask for it, and returns its exit code.
 pub fn run_if_requested(arguments: &[OsString]) -> Option<u8> {

@@ -21,7 +21,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// `deadline` is a time of [`guard::now`].
+    /// `deadline` is a time of [`kv_client::internal::lock::now`].
     pub fn start(
         args: &LockArgs,
         variables: &[(&str, &str)],

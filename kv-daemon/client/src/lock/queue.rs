@@ -2,45 +2,78 @@
 //! order of their creation. Other keys below the prefix do not count. [`Place`] has the rules.
 
 use bytes::Bytes;
-use kv_client::transaction::{Command, Operation, OperationResult};
-use kv_client::{
+use kv_service::internal::lock::{Place, Turn};
+
+use crate::held_lease::{KEY_DELETED, lost, revoke};
+use crate::transaction::{Command, Operation, OperationResult};
+use crate::{
     Client, Error, EventId, Expiry, KeyRange, ListOptions, Precondition, PutOptions, Record,
     WatchOptions,
 };
-use kv_service::internal::lock::{Place, Turn};
 
-use crate::exit::{CliError, OUTCOME_UNKNOWN};
-use crate::lock_key::is_lock;
-
-/// This process's entry in the queue.
-pub struct QueueEntry<'a> {
-    client: &'a Client,
+/// One contender's entry in the queue.
+#[derive(Clone, Debug)]
+pub struct QueueEntry {
+    client: Client,
     /// The common prefix of all keys in the queue.
-    prefix: &'a str,
+    prefix: String,
+    lease: u64,
     pub key: String,
-    /// The revision at which `key` was created.
+    /// The revision at which `key` was created; 0 until then.
     pub create_revision: u64,
 }
 
-pub fn lock_key(prefix: &str, lease: u64) -> String {
+fn lock_key(prefix: &str, lease: u64) -> String {
     format!("{prefix}{lease:016x}")
 }
 
-impl<'a> QueueEntry<'a> {
-    pub async fn create(client: &'a Client, prefix: &'a str, lease: u64) -> Result<Self, Error> {
-        let (key, value) = (lock_key(prefix, lease), format!("process {}", std::process::id()));
-        let (precondition, expiry) = (Precondition::Absent, Expiry::WithLease { id: lease });
-        let put = client.put(key.as_bytes(), value, PutOptions { precondition, expiry }).await?;
-        Ok(QueueEntry { client, prefix, key, create_revision: put.revision })
+impl QueueEntry {
+    pub fn new(client: Client, prefix: String, lease: u64) -> QueueEntry {
+        QueueEntry { key: lock_key(&prefix, lease), client, prefix, lease, create_revision: 0 }
     }
 
-    pub fn place(&self) -> Place {
+    pub async fn create(&mut self) -> Result<(), Error> {
+        let options = PutOptions {
+            precondition: Precondition::Absent,
+            expiry: Expiry::WithLease { id: self.lease },
+        };
+        let value = format!("process {}", std::process::id());
+        self.create_revision = self.client.put(self.key.as_bytes(), value, options).await?.revision;
+        Ok(())
+    }
+
+    pub async fn leave(self) -> Result<(), Error> {
+        match revoke(&self.client, self.prefix.as_bytes(), self.lease).await {
+            // Older servers let no token with prefixes revoke a lease, and newer ones refuse if
+            // somebody has attached a key that we may not write.
+            Err(Error::Denied(_)) if self.create_revision != 0 => {
+                self.client.delete(self.key.as_bytes(), Precondition::Always).await.map(drop)
+            }
+            result => result,
+        }
+    }
+
+    /// Notices the loss of the lock sooner than the next renewal would.
+    pub async fn watch_until_lost(&self) -> Error {
+        while self.wait_until_gone(&self.place()).await.is_err() {
+            // The error may concern another cluster of the shard map, so ask for the lease itself.
+            if let Err(Error::InvalidRequest(why)) =
+                self.client.lease(self.prefix.as_bytes(), self.lease).await
+            {
+                return lost(why);
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        lost(KEY_DELETED)
+    }
+
+    fn place(&self) -> Place {
         Place { key: self.key.clone().into(), create_revision: self.create_revision }
     }
 
     /// The place just ahead of ours in the queue; `None` if ours is first.
-    pub async fn place_ahead(&self) -> Result<Option<Place>, CliError> {
-        let prefix = Bytes::from(self.prefix.to_owned());
+    pub async fn place_ahead(&self) -> Result<Option<Place>, Error> {
+        let prefix = Bytes::from(self.prefix.clone());
         let mut listing =
             self.client.list(ListOptions { prefix, keys_only: true, ..Default::default() });
         let (mut queue, mut has_more) = (Vec::new(), true);
@@ -53,9 +86,7 @@ impl<'a> QueueEntry<'a> {
         match self.place().turn(&queue) {
             Turn::First => Ok(None),
             Turn::Behind(ahead) => Ok(Some(ahead)),
-            Turn::Lost => {
-                Err(CliError::new(OUTCOME_UNKNOWN, "the lease ended while waiting for the lock"))
-            }
+            Turn::Lost => Err(lost(KEY_DELETED)),
         }
     }
 
@@ -94,6 +125,6 @@ impl<'a> QueueEntry<'a> {
     }
 
     fn is_in_queue(&self, key: &[u8], record: &Record) -> bool {
-        is_lock(key, record) && key == lock_key(self.prefix, record.lease).as_bytes()
+        record.lease != 0 && key == lock_key(&self.prefix, record.lease).as_bytes()
     }
 }
