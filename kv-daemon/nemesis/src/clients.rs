@@ -2,6 +2,8 @@
 //! for an answer that no order of the requests could explain. A request that fails is no fault, but a
 //! client that is never served is one.
 
+mod recipes;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +23,7 @@ use crate::site::{Node, Site};
 /// Returns whether the store has served it.
 type Work = fn(&mut Client<'_>) -> Result<bool>;
 
-pub const ALL: [(&str, Work); 10] = [
+pub const ALL: [(&str, Work); 13] = [
     ("library", use_key),
     ("http", use_key),
     ("grpc", use_key),
@@ -31,6 +33,9 @@ pub const ALL: [(&str, Work); 10] = [
     ("leases", use_lease),
     ("locks", take_lock),
     ("locks", take_lock),
+    ("held locks", recipes::hold_lock),
+    ("held leases", recipes::hold_lease),
+    ("follower", recipes::follow),
     ("intruder", intrude),
 ];
 
@@ -50,11 +55,25 @@ pub struct Client<'a> {
     written: Vec<String>,
     /// When it last asked for each lease that lived.
     leases: BTreeMap<u64, Time>,
+    followed: Option<recipes::FollowedPrefix>,
 }
 
 impl<'a> Client<'a> {
     pub fn new(site: &'a Site, name: &'static str, rng: Rng) -> Client<'a> {
-        Client { site, name, rng, connection: None, written: Vec::new(), leases: BTreeMap::new() }
+        Client {
+            site,
+            name,
+            rng,
+            connection: None,
+            written: Vec::new(),
+            leases: BTreeMap::new(),
+            followed: None,
+        }
+    }
+
+    /// What a client checks once all have stopped.
+    pub fn finish(mut self) -> Result {
+        if self.followed.is_some() { recipes::check_followed(&mut self) } else { Ok(()) }
     }
 
     /// Pauses, and connects anew if the service has changed. `http` and `grpc` use no shard map, and often
@@ -315,21 +334,32 @@ fn use_lease(it: &mut Client<'_>) -> Result<bool> {
     Ok(lives)
 }
 
-/// A job notes its fencing number when it begins and when it ends. So in the file, they never go down.
+/// A job notes its fencing number when it begins and when it ends. So in the file, they never go down, and
+/// none stands three times.
 fn take_lock(it: &mut Client<'_>) -> Result<bool> {
     thread::sleep(Duration::from_millis(it.rng.below(2000)));
     let nodes = it.site.state().in_service();
-    let losses = it.site.history().losses.iter().map(|loss| loss.end).max();
-    let file = format!("fences.{}", losses.unwrap_or(0));
+    let file = fences_file(it.site);
     let job = format!("echo $KV_FENCE >>{file}; sleep 0.3; echo $KV_FENCE >>{file}");
     let urls = it.site.urls(&nodes);
     let result = run_unrecorded(&format!(
         "kv -s {urls} --timeout 2s lock job --ttl 6s --wait 2s -- sh -c '{job}'"
     ));
-    let text = fs::read_to_string(&file).unwrap_or_default();
+    check_fences(&file).map(|()| result.is_ok())
+}
+
+/// The numbers begin anew after each loss of data.
+fn fences_file(site: &Site) -> String {
+    format!("fences.{}", site.history().losses.iter().map(|loss| loss.end).max().unwrap_or(0))
+}
+
+fn check_fences(file: &str) -> Result {
+    let text = fs::read_to_string(file).unwrap_or_default();
     let fences = text.split_inclusive('\n').flat_map(|it| it.strip_suffix('\n')?.parse().ok());
-    match Vec::<u64>::from_iter(fences).is_sorted() || losses == Some(Time::MAX) {
-        true => Ok(result.is_ok()),
+    let fences = Vec::<u64>::from_iter(fences);
+    let is_right = fences.is_sorted() && fences.windows(3).all(|it| it[0] != it[2]);
+    match is_right || file.ends_with(&Time::MAX.to_string()) {
+        true => Ok(()),
         false => {
             Err(format!("two jobs have held the lock, or its numbers went back: {file}").into())
         }

@@ -39,6 +39,9 @@ pub fn run(options: &Options, length: Duration) -> Result {
                         result => site.record(name, result.map(drop)),
                     }
                 }
+                if site.failure().is_ok() {
+                    site.record(name, client.finish());
+                }
             });
         }
         thread::scope(|scope| {
