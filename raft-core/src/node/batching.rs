@@ -44,10 +44,10 @@ const FAILED_WAITS_MAX: u32 = 6;
 /// The *load* is the number of requests in about this much time.
 const LOAD_WINDOW: Duration = Duration::from_millis(100);
 
-/// The wait that each request of the load allows: 1 ms at 4,000 requests a second. So at no load do more
-/// than 2,000 rounds a second begin beside another. With a larger value, requests wait although the
+/// The wait that each request of the load allows: 1 ms at 1,000 requests a second. So at no load do more
+/// than 1,000 rounds a second begin beside another. With a larger value, requests wait although the
 /// processor idles. With a smaller one, a slow processor gets smaller batches.
-const WAIT_PER_REQUEST: Duration = Duration::from_nanos(2500);
+const WAIT_PER_REQUEST: Duration = Duration::from_micros(10);
 
 /// This many bytes of commands take as much processor time as one more request.
 const BYTES_PER_REQUEST: usize = 2048;
@@ -207,8 +207,8 @@ mod tests {
 
     #[test]
     fn rounds_overlap_until_the_load_is_high() {
-        assert_eq!([100, 1500].map(|rate| count_rounds(rate, 0)), [100, 1500]);
-        assert!((2..30).all(|thousands| count_rounds(1000 * thousands, 0) <= 2000));
+        assert_eq!([100, 900].map(|rate| count_rounds(rate, 0)), [100, 900]);
+        assert!((1..30).all(|thousands| count_rounds(1000 * thousands, 0) <= 1000));
         assert_eq!([count_rounds(50_000, 0), count_rounds(1000, 128 << 10)], [100, 100]);
     }
 

@@ -783,7 +783,7 @@ fn pitfall_54_ids_differ_across_a_restart() {
 #[test]
 fn unanswered_reads_cause_a_bounded_number_of_messages() {
     for (node, message_count) in [(1, 2 * 32), (2, 32)] {
-        let mut story = Story::from_commands("cluster 3\nlead 1");
+        let mut story = Story::from_commands("config reads_max=50\ncluster 3\nlead 1");
         story.run(&format!("read {node}\n").repeat(50));
         assert_eq!(story.cluster.in_transit.len(), message_count);
         story.run("settle");
