@@ -228,6 +228,11 @@ pub trait DiskFile: Send {
     fn bypass_cache(&mut self) -> bool {
         false
     }
+    /// Whether they still do.
+    #[doc(hidden)]
+    fn bypasses_cache(&self) -> bool {
+        false
+    }
     /// Takes the space for the first `bytes` of the file without writing it, and grows the file if need
     /// be. After `false` the file may have grown halfway, and the caller writes zeroes instead.
     fn try_allocate(&mut self, _bytes: u64) -> bool {

@@ -593,7 +593,7 @@ impl Wal {
         }
         self.zeroed_end = self.current_header().length.min(end + ZEROED_AHEAD_BYTES);
         // In the cache, zeroes that find no room might fail the sync.
-        if !self.file.bypass_cache() {
+        if !self.file.bypasses_cache() {
             return Ok(());
         }
         match self.file.write_zeroes(end, self.zeroed_end - end).map_err(|it| self.write_error(it))

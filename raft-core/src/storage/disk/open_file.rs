@@ -93,6 +93,10 @@ impl DiskFile for OpenFile {
         *self.inode.get_or_init(|| Some(self.file.metadata().ok()?.ino()))
     }
 
+    fn bypasses_cache(&self) -> bool {
+        self.bypasses_cache
+    }
+
     fn bypass_cache(&mut self) -> bool {
         self.bypasses_cache = self.set_direct(true).is_ok();
         self.bypasses_cache

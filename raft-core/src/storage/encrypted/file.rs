@@ -238,6 +238,10 @@ impl DiskFile for EncryptedFile {
         self.read_header().is_ok_and(|header| header.is_damaged)
     }
 
+    fn bypasses_cache(&self) -> bool {
+        self.inner.bypasses_cache()
+    }
+
     fn bypass_cache(&mut self) -> bool {
         // Writes are coming, and must not depend on a header that is damaged by then.
         if self.len().is_ok_and(|length| 0 < length) {

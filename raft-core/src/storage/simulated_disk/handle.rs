@@ -222,6 +222,10 @@ impl DiskFile for OpenFile {
         result
     }
 
+    fn bypasses_cache(&self) -> bool {
+        self.bypasses_cache
+    }
+
     fn bypass_cache(&mut self) -> bool {
         self.bypasses_cache = self.disk.state().has_direct_io;
         self.bypasses_cache
