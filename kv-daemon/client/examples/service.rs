@@ -8,6 +8,7 @@ use kv_client::{Client, Error, Settings, Update};
 const TTL: Duration = Duration::from_secs(10);
 
 #[tokio::main]
+#[expect(clippy::print_stdout, reason = "it shows what it does")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [_, name, server] = &Vec::from_iter(std::env::args())[..] else {
         return Err("usage: service NAME SERVER".into());
@@ -15,6 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     run(&Client::new(Settings::new(vec![server.parse()?])), name, &|line| println!("{line}")).await
 }
 
+/// Reports each step to `say`.
 pub async fn run(client: &Client, name: &str, say: &(impl Fn(String) + Sync)) -> ! {
     loop {
         let (Ok(why) | Err(why)) = tokio::select! {

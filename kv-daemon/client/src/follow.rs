@@ -69,7 +69,17 @@ impl Follower {
                     self.watcher = None;
                     return Err(error);
                 }
-                _ => break,
+                Some(Err(Error::InvalidRequest(it)))
+                    if !["invalid", ANOTHER_CLUSTER].contains(&&*it.kind) =>
+                {
+                    self.watcher = None;
+                    return Err(Error::InvalidRequest(it));
+                }
+                _ => {
+                    self.watcher = None;
+                    tokio::time::sleep(backoff(3, random_u64())).await;
+                    break;
+                }
             };
             if self.last_changes.get(&event.key) < Some(&event.id) {
                 self.last_changes.extend(watcher.position().map(|_| (event.key.clone(), event.id)));

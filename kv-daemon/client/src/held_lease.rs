@@ -14,6 +14,7 @@ use crate::{Client, Error, Expiry, LeaseInfo, Problem, PutOptions};
 
 /// The kind of problem that reports a loss.
 pub const LOST: &str = "lost";
+/// The reason for a loss at the deadline.
 pub const NOT_RENEWED: &str = "its lease could not be renewed in time";
 pub(crate) const KEY_DELETED: &str = "its lease has ended, or somebody has deleted its key";
 

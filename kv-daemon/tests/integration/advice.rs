@@ -29,7 +29,7 @@ fn follow_advice(node: &Daemon) {
 
 #[test]
 fn a_node_that_was_left_out_or_removed_is_added_by_the_command_that_it_prints() {
-    let mut cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start(2, &[]);
     let mut setup = Setup::new(cluster.sandbox.root(), "late", cluster.sandbox.reserve_port());
     setup.flags.push(format!(
         "--peers=127.0.0.1:{},127.0.0.1:{}",

@@ -143,6 +143,7 @@ pub async fn wait_for_turn(lock: &mut Lock, wait_max: Duration) -> Result<bool, 
     Ok(is_held)
 }
 
+/// Changes with each renewal.
 pub fn lease_state(lock: &Lock) -> watch::Receiver<LeaseState> {
     lock.lease.state.subscribe()
 }
