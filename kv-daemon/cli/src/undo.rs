@@ -17,6 +17,7 @@ use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
 /// What one cluster takes back, by one plan.
+#[derive(Clone)]
 struct Part {
     cluster: Option<ClusterName>,
     scope: UndoScope,
@@ -28,6 +29,7 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
         true => parts_of_revisions(session, &args).await?,
         false => parts_of_position(session, &args).await?,
     };
+    let parts = split_for_old_servers(session, parts).await;
     if 1 < parts.len() {
         check_together(session, &parts).await?;
     }
@@ -101,22 +103,50 @@ async fn parts_of_position(session: &Session, args: &UndoArgs) -> Result<Vec<Par
     clusters_of(&session.client, &range).await?.into_iter().map(part).collect()
 }
 
-/// Refuses what the plans of several clusters would do only by half.
+/// Servers of 0.4.0 take one revision at a time.
+async fn split_for_old_servers(session: &Session, parts: Vec<Part>) -> Vec<Part> {
+    let mut split = Vec::new();
+    for part in parts {
+        let question = Part { scope: UndoScope::Revisions([0, 1].into()), ..part.clone() };
+        let is_refused = async || {
+            question
+                .run(session, true)
+                .await
+                .is_err_and(|it| it.message.contains("`rev` must be a whole number"))
+        };
+        match &part.scope {
+            UndoScope::Revisions(numbers) if 1 < numbers.len() && is_refused().await => {
+                split.extend(
+                    numbers.iter().map(|it| Part {
+                        scope: UndoScope::Revisions([*it].into()),
+                        ..part.clone()
+                    }),
+                );
+            }
+            _ => split.push(part),
+        }
+    }
+    split
+}
+
+/// Refuses what separate plans would do only by half.
 async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliError> {
-    let mut keys = BTreeSet::new();
+    let (mut keys, mut failure, mut removes) = (BTreeSet::new(), None, false);
     for part in parts {
         let items = match part.run(session, true).await {
             Err(error) if matches!(part.scope, UndoScope::After(_)) => return Err(error),
-            plan => plan.unwrap_or_default().items,
+            plan => plan.map_err(|it| failure = Some(it)).unwrap_or_default().items,
         };
+        removes |= items.iter().any(|it| it.action == UndoAction::Remove);
         if let Some(key) = items.iter().map(key_of).find(|it| !keys.insert(it.clone())) {
             return Err(CliError::other(format!(
-                "`{key}` has moved to another cluster between these revisions, so they cannot be taken back \
-                 together; nothing was changed. --dry-run shows what each does alone"
+                "`{key}` has moved between these revisions, or its server is of 0.4.0, so they cannot be \
+                 taken back together; nothing was changed. --dry-run shows what each does alone"
             )));
         }
     }
-    Ok(())
+    // The missing plan might have restored what another one removes.
+    failure.filter(|_| removes).map_or(Ok(()), Err)
 }
 
 impl Part {
@@ -229,16 +259,20 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
 
 fn explain(revision: &str, error: Error) -> CliError {
     let CliError { code, message } = match error {
-        Error::InvalidRequest(problem) if problem.kind == "compacted" => {
-            let which = if revision.contains(',') { "the first" } else { "it" };
-            CliError::new(
-                FAILURE,
-                format!("{which} has left the history; only a backup has the keys now"),
-            )
-        }
+        Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::new(
+            FAILURE,
+            match revision.contains(',') {
+                true => {
+                    "the first has left the history; name only those that kv history still shows"
+                }
+                false => "it has left the history; only a backup has the keys now",
+            },
+        ),
         Error::OutcomeUnknown(why) => CliError::new(
             OUTCOME_UNKNOWN,
-            format!("it may be undone in part ({why}); run the command again to finish"),
+            format!(
+                "it may be undone in part ({why}); see what is left with --dry-run, and run the command again"
+            ),
         ),
         error => error.into(),
     };

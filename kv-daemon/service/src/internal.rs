@@ -88,7 +88,9 @@ pub mod rights {
 /// What recent revisions have changed, and how to take one back.
 pub mod history {
     pub use crate::store::revisions::{Summary, summarize};
-    pub use crate::store::undo::{DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope};
+    pub use crate::store::undo::{
+        DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope, take_overtaken,
+    };
 }
 
 /// The number of keys in a range, and the size of these keys and their values. The first call visits all

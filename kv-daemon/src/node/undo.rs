@@ -8,7 +8,7 @@ use kv_client::HttpRequest;
 use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{Obstacle, Reversal, UndoScope};
+use kv_service::internal::history::{Obstacle, Reversal, UndoScope, take_overtaken};
 use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
 use kv_service::store::command::{Command, Operation};
@@ -44,14 +44,16 @@ impl Undo {
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
         report.empty_revisions = Vec::from_iter(plan.empty_revisions);
         report.items.extend(plan.left.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
-        let pins = self.node.require_serving()?.store.pins();
-        let batches = changes.pin(pins, plan.batches.into_iter());
+        let store = &self.node.require_serving()?.store;
+        let batches = changes.pin(store.pins(), plan.batches.into_iter());
         let failure = loop {
-            let batch = match batches.with(Iterator::next) {
+            let mut batch = match batches.with(Iterator::next) {
                 Some(Some(batch)) => self.clear_with_owner(batch, &mut report).await,
                 Some(None) => return Ok(report),
                 None => break Reason::Busy.into(),
             };
+            let overtaken = take_overtaken(&mut batch, &store.view(), plan.planned_at);
+            report.items.extend(overtaken.iter().map(|it| left_item(&it.key, Obstacle::Changed)));
             let actions = match self.is_dry_run || batch.is_empty() {
                 true => Ok(batch.iter().map(action_of).collect()),
                 false => self.write(&batch).await,

@@ -6,6 +6,7 @@ use kv_service::store::level::LEVEL_MAX;
 use raft_core::node as raft;
 use raft_core::storage::Founding;
 use raft_core::storage::meta::{DataDir, Meta};
+use raft_core::types::ClusterId;
 
 use super::exit::{Exit, storage_error_exit};
 use super::{DamagedDir, StartupFiles, damaged_dir};
@@ -60,7 +61,7 @@ pub fn other_nodes_hint(config: &Config) -> String {
 }
 
 /// The beginning of an explanation, for a node without a name beside the data of a stopped node that has one.
-pub fn missing_id_advice(config: &Config) -> String {
+pub fn missing_id_advice(config: &Config, cluster: Option<ClusterId>) -> String {
     let is_running = |dir: &Path| {
         let pid =
             std::fs::read_to_string(dir.join("LOCK")).ok().and_then(|it| it.trim().parse().ok());
@@ -72,15 +73,18 @@ pub fn missing_id_advice(config: &Config) -> String {
     };
     let has_no_name = config.flags.id.is_none() && config.flags.data_dir.is_none();
     let flags = has_no_name.then(|| {
-        flags_of_siblings(config, |dir, name| !has_default_name(name) && !is_running(dir))
+        flags_of_siblings(config, |dir, meta| {
+            cluster.is_none_or(|it| meta.cluster == Some(it))
+                && !has_default_name(&meta.name)
+                && !is_running(dir)
+        })
     });
     flags.flatten().map_or(String::new(), |flags| {
         format!("this node was started without --id, and data/ has a stopped node: to run that one, start with {flags}. Otherwise, ")
     })
 }
 
-/// `is_wanted` gets the directory and the name of each node.
-fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &str) -> bool) -> Option<String> {
+fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &Meta) -> bool) -> Option<String> {
     let parent = parent_of(&config.data_dir);
     let StartupFiles { data_dir_opener, .. } = StartupFiles::read(config).ok()?;
     let mut flags = Vec::new();
@@ -90,7 +94,7 @@ fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &str) -> bool) -
         let disk = is_data_dir.then(|| data_dir_opener.open_read_only(&dir).ok()).flatten();
         let meta = disk.and_then(|disk| load_meta(&*disk).ok()?);
         // Skips new nodes, such as this one, because they have no data.
-        let Some(Meta { name, cluster: Some(_), .. }) = meta.filter(|it| is_wanted(&dir, &it.name))
+        let Some(Meta { name, cluster: Some(_), .. }) = meta.filter(|it| is_wanted(&dir, it))
         else {
             continue;
         };

@@ -8,7 +8,7 @@ use raft_core::node as raft;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::meta::DataDir;
 
-use super::data_dir::other_nodes_hint;
+use super::data_dir::{missing_id_advice, other_nodes_hint};
 use super::exit::{Exit, open_error_exit, storage_error_exit};
 use super::node_task::NodeTask;
 use super::restore::restore;
@@ -77,7 +77,8 @@ impl NodeTask {
             |it: &Driver| !it.is_alone() || it.decision().is_some() || it.has_given_up(node.now());
         membership::drive_until(node, &self.peer_server, disk, has_waited).await;
         let is_alone = node.driver().is_alone();
-        let advice = node.surroundings().missing_id_advice.clone();
+        let caller = self.peer_server.contacts().borrow().as_ref().map(|it| it.cluster);
+        let advice = missing_id_advice(&self.config, caller);
         match &self.damaged_dir {
             Some(damaged) if is_alone => return Err(damaged.give_up()),
             Some(damaged) => damaged.log_replacement(),

@@ -105,7 +105,7 @@ impl Server {
             added.add_to(config.to_json()),
         );
         node.tokens = tokens;
-        node.surroundings().missing_id_advice = super::data_dir::missing_id_advice(&config);
+        node.surroundings().missing_id_advice = super::data_dir::missing_id_advice(&config, None);
         let node = Arc::new(node);
         load_cluster(&node, &dir)?;
         spawn::task(announce_ticks());

@@ -269,6 +269,17 @@ impl RemoteClusters {
             // A host that drops packets leaves time for the others.
             let (now, untried_count) = (Instant::now(), (urls.len() - tried_count) as u32);
             let until = now + deadline.saturating_duration_since(now) / untried_count;
+            if !call.method.is_safe()
+                && let Some(refusal) = last.take()
+                && !was_not_applied(refusal, until).await
+            {
+                outcome = Outcome::Unknown;
+            }
+            // A second undo to a revision would also take back the writes that have followed the first.
+            if outcome == Outcome::Unknown && call.path_and_query.contains("/undo?") {
+                self.prefer_url(&member.id, *position);
+                break;
+            }
             let response = self.pool.open_response_stream(url, &call, until).await;
             let response = match response {
                 // Without that header, a proxy has answered.
@@ -279,14 +290,7 @@ impl RemoteClusters {
                     continue;
                 }
             };
-            let is_final = !response.status().is_server_error();
-            if let Some(earlier) = last.replace(response)
-                && !call.method.is_safe()
-                && !was_not_applied(earlier, until).await
-            {
-                outcome = Outcome::Unknown;
-            }
-            if is_final {
+            if !last.insert(response).status().is_server_error() {
                 self.prefer_url(&member.id, *position);
                 break;
             }

@@ -75,6 +75,8 @@ pub struct UndoPlan {
     /// Each is for one transaction: its keys have the same owner and lease. Before one is written or promised,
     /// that owner has to [check](DepartedKey::obstacle) those that [have departed](Reversal::departure).
     pub batches: Vec<Vec<Reversal>>,
+    /// The revision of the store for which it was made.
+    pub planned_at: u64,
     /// The keys that cannot be taken back.
     pub left: Vec<(Bytes, Obstacle)>,
     /// The number of keys that later changes have already taken back.
@@ -94,6 +96,7 @@ impl UndoPlan {
         mut is_selected: impl FnMut(&[u8]) -> bool,
     ) -> Result<UndoPlan, Reason> {
         let (mut plan, mut groups) = (UndoPlan::default(), BTreeMap::<_, Vec<_>>::new());
+        plan.planned_at = store.revision;
         let traces = match scope {
             UndoScope::Revisions(revisions) => plan.trace_revisions(store, revisions, range)?,
             UndoScope::After(revision) => trace_after(store, *revision, range)?,
@@ -208,6 +211,17 @@ fn trace_after<'a>(
         let expected_revision = store.map.get(key).map_or(0, |it| it.mod_revision);
         (key, Trace { expected_revision, ..Trace::new(revision, before) })
     })))
+}
+
+/// Takes the keys out of a batch that have changed since its plan. The condition of a write would miss a key that
+/// was created and deleted again.
+pub fn take_overtaken(batch: &mut Vec<Reversal>, store: &Store, planned_at: u64) -> Vec<Reversal> {
+    let Some((first, last)) = batch.first().zip(batch.last()) else { return Vec::new() };
+    let span = KeyRange { start: first.key.clone(), end: KeyRange::of_key(&last.key).end };
+    let later =
+        RangeAt::new(store, &span, planned_at.max(store.oldest_revision())).old_records(false);
+    let later = BTreeSet::from_iter(later.map(|(key, _)| key.as_bytes()));
+    batch.extract_if(.., |it| later.contains(&it.key[..])).collect()
 }
 
 fn check_kept(store: &Store, first: u64, last: u64) -> Result<(), Reason> {

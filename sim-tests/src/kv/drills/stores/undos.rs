@@ -2,7 +2,9 @@
 //! shards has all changes of each key, wherever they were made.
 
 use bytes::Bytes;
-use kv_service::internal::history::{Obstacle, Reversal, UndoPlan, UndoScope, summarize};
+use kv_service::internal::history::{
+    Obstacle, Reversal, UndoPlan, UndoScope, summarize, take_overtaken,
+};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Event, EventId, Record};
 use kv_service::store::Store as State;
@@ -34,6 +36,15 @@ impl Store {
         let Some(reversal) = world.pick(&reversals) else { return Ok(()) };
         let later_write = put(reversal.key.clone(), world.below(1 << 30).to_string().into());
         let is_overtaken = world.below(3) == 0 && self.compare(&via, later_write).await?.is_some();
+        let now = via.store.view();
+        let has_changed_here = events_of(&now, &reversal.key)
+            .last()
+            .is_some_and(|it| plan.planned_at < it.id.revision);
+        let overtaken = take_overtaken(&mut vec![reversal.clone()], &now, plan.planned_at);
+        ensure!(
+            overtaken.len() == usize::from(has_changed_here),
+            "{reversal:?} is overtaken: {overtaken:?}"
+        );
         let command = reversal.command(value_of(&reversal.before).unwrap_or_default());
         if let Ok(Answer::Transaction(result)) = via.serve(command.clone().into_request(), 0).await
         {
