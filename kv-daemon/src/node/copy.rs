@@ -36,10 +36,13 @@ impl KvNode {
             identity.note_check(connection_count, &targets);
         }
         // Some load balancers do not let a node reach itself.
-        let host = headers.get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let addresses = ["", ":80", ":443"].map(|port| format!("{host}{port}"));
-        let is_named = |url: &String| addresses.iter().any(|it| names(url, it));
-        match self.serves_as_copy() && listed.urls.iter().any(is_named) {
+        let hosts = [HOST.as_str(), "x-forwarded-host"].map(|it| headers.get(it)?.to_str().ok());
+        let addresses = hosts
+            .iter()
+            .flatten()
+            .flat_map(|host| ["", ":80", ":443"].map(|port| format!("{host}{port}")));
+        let is_named = |url: &String| addresses.clone().any(|it| names(url, &it));
+        match self.serves_as_copy() && (identity.is_reached() || listed.urls.iter().any(is_named)) {
             true => Err(Unready::Attachment(listed.id)),
             false => Ok(()),
         }

@@ -109,6 +109,8 @@ impl KvNode {
             .with_relay(!origin.is_barrier);
         let mut call = with_user(call, origin.client.principal().clone());
         let RequestOrigin { takes_references, written_in, .. } = origin;
+        // Only a client that has come to a copy was checked for its way in.
+        let has_come_to_copy = self.serves_as_copy();
         let serving = async move {
             let mut input = Input::Begin;
             // Read the clock only once per step, because reading it takes longer than a typical step.
@@ -117,7 +119,9 @@ impl KvNode {
                 let (step, leader) = {
                     let (ownership, status) = (raft.store.ownership(), raft.handle.status());
                     let view = self.local_view(raft, &status, ownership.as_deref());
-                    let admission = self.admission(raft, self.readiness_at(&status));
+                    let mut admission = self.admission(raft, self.readiness_at(&status));
+                    admission.readiness.has_unchecked_slots |=
+                        !has_come_to_copy && self.has_unchecked_slots();
                     (admission.step(&mut call, now, &view, input), view.leader)
                 };
                 input = match step {

@@ -27,6 +27,8 @@ struct State {
     listed_member: Option<Member>,
     /// Its URLs were tried after this many connections had been accepted.
     checked_connection_count: u64,
+    /// Whether one of them led here then.
+    is_reached: bool,
     /// The addresses that nodes have had since this process started, the latest last.
     addresses: VecDeque<String>,
 }
@@ -95,10 +97,15 @@ impl ClusterIdentity {
         self.lock().checked_connection_count
     }
 
+    pub fn is_reached(&self) -> bool {
+        self.lock().is_reached
+    }
+
     /// Takes what a copy has found at the listed URLs.
     pub fn note_check(&self, connection_count: u64, targets: &[Target]) {
         let mut state = self.lock();
         state.checked_connection_count = connection_count.max(state.checked_connection_count);
+        state.is_reached = targets.iter().any(|it| it.leads_here());
         if targets.contains(&Target::Alias) {
             state.standing = state.standing.after(targets, true);
         }
