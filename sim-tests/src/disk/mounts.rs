@@ -21,6 +21,12 @@ struct State {
     cover: Option<Cover>,
     /// Whether the file that the process has locked is no longer at its path.
     has_lost_lock_file: bool,
+    /// Until they are made again.
+    deleted_folders: Vec<&'static str>,
+    /// The number that the file system gives to each folder.
+    folder_number: u64,
+    /// New files in this folder get other bytes than are written.
+    garbled_folder: Option<&'static str>,
 }
 
 #[derive(Clone)]
@@ -37,6 +43,8 @@ struct MountedDisk {
     mounts: Mounts,
 }
 
+struct GarbledFile(Box<dyn DiskFile>);
+
 impl Mounts {
     /// Call this while no process runs.
     pub fn set_volumes(&self, folders: Vec<&'static str>) {
@@ -45,6 +53,25 @@ impl Mounts {
 
     pub fn set_cover(&self, cover: Option<Cover>) {
         self.state().cover = cover;
+    }
+
+    /// Deletes an empty folder, or the link to a volume.
+    #[cfg(feature = "kv")]
+    pub fn delete_folder(&self, folder: &'static str) {
+        let mut state = self.state();
+        state.volumes.iter_mut().for_each(|it| it.retain(|it| *it != folder));
+        state.deleted_folders.push(folder);
+    }
+
+    #[cfg(feature = "kv")]
+    pub fn garble(&self, folder: &'static str) {
+        self.state().garbled_folder = Some(folder);
+    }
+
+    /// As a network file system may after it has reconnected.
+    #[cfg(feature = "kv")]
+    pub fn renumber_folders(&self) {
+        self.state().folder_number += 1;
     }
 
     pub fn lose_lock_file(&self) {
@@ -68,6 +95,10 @@ impl Mounts {
         self.state().cover.as_ref().filter(covers).cloned()
     }
 
+    fn is_deleted(&self, path: &str) -> bool {
+        self.state().deleted_folders.contains(&folder_of(path))
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -84,13 +115,17 @@ impl MountedDisk {
 
 impl Disk for MountedDisk {
     fn create(&self, path: &str) -> io::Result<Box<dyn DiskFile>> {
+        if self.mounts.is_deleted(path) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
         let folder = folder_of(path);
         self.at(path, |disk| {
             // A mount point exists before the node makes its folder.
             if self.is_volume(folder) == Some(true) {
                 disk.create_dir(folder).and_then(|()| disk.sync_dir(""))?;
             }
-            disk.create(path)
+            let is_garbled = self.mounts.state().garbled_folder == Some(folder);
+            disk.create(path).map(|it| if is_garbled { Box::new(GarbledFile(it)) } else { it })
         })
     }
 
@@ -115,10 +150,13 @@ impl Disk for MountedDisk {
     }
 
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        self.at(dir, |disk| disk.list(dir))
+        let mut names = self.at(dir, |disk| disk.list(dir))?;
+        names.retain(|it| !dir.is_empty() || !self.mounts.is_deleted(it));
+        Ok(names)
     }
 
     fn create_dir(&self, dir: &str) -> io::Result<()> {
+        self.mounts.state().deleted_folders.retain(|it| *it != dir);
         self.at(dir, |disk| disk.create_dir(dir))
     }
 
@@ -141,9 +179,11 @@ impl Disk for MountedDisk {
         match self.is_volume(folder_of(path)) {
             _ if path == LOCK_FILE && self.mounts.has_lost_lock_file() => None,
             // The simulated disk keeps no file for a lock, and no number for a folder.
+            _ if self.mounts.is_deleted(path) => None,
             Some(is_volume) if path == LOCK_FILE || FOLDERS.contains(&path) => {
                 let is_covered = self.mounts.cover_of(path).is_some();
-                Some((if is_covered { 2 } else { u64::from(is_volume) }, 0))
+                let number = if path == LOCK_FILE { 0 } else { self.mounts.state().folder_number };
+                Some((if is_covered { 2 } else { u64::from(is_volume) }, number))
             }
             _ => self.at(path, |disk| disk.identity(path)),
         }
@@ -168,6 +208,26 @@ impl Disk for MountedDisk {
 
     fn used_bytes(&self, dir: &str) -> Option<u64> {
         self.own.used_bytes(dir)
+    }
+}
+
+impl DiskFile for GarbledFile {
+    fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let mut data = data.to_vec();
+        data.iter_mut().step_by(5000).skip(1).for_each(|it| *it ^= 1);
+        self.0.write_at(offset, &data)
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, buf)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
     }
 }
 

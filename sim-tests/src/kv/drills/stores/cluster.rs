@@ -32,6 +32,7 @@ use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
 use super::World;
 use super::executor::Checked;
+use super::failed_changes::lost_leader;
 use crate::observers::marks::AddedMark;
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +62,14 @@ pub(super) struct Cluster {
     /// Whether a store with an id has asked it as a member while it had no map.
     pub is_known_member: Cell<bool>,
     pub problems: RefCell<Vec<String>>,
+    /// How it answers whoever sends it a map.
+    pub map_failure: RefCell<Option<Failure>>,
+    /// The id that its surveys find in place of the true one.
+    pub reported_id: Cell<Option<StoreId>>,
+    /// Whether its leader is lost just after it has applied a new map.
+    pub loses_map_answers: Cell<bool>,
+    /// For the changes of the map that it makes.
+    pub change_timeout: Cell<Duration>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
     world: Rc<World>,
@@ -93,6 +102,10 @@ impl Cluster {
             phase: Cell::new(Phase::Serving),
             is_known_member: Cell::new(false),
             problems,
+            reported_id: Cell::new(None),
+            loses_map_answers: Cell::new(false),
+            map_failure: RefCell::default(),
+            change_timeout: Cell::new(REQUEST_TIMEOUT),
             applied,
             epoch_at_refusal,
             world,
@@ -166,6 +179,9 @@ impl Cluster {
         request: Request,
         hops: u8,
     ) -> Result<Answer, Failure> {
+        if let (Request::SetMap { .. }, Some(failure)) = (&request, &*self.map_failure.borrow()) {
+            return Err(failure.clone());
+        }
         let (world, store, quota) = (&self.world, &self.store, &self.quota);
         let call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
         let mut call = with_user(call, user);
@@ -217,7 +233,12 @@ impl Cluster {
         if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = result {
             self.epoch_at_refusal.set(store.map_epoch().unwrap_or(0));
         }
-        result
+        match result {
+            Ok(Answer::MapSet { changed: true, .. }) if self.loses_map_answers.get() => {
+                Err(lost_leader())
+            }
+            result => result,
+        }
     }
 
     pub async fn serve_for(&self, user: &Principal, request: Request) -> Checked<Answer> {
@@ -339,7 +360,7 @@ impl Cluster {
         let has_rights = with_rights(&other.store, |it| it.is_enabled());
         Finding {
             report,
-            store_id,
+            store_id: self.reported_id.get().or(store_id),
             level,
             access: Some(other.access),
             has_rights,
@@ -409,7 +430,7 @@ impl Cluster {
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
         let requester = Requester { cluster, user, is_copy, access, clients_use_tls: false };
-        let times = (world.now(), world.now() + REQUEST_TIMEOUT);
+        let times = (world.now(), world.now() + self.change_timeout.get());
         let mut changer =
             MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
         let mut input = Input::Done;

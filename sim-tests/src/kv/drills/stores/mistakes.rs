@@ -97,7 +97,7 @@ impl Store {
         }
     }
 
-    fn outsider(
+    pub(super) fn outsider(
         &self,
         name: ClusterName,
         access: ClientAccess,

@@ -1,5 +1,7 @@
 //! Two sharded stores with the same names run side by side, each with a client and an operator. They have
 //! a world of their own, in which the server's rules decide about every map, move and request.
+//!
+//! Short stories about limits and failures follow. Each has a new world, and so its own random draws.
 
 /// Ends the story with this message unless the condition holds.
 macro_rules! ensure {
@@ -10,12 +12,27 @@ macro_rules! ensure {
     };
 }
 
+/// Ends the story unless the value matches the pattern. The text says what has led to the value.
+macro_rules! ensure_matches {
+    ($what:expr, $value:expr, $pattern:pat $(if $guard:expr)?) => {
+        match &$value {
+            $pattern $(if $guard)? => {}
+            other => return Err(format!("{} gives {other:?}", $what)),
+        }
+    };
+}
+
 mod client;
 mod cluster;
+mod contenders;
 mod copies;
 mod credentials;
+mod edges;
 mod executor;
+mod failed_changes;
+mod first_move;
 mod limits;
+mod lone;
 mod mistakes;
 mod operator;
 mod ranges;
@@ -73,7 +90,11 @@ struct Store {
 }
 
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
-    run_story(bed, false, operator::run)
+    run_story(bed, false, operator::run)?;
+    run_story(bed, false, contenders::run)?;
+    run_story(bed, false, edges::run)?;
+    run_story(bed, false, first_move::run)?;
+    run_story(bed, false, lone::run)
 }
 
 /// One store, whose rights change.
@@ -96,6 +117,10 @@ fn run_story<F: Future<Output = Checked> + 'static>(
     bed.require(result.is_ok(), || {
         format!("after {:?} of sharded stores: {}", world.now(), result.clone().unwrap_err())
     })
+}
+
+fn text(error: impl std::fmt::Debug) -> String {
+    format!("{error:?}")
 }
 
 impl World {

@@ -1,0 +1,130 @@
+//! New clusters from a backup, and from the directories of a lost one.
+
+use kv_service::backup::{BackupEncoder, BackupInfo, restore_into};
+use kv_service::store::files::Layout;
+use kv_service::store::shared::SharedStore;
+use raft_core::internal::{Sources, set_replaced_dir, set_unreadable_pages};
+use raft_core::node::{
+    RecoverError, StoppedNode, create_recovered_node, form_with_state, packs_for_new_cluster,
+};
+use raft_core::storage::meta::META_FILE;
+use raft_core::storage::simulated_disk::OpKind;
+use raft_core::storage::trust::DISTRUSTED_FILE;
+use raft_core::typed::{Typed, TypedState};
+use raft_core::types::{Index, LogPosition, Term};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{Checked, Directory, Keys, NAME, OPTIONS, World, contents, membership, text};
+
+/// The entry after which the log of a restored cluster begins.
+pub(super) const LAST: LogPosition = LogPosition { index: Index(50), term: Term(5) };
+
+#[derive(Default, Serialize, Deserialize)]
+struct Register<T>(T);
+
+impl<T: Serialize + DeserializeOwned + Send + 'static> TypedState for Register<T> {
+    type Command = T;
+    type Reply = ();
+
+    fn apply(&mut self, value: T) {
+        self.0 = value;
+    }
+}
+
+pub(super) fn run(world: &World, original: &Directory, keys: &Keys) -> Checked {
+    let (source, mut state) = (original.copy(), SharedStore::new());
+    source.stopped()?.restore(&mut state).map_err(text)?;
+    let good = Directory::restored(&state, original.secret)?;
+    good.expect(keys)?;
+    let damaged = good.copy();
+    damaged.rot(1 + world.below(4) as u8)?;
+    if world.below(2) == 0 {
+        recover(&damaged, &good, keys)?;
+        // Only the log has the values.
+        let mut state = SharedStore::new();
+        source.delete("values/");
+        let node = source.stopped()?;
+        node.restore(&mut state).map_err(text)?;
+        Sources::of([&node]).map_err(text)?.replace_damaged_values(&state);
+        ensure!(contents(&state)? == keys, "a recovery takes other values from the log");
+    } else {
+        // The directory that a node replaces has the value in a pack, or only in its log.
+        source.delete("values/");
+        let replaced = if world.below(2) == 0 { &good } else { &source };
+        let mut node = damaged.start()?;
+        set_replaced_dir(node.replica.state().values(), replaced.open().map_err(text)?);
+        node.await_keys(keys)?;
+    }
+    change_types(world)
+}
+
+/// The new node has random ids, on which nothing here depends.
+fn recover(damaged: &Directory, good: &Directory, keys: &Keys) -> Checked {
+    damaged.delete(META_FILE);
+    let (nodes, mut state) = ([damaged.stopped()?, good.stopped()?], SharedStore::new());
+    ensure!(nodes[0].meta().name == NAME, "a node without META is {:?}", nodes[0].meta());
+    let sources = Sources::of(&nodes[..1]).map_err(text)?;
+    ensure_matches!("judging the only directory", sources.exclusions()[..], [None]);
+    let remains = sources.remains(false).map_err(text)?;
+    let summary = remains.summary();
+    remains.restore(&mut state, |_, _| String::new()).map_err(text)?;
+    ensure!(contents(&state).is_err(), "a damaged value is read");
+    Sources::of(&nodes).map_err(text)?.replace_damaged_values(&state);
+    let new = Directory::default();
+    let disk = new.open().map_err(text)?;
+    let meta = create_recovered_node(&disk, &nodes[0], &summary, &state, &OPTIONS);
+    ensure_matches!("a recovery", meta, Ok(it) if it.cluster != Some(nodes[0].cluster()));
+
+    good.disk.put_file(DISTRUSTED_FILE, b"it is an old copy");
+    good.disk.fail_nth(OpKind::Read, 1);
+    // An encrypted file can do without its first read.
+    let result = Sources::of(&nodes).map(|it| it.exclusions()[1]);
+    ensure_matches!("a failed read of a mark", result, Err(_) | Ok(Some(_)));
+    new.expect(keys)
+}
+
+/// A program with other types is refused, unless the record of the types is lost.
+fn change_types(world: &World) -> Checked {
+    let (dir, state) = (Directory::default(), Typed::new(Register(7_u64)));
+    form_with_state(&mut dir.lock().map_err(text)?, &membership(), LAST, &state, &OPTIONS)
+        .map_err(text)?;
+    let (node, mut same) = (dir.stopped()?, Typed::new(Register(0_u64)));
+    node.restore(&mut same).map_err(text)?;
+    ensure_matches!("a recovery of 7", same.0, 7);
+    let as_signed = || node.restore(&mut Typed::new(Register(0_i64)));
+    ensure_matches!("a recovery with other types", as_signed(), Err(RecoverError::Restore(_)));
+    let bit_count = 8 * dir.disk.contents("TYPES").unwrap_or_default().len() as u64;
+    match world.below(3) {
+        0 => dir.delete("TYPES"),
+        1 => dir.disk.flip_bit("TYPES", world.below(bit_count)),
+        _ => set_unreadable_pages(&dir.disk, "TYPES", [0]),
+    }
+    ensure_matches!("a recovery without TYPES", as_signed(), Ok(_));
+    Ok(())
+}
+
+impl Directory {
+    /// A new cluster from a backup of `store`. Its values are only in packs.
+    pub(super) fn restored(store: &SharedStore, secret: Option<[u8; 32]>) -> Checked<Directory> {
+        let mut encoder = backup_of(store);
+        let file = Vec::from_iter(std::iter::from_fn(|| encoder.next_piece())).concat();
+        let (new, mut state) = (Directory { secret, ..Directory::default() }, SharedStore::new());
+        let mut dir = new.lock().map_err(text)?;
+        state.values().set_pack_bytes(30_000);
+        let packs =
+            packs_for_new_cluster(&dir, &membership(), state.values(), &OPTIONS).map_err(text)?;
+        let spill = || packs.spill().map_err(text);
+        restore_into(&mut state, &file[..], Some(Layout::STANDARD), spill).map_err(text)?;
+        form_with_state(&mut dir, &membership(), LAST, &state, &OPTIONS).map_err(text)?;
+        Ok(new)
+    }
+
+    pub(super) fn stopped(&self) -> Checked<StoppedNode> {
+        StoppedNode::open_damaged(self.open().map_err(text)?).map_err(text)
+    }
+}
+
+pub(super) fn backup_of(store: &SharedStore) -> BackupEncoder {
+    BackupEncoder::new(&store.view(), BackupInfo::new(&store.view(), NAME.into(), 0, LAST))
+}

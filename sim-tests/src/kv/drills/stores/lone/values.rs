@@ -1,0 +1,150 @@
+//! Values in files on their way to clients: damaged ones, copies from other nodes, and those that slow readers
+//! keep alive.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use kv_service::backup::verify;
+use kv_service::internal::{
+    Fault, ResultOf, Viewer, first_damaged_key, limit_pinned_files, next_backup_piece,
+    pinned_file_bytes, replace_copies,
+};
+use kv_service::key_range::KeyRange;
+use kv_service::reference::Records;
+use kv_service::request::{Answer, EventId, ListQuery, ReadLevel, Request};
+use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate};
+use kv_service::store::files::{FileCommand, Layout};
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::query::{Query, SortBy};
+use kv_service::watch::Watch;
+use raft_core::node::StoppedNode;
+
+use super::recovery::backup_of;
+use super::{Checked, Directory, World, text};
+use crate::kv::drills::stores::client::{key, put, transaction};
+use crate::kv::drills::stores::cluster::Cluster;
+use crate::kv::drills::stores::ranges::delete_range;
+
+const VALUE_BYTES: usize = 2000;
+
+pub(super) async fn run(world: &Rc<World>, original: &Directory) -> Checked {
+    read_damaged_value(world).await?;
+    drop_copies(&with_files(world)).await?;
+    pin_values(world, &original.copy()).await
+}
+
+/// Gives `cluster` the first three keys and `damaged`, with their values in the files of the result.
+pub(in crate::kv::drills::stores) async fn load_with_damage(
+    world: &Rc<World>,
+    cluster: &Cluster,
+    damaged: &Bytes,
+) -> Checked<StoppedNode> {
+    let source = with_files(world);
+    for (byte, key) in (1..).zip([key(0), key(1), key(2), damaged.clone()]) {
+        source.must(put(key, vec![byte; VALUE_BYTES].into())).await?;
+    }
+    let dir = Directory::restored(&source.store, None)?;
+    dir.rot(4)?;
+    let node = dir.stopped()?;
+    node.restore(&mut cluster.store.clone()).map_err(text).map(|_| node)
+}
+
+/// Every kind of read fails, and names the key.
+async fn read_damaged_value(world: &Rc<World>) -> Checked {
+    let (cluster, damaged) = (Cluster::alone(world, LEVEL_MAX), key(world.below(3)));
+    let (_files, store) = (load_with_damage(world, &cluster, &damaged).await?, &cluster.store);
+    let check = |what: &str, result: &mut dyn Records| {
+        let found = (result.load(store.values()), result.first_unloaded_key());
+        ensure_matches!(what, found, (Err(why), Some(key)) if why.is_damaged_value() && *key == damaged);
+        Ok(())
+    };
+    let query = ListQuery { limit: 9, ..ListQuery::default() };
+    let list =
+        Request::List { query: query.clone(), revision: None, level: ReadLevel::Linearizable };
+    check("a list", &mut cluster.must(list).await?)?;
+    let nested = Command {
+        compares: vec![Compare { keys: KeyOrRange::One(key(9)), predicate: Predicate::EXISTS }],
+        then: vec![Operation::Get(key(9))],
+        otherwise: (0..3).map(key).map(Operation::Get).collect(),
+    };
+    for read in [Operation::Transaction(nested.into()), Operation::List(query.into())] {
+        let request = transaction([Operation::Get(key(9)), read]);
+        let Answer::Transaction(result) = cluster.must(request.clone()).await? else {
+            return Err("a transaction gets the answer of another request".to_owned());
+        };
+        check("a transaction", &mut ResultOf(request, result))?;
+    }
+    let sorted = Query { sort_by: SortBy::Value, ..Query::of(KeyRange::default()) };
+    let result = cluster.serve(transaction([Operation::Query(sorted.into())]), 0).await;
+    ensure_matches!(
+        "sorting a damaged value",
+        result.map_err(Fault::from_wire),
+        Err(Fault::DamagedValue { .. })
+    );
+    ensure_matches!("a search for damage", first_damaged_key(&store.view()), Some(it) if *it == damaged);
+
+    let mut backup = backup_of(store);
+    let fault =
+        std::iter::from_fn(|| next_backup_piece(&mut backup).transpose()).find_map(Result::err);
+    ensure!(fault == Some(Fault::damaged(Some(damaged.clone()))), "a backup ends with {fault:?}");
+    ensure_matches!("a file that is no backup", verify(&[b'x'; 600][..]), Err(it) if it.offset == 0);
+
+    let from = EventId { revision: store.revision() + 1, number: 0 };
+    cluster.must(delete_range(KeyRange::default())).await?;
+    check("a watch", &mut Watch::starting_at(KeyRange::default(), from).read(store).map_err(text)?)
+}
+
+/// A node replaces the long values in the leader's answer by its own, and its client gets the same.
+async fn drop_copies(cluster: &Cluster) -> Checked {
+    for (number, length) in (0..).zip([VALUE_BYTES, VALUE_BYTES + 1, VALUE_BYTES + 1]) {
+        cluster.must(put(key(number), vec![number as u8; length].into())).await?;
+    }
+    let reads = (0..3).map(key).map(Operation::Get);
+    let request =
+        transaction(Vec::from_iter(reads.chain([Operation::Delete(KeyOrRange::One(key(2)))])));
+    let mut sent = cluster.must(request.clone()).await?;
+    sent.load(cluster.store.values()).map_err(text)?;
+    let (mut kept, mut are_replaced) = (sent.clone(), Vec::new());
+    replace_copies(&cluster.store.view(), &request, &mut kept, VALUE_BYTES);
+    kept.for_each_record(&mut |it| are_replaced.push(it.is_reference()));
+    ensure_matches!("replacing copies", are_replaced[..], [false, true, true]);
+    kept.load(cluster.store.values()).map_err(text)?;
+    ensure!(kept == sent, "an answer changes when its copies are replaced");
+    Ok(())
+}
+
+/// Two readers pin as much as they may, in memory or in files. With one byte more, the larger one is cancelled.
+async fn pin_values(world: &Rc<World>, dir: &Directory) -> Checked {
+    dir.disk.resize(1 << 20);
+    let usage = dir.start()?.log.space_gauge().usage().ok_or("a disk is not measured")?;
+    let (has_files, excess) = (world.below(2) == 0, world.below(2));
+    let cluster = if has_files { with_files(world) } else { Cluster::alone(world, LEVEL_MAX) };
+    let (store, small) = (&cluster.store, VALUE_BYTES as u64);
+    let limit = usage.capacity_bytes() - usage.needed_bytes();
+    match has_files {
+        true => store.pins().limit(1 << 40, 0),
+        false => store.pins().limit(0, limit),
+    }
+    let mut readers = Vec::new();
+    for length in [small, limit - small + excess, 0, 0] {
+        let write = put(key(0), vec![1; length as usize].into());
+        cluster.must(write.with_idempotency_key(Some(key(store.revision())))).await?;
+        limit_pinned_files(store, &usage);
+        let view = Viewer::default().view(store, KeyRange::default()).map_err(text)?;
+        readers.push(view.without_history().pin(store.pins(), |it| it));
+    }
+    cluster.must(Request::Compact { revision: store.revision() }).await?;
+    let go_on = Vec::from_iter(readers.iter().map(|it| it.with(|_| ()).is_some()));
+    ensure!(go_on == [true, excess == 0, true, true], "{excess} bytes too many leave {go_on:?}");
+    // No snapshot has packed the values, so they take memory too.
+    let due = if excess == 0 { limit } else { small };
+    let pinned = (store.pins().bytes(), pinned_file_bytes(store));
+    ensure!(pinned == (due, due * u64::from(has_files)), "{due} bytes count as {pinned:?}");
+    Ok(())
+}
+
+fn with_files(world: &Rc<World>) -> Rc<Cluster> {
+    let cluster = Cluster::alone(world, LEVEL_MAX);
+    cluster.apply(&FileCommand::Start(Layout::STANDARD).encode());
+    cluster
+}
