@@ -48,6 +48,7 @@ fn a_node_that_was_left_out_or_removed_is_added_by_the_command_that_it_prints() 
 fn a_node_that_is_restarted_without_its_flags_suggests_its_id() {
     let mut cluster = Cluster::prepare(3, &[]);
     let root = cluster.sandbox.root().to_owned();
+    std::fs::create_dir(root.join("data")).unwrap();
     (0..3).for_each(|i| {
         cluster.node_setup_mut(i).data_dir = root.join(format!("data/node{}", i + 1))
     });

@@ -202,7 +202,7 @@ impl Watcher {
     ///
     /// # Errors
     /// - [`Error::Unavailable`]: no server with a leader was reachable for the duration of the client's
-    ///   timeout, so the watch is not current. It keeps trying.
+    ///   timeout, or those that answer have no leader. The watch is not current, and keeps trying.
     /// - [`Error::Compacted`]: events may be missing. Either the cluster no longer has them, or the
     ///   cluster left the shard map and shut down before the watch had received all of them.
     /// - [`Error::InvalidRequest`] of the kind `another-cluster`: the cluster was restored,
@@ -393,7 +393,9 @@ impl ClusterWatch {
                     self.servers = home;
                 }
             }
-            if timeout < failing_since.elapsed() {
+            if timeout < failing_since.elapsed()
+                || is_cut_off && self.servers.list().len() < attempt
+            {
                 failing_since = Instant::now();
                 let _ = self.event_sender.send(Err(error)).await;
             }
