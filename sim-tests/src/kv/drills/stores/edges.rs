@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::call::{Call, Limits};
-use kv_service::internal::UndoScope;
+use kv_service::internal::history::UndoScope;
 use kv_service::internal::rights::{
     Change, Principal, ROOT, Refusal, Rights, RightsCommand, Token, import_rights,
     probe_to_forward, with_rights, with_user,
