@@ -353,7 +353,9 @@ mod tests {
                 }
                 (disk.op_count() - before) - 2 * count
             };
-            assert_eq!(extra_ops(16, 100 << 10), 0, "large values are written once");
+            // An encrypted write is split at each 256 KiB.
+            let splits = if is_encrypted && cfg!(feature = "encryption") { 6 } else { 0 };
+            assert_eq!(extra_ops(16, 100 << 10), splits, "large values are written once");
             assert_eq!(extra_ops(4, 100), 0, "also between small ones");
             assert_eq!(extra_ops(380, 100), 3);
         }
