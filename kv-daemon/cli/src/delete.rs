@@ -16,20 +16,25 @@ use crate::output::{self, count_with_noun, escaped};
 use crate::rights::range_of;
 use crate::session::Session;
 
+/// Says so if a prefix reaches beyond the folder of that name.
+pub async fn note_longer_names(session: &Session, prefix: &Bytes) {
+    let separator = if prefix.contains(&b':') && !prefix.contains(&b'/') { b':' } else { b'/' };
+    if let Some(other) = key_with_longer_name(session, prefix, separator).await {
+        let (prefix, other, separator) = (escaped(prefix), escaped(&other), char::from(separator));
+        session.print_note(format!(
+            "the prefix `{prefix}` ends in the middle of a name, so it also takes `{other}`; the \
+             folder alone is `{prefix}{separator}`"
+        ));
+    }
+}
+
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
     let key = session.bytes(&args.key)?;
     if args.prefix && key.is_empty() {
         return Err(CliError::usage("--prefix needs a prefix"));
     }
-    let separator = if key.contains(&b':') && !key.contains(&b'/') { b':' } else { b'/' };
-    if args.prefix
-        && let Some(other) = key_with_longer_name(session, &key, separator).await
-    {
-        let (prefix, other, separator) = (escaped(&key), escaped(&other), char::from(separator));
-        session.print_note(format!(
-            "the prefix `{prefix}` ends in the middle of a name, so it also takes `{other}`; the \
-             folder alone is `{prefix}{separator}`"
-        ));
+    if args.prefix {
+        note_longer_names(session, &key).await;
     }
     let hint = |count| match count {
         0 if args.prefix && key.contains(&b'*') => format!("; {NO_WILDCARD}"),

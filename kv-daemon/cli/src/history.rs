@@ -85,7 +85,7 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
     }
     if !moves.is_empty() {
         warnings.insert(format!(
-            "keys have moved between clusters at {}; what a cluster that has left the store did to them is not known",
+            "keys have moved between clusters at {}; this shows what today's clusters still know of them",
             format_position(&moves)
         ));
     }

@@ -12,7 +12,9 @@ use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;
 
 use crate::args::{Format, UndoArgs};
+use crate::delete::note_longer_names;
 use crate::exit::{CliError, FAILURE, OUTCOME_UNKNOWN, UNHEALTHY};
+use crate::hints::for_missing_key;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
@@ -56,6 +58,13 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
     if has_report {
         print(session, &total, args.dry_run)?;
     }
+    if let [key] = &args.operands[..]
+        && has_report
+        && key_count(&total) == 0
+    {
+        let hint = for_missing_key(&session.bytes(key)?, "--prefix PREFIX");
+        session.print_note(format!("no key of this name has changed since{hint}"));
+    }
     if let Some(mut last) = failures.pop() {
         failures.iter().for_each(CliError::print);
         // The other codes say that nothing was changed.
@@ -89,8 +98,13 @@ async fn parts_of_position(session: &Session, args: &UndoArgs) -> Result<Vec<Par
     let range = match (&args.operands[..], args.prefix.is_empty()) {
         ([key], true) if !key.is_empty() => KeyRange::of_key(&session.bytes(key)?),
         ([], false) => KeyRange::with_prefix(&session.bytes(&args.prefix)?),
-        _ => return Err(CliError::usage("--to needs either one key, or --prefix PREFIX")),
+        _ => {
+            return Err(CliError::usage(
+                "--to needs either one key, or a --prefix that is not empty",
+            ));
+        }
     };
+    note_longer_names(session, &session.bytes(&args.prefix)?).await;
     let position = resolve(&session.client, &args.to, &range).await?;
     let part = |cluster: Option<ClusterName>| match position.iter().find(|it| it.cluster == cluster)
     {
@@ -134,14 +148,17 @@ async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliErro
     let (mut keys, mut failure, mut removes) = (BTreeSet::new(), None, false);
     for part in parts {
         let items = match part.run(session, true).await {
-            Err(error) if matches!(part.scope, UndoScope::After(_)) => return Err(error),
+            Err(error) if error.code == FAILURE || matches!(part.scope, UndoScope::After(_)) => {
+                return Err(error);
+            }
             plan => plan.map_err(|it| failure = Some(it)).unwrap_or_default().items,
         };
         removes |= items.iter().any(|it| it.action == UndoAction::Remove);
         if let Some(key) = items.iter().map(key_of).find(|it| !keys.insert(it.clone())) {
             return Err(CliError::other(format!(
                 "`{key}` has moved between these revisions, or its server is of 0.4.0, so they cannot be \
-                 taken back together; nothing was changed. --dry-run shows what each does alone"
+                 taken back together; nothing was changed. Name one at a time, or put the value that \
+                 kv history shows"
             )));
         }
     }
@@ -249,9 +266,9 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
             Some("moved between clusters, and no cluster that answers knows all changes since")
         }
         UndoAction::Restore | UndoAction::Remove => None,
-        UndoAction::ChangedSince => {
-            Some("changed since; kv undo --to REV KEY also takes later changes back")
-        }
+        UndoAction::ChangedSince => Some(
+            "changed since; kv history KEY shows how, and kv undo --to REV KEY takes that back too",
+        ),
         UndoAction::LeaseEnded => Some("the lease has ended; kv get --at reads the value"),
         UndoAction::Denied => Some("not yours to write"),
     }

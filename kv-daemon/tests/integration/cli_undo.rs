@@ -58,6 +58,15 @@ fn a_key_or_a_prefix_goes_back_to_a_revision() {
         assert_eq!(kv_at(port, line).code, Some(code), "{line}");
     }
     Caller::nobody(port).expect(400, "POST /undo?to=2");
+    Caller::nobody(port).expect(400, r#"POST /undo?to=2&key=other {"dry_run":true}"#);
+    for (keys, note) in [("app/", "use --prefix"), ("--prefix ap", "middle of a name")] {
+        assert!(kv_ok(port, &format!("undo --to 2 {keys} --dry-run"), "").stderr.contains(note));
+    }
+    let permanent = write(port, "put other 5");
+    run(port, "put other 5 --ttl 1h");
+    assert!(
+        kv_ok(port, &format!("undo --to {permanent} other"), "").stderr.contains("restored 1 key")
+    );
     assert_eq!(
         run(port, "undo --to 2 --prefix app/ --dry-run"),
         "restore\tapp/a\nrestore\tapp/b\nremove\tapp/c\n"
@@ -87,6 +96,10 @@ fn a_write_names_its_cluster_and_no_hint_guesses_it() {
         let deleted = Caller::nobody(port).expect(200, &format!("DELETE /kv/{key}"));
         assert_eq!(deleted.header("kv-written-in"), name);
     }
+    Caller::nobody(port).expect(400, "POST /undo?to=2&prefix=k");
+    run(port, &format!("put {of_a} 1"));
+    let deleted = write(port, &format!("delete {of_a}"));
+    assert_eq!(kv_at(port, &format!("undo {deleted},b=9999")).code, Some(1));
     for partial in [position[0].clone(), format!("{},b=9999", position[0])] {
         assert_ne!(kv_at(port, &format!("undo --to {partial} --prefix k")).code, Some(0));
         assert_eq!(run(port, "list"), "");

@@ -105,9 +105,10 @@ impl UndoPlan {
             let Trace { first_revision, before, expected_revision, has_other_change } = trace;
             let (bytes, lease) = (key.as_bytes(), before.map_or(0, |it| it.lease));
             let (is_here, boundary) = (store.serves(bytes), store.boundary_of(bytes));
-            // A named revision may have added only a time to live, which the same value takes away.
-            let is_rewritten =
-                matches!(scope, UndoScope::Revisions(_)) && !has_other_change && before.is_some();
+            // A revision may have added only a time to live, which the same value takes away.
+            let is_named = matches!(scope, UndoScope::Revisions(_)) && !has_other_change;
+            let has_ttl = lease == 0 && store.leases.of_key(bytes).is_some();
+            let is_rewritten = before.is_some() && (is_named || has_ttl);
             if is_here && !is_rewritten && content(store.map.get(key)) == content(before) {
                 plan.unchanged_count += 1;
             } else if has_other_change {

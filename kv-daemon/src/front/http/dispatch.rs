@@ -246,7 +246,11 @@ fn dispatch<'a>(
         written_in: None,
         body_stream: body,
     };
-    if let Some(name) = context.params.take_text("cluster")? {
+    let cluster = context.params.take_text("cluster")?;
+    if route.path == "/undo" {
+        super::history::refuse_unclear_undo(&mut context, cluster.is_some())?;
+    }
+    if let Some(name) = cluster {
         let request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
         if let Some(response) = relay::to_cluster(&context, &name, request)? {
             return Ok(response);

@@ -10,6 +10,7 @@ use kv_service::internal::history::{DepartedKey, Summary, UndoScope};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, Outcome, ReadLevel, Reason};
 use warp::http::StatusCode;
+use warp::http::header::CONTENT_LENGTH;
 
 use super::json_body::JsonBody;
 use super::lists::{take_key_or_range, take_limit};
@@ -72,6 +73,30 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
         .map_err(|_| Failure { reason: Reason::ShuttingDown, outcome: Some(Outcome::Unknown) })??;
     let body = JsonBody::new(&shared.response_budget, !is_dry_run);
     body.respond(StatusCode::OK, &report, LargeValues::default(), context.pretty)
+}
+
+/// Runs before a relay, which would drop the body.
+pub fn refuse_unclear_undo(
+    context: &mut RequestContext<'_>,
+    names_cluster: bool,
+) -> Result<(), HttpError> {
+    let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+    let ownership = context.node.raft().and_then(|it| it.ownership());
+    let needs_cluster =
+        !names_cluster && ownership.is_some_and(|it| 1 < it.shard_map().members().len());
+    // Some clients send `{}` or `null` for no body.
+    if Some("null".len()) < length {
+        Err(bad_param(
+            "an undo takes no body: put `dry_run` and the rest into the query".to_owned(),
+        ))
+    } else if needs_cluster && context.params.take("to").is_some() {
+        Err(bad_param(
+            "`to` needs `cluster=NAME`: send it for each cluster, with a revision of that one"
+                .to_owned(),
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 fn take_scope(context: &mut RequestContext<'_>, range: &KeyRange) -> Result<UndoScope, HttpError> {

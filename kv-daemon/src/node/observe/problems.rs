@@ -50,7 +50,7 @@ macro_rules! codes {
 }
 
 codes! {
-    NotServing, "not-serving", FailsCheck, "send clients to the other nodes";
+    NotServing, "not-serving", FailsCheck, "until it serves, send clients to a node that does";
     NoTokens, "no-tokens", FailsCheck, "start it with the --auth-file of the other members";
     Storage, "storage", FailsCheck, "delete keys or free some space if the disk is full, and otherwise check the disk";
     NoLeader, "no-leader", FailsCheck, "a majority of the voters must run, and reach each other";
@@ -69,7 +69,7 @@ codes! {
     ShardMap, "shard-map", Warns, "kv carp check compares the maps of all clusters";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
-    MemberDown, "member-down", None, "bring it back, or remove it with kv member remove";
+    MemberDown, "member-down", None, "bring it back, or remove it with kv member remove NAME";
     SlowDisk, "slow-disk", None, "every write waits for one: use an SSD";
     LeaderChanges, "leader-changes", None, "look for a slow network or disk, or raise --election-timeout";
 }
