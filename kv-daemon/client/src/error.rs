@@ -32,7 +32,8 @@ pub enum Error {
     /// The server rejected the request as invalid, so a retry cannot help. Nothing was changed.
     ///
     /// The kind `another-cluster` says that the cluster was restored, recovered or wiped. Forget
-    /// its leases and revisions; requests without them can be sent again.
+    /// its leases and revisions; requests without them can be sent again. The kind `lost` says that a
+    /// [`crate::Lease`], a [`crate::Lock`] or a place in its queue is gone; ask for a new one.
     InvalidRequest(Problem),
     /// The server has compacted its history, and dropped changes that the watch has not seen yet.
     /// Read the keys again, and begin a new watch at the revision after that read.

@@ -16,7 +16,8 @@ use crate::{Client, Error, Expiry, LeaseInfo, Problem, PutOptions};
 pub const LOST: &str = "lost";
 /// The reason for a loss at the deadline.
 pub const NOT_RENEWED: &str = "its lease could not be renewed in time";
-pub(crate) const KEY_DELETED: &str = "its lease has ended, or somebody has deleted its key";
+pub(crate) const KEY_DELETED: &str =
+    "its lease has ended, or somebody has overwritten or deleted its key";
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Timers stand still while the machine sleeps, so the clock is read this often.
@@ -49,7 +50,7 @@ impl Client {
     /// failure of a server. `key` selects the cluster, as in [`Client::grant_lease`].
     ///
     /// # Errors
-    /// The lease could not be granted.
+    /// The lease could not be granted. A grant without an answer is tried twice, each time with the client's timeout.
     pub async fn hold_lease(&self, key: &[u8], ttl: Duration) -> Result<Lease, Error> {
         let grant = async || (now(), self.grant_lease(key, ttl).await);
         let (mut sent_at, mut granted) = grant().await;
@@ -94,7 +95,8 @@ impl Lease {
     /// the time to live after the last successful renewal was sent, so a third remains to stop the work.
     /// A revocation by somebody else is noticed at the next renewal.
     ///
-    /// A loss is final. The wait may be cancelled, and begun again.
+    /// The error is an [`Error::InvalidRequest`] of the kind `lost`. A loss is final, but a new lease can be granted.
+    /// The wait may be cancelled, and begun again.
     pub async fn lost(&self) -> Error {
         let mut state = self.state.subscribe();
         loop {
@@ -106,7 +108,7 @@ impl Lease {
         }
     }
 
-    /// Ends the lease now, and deletes its keys.
+    /// Ends the lease now, and deletes its keys. This also succeeds after a loss.
     ///
     /// # Errors
     /// As [`Client::put`]. The lease then ends after its time to live.

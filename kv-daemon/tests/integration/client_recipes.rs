@@ -77,6 +77,15 @@ fn a_lock_excludes_others_and_a_cancelled_wait_leaves_the_queue() {
     assert!(finish(&runtime, first.lost()).to_string().contains("deleted its key"));
     let second = finish(&runtime, second).unwrap().unwrap();
     assert!(first.fence() < second.fence());
+    let guard = |lock: &kv_client::Lock| {
+        kv_ok(port, &format!("get {} --rev", lock.key()), "").text().trim().parse()
+            == Ok(lock.fence())
+    };
+    assert!(guard(&second));
+    let overwritten = finish(&runtime, client.lock("other", HOUR)).unwrap();
+    kv_ok(port, &format!("put {} address", overwritten.key()), "");
+    finish(&runtime, overwritten.lost());
+    assert!(!guard(&overwritten));
     drop(second);
     kv_ok(port, "lock job -- true", "");
 }

@@ -207,7 +207,7 @@ pub struct LockArgs {
     pub ttl: Duration,
     /// The command to run. It gets three environment variables. KV_LOCK is the name of the lock.
     /// KV_LOCK_KEY is a key that exists while the lock is held. KV_FENCE is the revision at which
-    /// that key was created, so it is higher for each new holder
+    /// that key was created, so it is higher for each new holder. Do not write to that key
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

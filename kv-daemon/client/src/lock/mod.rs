@@ -27,10 +27,14 @@ pub struct Lock {
 impl Client {
     /// Waits for the lock that `kv lock NAME` takes. Contenders get it in the order in which they have asked.
     /// Dropping this future, as `tokio::time::timeout` does, leaves the queue. `ttl` is how long the lock outlives
-    /// a holder that has failed, as in [`Client::hold_lease`].
+    /// a holder that has failed, as in [`Client::hold_lease`]. The lock is not reentrant: a second call waits for the first.
+    ///
+    /// Its keys lie below `locks/{NAME}/`. A name with a tag of its own gets no braces, so the lock `{shop}/cart` is in
+    /// the cluster of all keys with `{shop}`.
     ///
     /// # Errors
-    /// The store could not be reached, or the place in the queue was lost. The lock is not held then.
+    /// The store could not be reached, or the place in the queue was lost. The lock is not held then, even
+    /// after an unknown outcome, and the call can be repeated.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Lock, Error> {
         let mut lock = join_queue(self, name, ttl).await?;
         while !wait_for_turn(&mut lock, Duration::MAX).await? {}
@@ -57,8 +61,17 @@ impl Lock {
         self.entry.create_revision
     }
 
-    /// The key whose `create_revision` is the fencing number for as long as the lock is held. Compare the two in
-    /// a transaction to guard a write to this store.
+    /// The key whose `mod_revision` is the fencing number for as long as the lock is held. Do not write to it: a put
+    /// gives the lock up. This condition guards a transaction in the same cluster:
+    ///
+    /// ```
+    /// use kv_client::transaction::{Compare, KeyOrRange, Predicate, RecordField, Relation};
+    ///
+    /// fn is_held(lock: &kv_client::Lock) -> Compare {
+    ///     let predicate = Predicate::Number(RecordField::ModRevision, Relation::Equal, lock.fence());
+    ///     Compare { keys: KeyOrRange::One(lock.key().to_owned().into()), predicate }
+    /// }
+    /// ```
     pub fn key(&self) -> &str {
         &self.entry.key
     }
@@ -68,7 +81,7 @@ impl Lock {
         self.lease.lost().await
     }
 
-    /// Passes the lock on.
+    /// Passes the lock on. This also succeeds after a loss.
     ///
     /// # Errors
     /// As [`Client::put`]. The lock then ends after its time to live.

@@ -96,7 +96,7 @@ impl Client {
         let starting = Some(starting).filter(|_| options.from.is_none());
         let mut watcher = self.begin_watch(options, None, starting).await;
         if tokio::time::timeout(self.settings().timeout, started.recv()).await.is_err() {
-            let why = "the watch has not begun in every cluster, and misses changes until it has";
+            let why = "a cluster has not answered, so the watch misses its changes until it does";
             watcher.start_error = Some(Error::Unavailable(why.to_owned()));
         }
         watcher
@@ -397,7 +397,8 @@ impl ClusterWatch {
                 || is_cut_off && self.servers.list().len() < attempt
             {
                 failing_since = Instant::now();
-                let _ = self.event_sender.send(Err(error)).await;
+                // To wait for a slow receiver would stop the attempts, and outdate the error.
+                let _ = self.event_sender.try_send(Err(error));
             }
             let rounds = (attempt / self.servers.list().len()) as u32;
             tokio::time::sleep(backoff(rounds, random_u64())).await;
