@@ -27,6 +27,11 @@ pub const COMMON: &[Param] = &[
         TEXT,
         "the name of the client's shard map, or NAME@ID with its KV-Store-Id",
     ),
+    header(
+        "X-Requested-With",
+        TEXT,
+        "`fetch` marks a script of the same site; a 401 then opens no login dialog",
+    ),
     response_header("KV-Cluster-Id", TEXT, "the id of the cluster, if the request had this header"),
     response_header("KV-Revision", NUMBER, "the revision of the store"),
     response_header("KV-Served-By", TEXT, "the name of the node"),
@@ -66,6 +71,12 @@ pub const KEY_READ: &[Param] = &[
     response_header("Location", TEXT, "with 307: the same request at that cluster"),
     header("Range", TEXT, "only these bytes of the raw value, such as `bytes=0-99`"),
     header("If-Range", TEXT, "the whole value instead, unless it has this revision, in quotes"),
+    response_header("Accept-Ranges", TEXT, "`bytes`, for a raw value"),
+    response_header(
+        "Content-Range",
+        TEXT,
+        "with 206: the bytes that are sent, and the whole length",
+    ),
     response_header("KV-Create-Revision", NUMBER, "the revision at which the key was created"),
     response_header("KV-Version", NUMBER, "the number of writes since then"),
     response_header("KV-Lease", NUMBER, "the lease of the key"),
@@ -141,6 +152,7 @@ pub const CHANGES: &[Param] = &[
     query("from", NUMBER, "start at this revision, inclusive"),
     query("prev", FLAG, "include the previous record with each change"),
     header("Last-Event-ID", TEXT, "continue after this event"),
+    response_header("KV-Cut-Off", NUMBER, "1 if the node has no leader; ask another node"),
 ];
 
 pub const LEASES: &[Param] =

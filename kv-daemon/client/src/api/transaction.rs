@@ -14,8 +14,11 @@ use crate::json::{ReceivedItem, ReceivedPage};
 #[derive(Default, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Transaction {
+    /// They see the store as it was before the transaction, even in a nested one.
     compare: Vec<Compare>,
+    /// Run in order if all conditions hold. Each sees the changes of those before it.
     success: Vec<Operation>,
+    /// Run in the same way if a condition does not hold.
     failure: Vec<Operation>,
 }
 
@@ -27,7 +30,9 @@ struct Compare {
     key: KeyJson,
     #[serde(flatten)]
     range: Range,
+    /// `value` by default. The numbers of a missing key are 0.
     target: Option<Target>,
+    /// `=` by default. Values are compared byte by byte.
     op: Option<CompareOp>,
     /// A string if the target is `value`, and otherwise a number.
     value: Option<Operand>,
@@ -43,10 +48,13 @@ enum Operand {
 
 #[derive(JsonSchema)]
 struct Range {
+    /// Only keys with this prefix.
     prefix: Option<String>,
     prefix_b64: Option<String>,
+    /// Only keys at or after this one.
     start: Option<String>,
     start_b64: Option<String>,
+    /// Only keys before this one.
     end: Option<String>,
     end_b64: Option<String>,
 }
@@ -56,14 +64,21 @@ struct Range {
 #[serde(deny_unknown_fields)]
 #[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 struct Operation {
+    /// Writes a value. A transaction may put each key only once.
     put: Option<PutOperation>,
+    /// Deletes a key or a range.
     delete: Option<DeleteOperation>,
+    /// Reads a key.
     get: Option<GetOperation>,
+    /// Lists or counts the keys of a range.
     list: Option<ListOperation>,
+    /// Sets or removes the time to live or the lease of a key.
     expire: Option<ExpireOperation>,
+    /// Runs a nested transaction.
     transaction: Option<Transaction>,
 }
 
+/// Writes a value.
 #[derive(JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct PutOperation {
@@ -85,6 +100,7 @@ struct DeleteOperation {
     range: Range,
 }
 
+/// Reads a key.
 #[derive(JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct GetOperation {
@@ -121,6 +137,7 @@ pub struct TransactionResult {
     succeeded: bool,
     /// The revision of the store; missing in a nested result.
     revision: Option<u64>,
+    /// One for each operation that has run, in order.
     results: Vec<OperationResult>,
 }
 
@@ -138,17 +155,21 @@ struct OperationResult {
 
 #[derive(JsonSchema)]
 struct PutResult {
+    /// Whether the key is new.
     created: bool,
+    /// The number of writes to the key since it was created.
     version: u64,
 }
 
 #[derive(JsonSchema)]
 struct DeleteResult {
+    /// The number of keys.
     deleted: u64,
 }
 
 #[derive(JsonSchema)]
 struct ExpireResult {
+    /// Whether the key exists.
     found: bool,
 }
 

@@ -66,6 +66,7 @@ pub struct UndoReport {
     pub empty_revisions: Vec<u64>,
 }
 
+/// What an undo does with one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UndoItem {
@@ -107,6 +108,7 @@ pub struct UsagePage {
     pub history_bytes: u64,
 }
 
+/// The size of a key or a subfolder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UsageItem {
