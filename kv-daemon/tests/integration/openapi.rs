@@ -36,3 +36,32 @@ fn the_document_has_every_parameter_and_header_that_the_handlers_name() {
         }
     }
 }
+
+#[test]
+fn the_document_has_exactly_the_error_types_of_the_sources() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let read = |path| String::from_iter(sources_in(&root.join(path)).split_whitespace());
+    let (http, refusals) = (read("src/front/http"), read("service/src/admin/refusal.rs"));
+    let all = ["src", "client/src/headers.rs"].map(read).concat();
+
+    // A type follows its status or class, as a literal or as a constant.
+    let lists = [(&all, "Problem::new("), (&http, "(StatusCode::"), (&refusals, "(")];
+    let lists = lists.into_iter().flat_map(|(source, start)| source.split(start).skip(1));
+    let literals = lists.filter_map(|list| {
+        let kind = list.split(',').nth(1).filter(|it| !it.contains(')'))?;
+        let constant = || Some(all.split_once(&format!("const{kind}:&str=\""))?.1);
+        kind.strip_prefix('"').or_else(constant)
+    });
+    let types: BTreeSet<_> = literals
+        .chain(http.split("unavailable(\"").skip(1))
+        .chain(all.split("\"urn:kv:").skip(1))
+        .filter_map(|it| it.split(['"', '\\']).next())
+        .filter(|it| it.chars().all(|c| c.is_ascii_lowercase() || c == '-'))
+        .collect();
+
+    let document = OneNode::start("").get("/openapi.json").json();
+    let rows = document["info"]["description"].as_str().unwrap().split("\n| `").skip(1);
+    let listed = BTreeSet::from_iter(rows.filter_map(|it| it.split('`').next()));
+    let differences = Vec::from_iter(types.symmetric_difference(&listed));
+    assert!(differences.is_empty(), "description.md and the sources differ in {differences:?}");
+}

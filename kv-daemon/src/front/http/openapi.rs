@@ -38,7 +38,7 @@ fn document() -> Value {
         "openapi": "3.1.0",
         "info": {
             "title": "kv", "version": env!("CARGO_PKG_VERSION"), "license": { "name": "MIT", "identifier": "MIT" },
-            "description": "A replicated key-value store. Every node accepts every request.",
+            "description": include_str!("description.md"),
         },
         "paths": paths,
         "security": [{}, { "token": [] }],
@@ -73,8 +73,17 @@ fn describe(operation: &Operation, schemas: &mut SchemaGenerator) -> Value {
         parameters.push(parameter);
     }
     let problem = json!({ "schema": schemas.subschema_for::<ProblemJson>() });
-    let failure =
-        json!({ "description": "Failure", "content": { "application/problem+json": problem } });
+    let header =
+        |kind: &str, text: &str| json!({ "description": text, "schema": { "type": kind } });
+    let failure = json!({
+        "description": "Failure", "content": { "application/problem+json": problem },
+        "headers": {
+            "Retry-After": header("integer", "the seconds to wait, if a retry makes sense"),
+            "Allow": header("string", "with 405: the methods of the path"),
+            "Accept-Encoding": header("string", "with 415: `identity`"),
+            "WWW-Authenticate": header("string", "with 401: `Bearer`, and `Basic` with the token as password"),
+        },
+    });
     let too_long = json!({ "description": "The URL and the headers are too long" });
     let mut responses = BTreeMap::from([("default".to_owned(), failure), ("431".into(), too_long)]);
     for (status, body) in operation.responses {
