@@ -27,6 +27,8 @@ pub mod contributing {}
 pub mod disk_format {}
 #[doc = include_str!("http-api.md")]
 pub mod http_api {}
+#[doc = include_str!("http-reference.md")]
+pub mod http_reference {}
 #[doc = include_str!("configuration.md")]
 pub mod configuration {}
 #[doc = include_str!("metrics.md")]
@@ -35,6 +37,8 @@ pub mod metrics {}
 pub mod limits {}
 #[doc = include_str!("kv.md")]
 pub mod kv {}
+#[doc = include_str!("kv-reference.md")]
+pub mod kv_reference {}
 #[doc = include_str!("copy.md")]
 pub mod copy {}
 #[doc = include_str!("operations.md")]

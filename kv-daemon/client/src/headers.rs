@@ -1,5 +1,5 @@
-//! The names of the HTTP headers that both clients and servers use. `docs/http-api.md` describes
-//! them.
+//! The names of the HTTP headers that both clients and servers use. `docs/http-reference.md`
+//! describes them.
 
 use hyper::header::{HeaderName, HeaderValue};
 use kv_service::request::EventId;

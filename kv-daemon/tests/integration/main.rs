@@ -112,6 +112,7 @@ mod problems;
 mod process_limits;
 mod proxy;
 mod recover;
+mod reference_pages;
 mod release_ac9c422;
 mod rights;
 mod rights_cli;
