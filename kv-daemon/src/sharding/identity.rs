@@ -2,7 +2,7 @@
 //! backup that was restored for a look, has the same name and the same map. It serves its own keys,
 //! but neither sends anybody to the other clusters, nor answers them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use carp::{Member, ShardMap};
@@ -31,6 +31,8 @@ struct State {
     is_reached: bool,
     /// The addresses that nodes have had since this process started, the latest last.
     addresses: VecDeque<String>,
+    current_addresses: Option<BTreeSet<String>>,
+    address_change_count: u64,
 }
 
 impl ClusterIdentity {
@@ -117,12 +119,20 @@ impl ClusterIdentity {
     }
 
     pub fn record_addresses<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
-        let known = &mut self.lock().addresses;
-        for address in addresses {
+        let (mut state, addresses) = (self.lock(), BTreeSet::from_iter(addresses.cloned()));
+        let before = state.current_addresses.replace(addresses.clone());
+        state.address_change_count += u64::from(before.is_some_and(|it| it != addresses));
+        let known = &mut state.addresses;
+        for address in &addresses {
             known.retain(|it| it != address);
             known.push_back(address.clone());
         }
         known.drain(..known.len().saturating_sub(ADDRESSES_MAX));
+    }
+
+    /// It also shows a change that was taken back, of which the map may have caught the first half.
+    pub fn address_change_count(&self) -> u64 {
+        self.lock().address_change_count
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = String> + use<> {
@@ -131,5 +141,20 @@ impl ClusterIdentity {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_that_returns_counts_as_a_change() {
+        let identity = ClusterIdentity::default();
+        let counts = ["a:1", "a:1", "b:1", "a:1"].map(|address| {
+            identity.record_addresses([address.to_owned()].iter());
+            identity.address_change_count()
+        });
+        assert_eq!(counts, [0, 0, 1, 2]);
     }
 }

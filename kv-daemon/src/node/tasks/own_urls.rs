@@ -28,14 +28,15 @@ pub async fn run(node: Arc<KvNode>, first_addresses: BTreeSet<String>) {
     let Some(raft) = node.raft() else { return };
     let _ = node.sharding.subscribe_to_epochs().wait_for(|epoch| 0 < *epoch).await;
     let identity = &node.sharding.identity;
-    let (mut followed_addresses, mut last_seen, mut retry_at) = (first_addresses, None, None);
+    let (mut followed_addresses, mut last_seen, mut retry_at) = ((0, first_addresses), None, None);
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     while !node.is_stopping() {
         tick.tick().await;
         let Some(ownership) = raft.store.ownership() else { continue };
         let own = ownership.shard_map().member(ownership.cluster()).cloned();
         let own = own.unwrap_or_else(|| Member::new(ownership.cluster().clone(), Vec::new()));
-        let (addresses, is_leader) = (node_addresses(raft), raft.handle.status().is_leader());
+        let addresses = (identity.address_change_count(), node_addresses(raft));
+        let is_leader = raft.handle.status().is_leader();
         let seen = last_seen.replace((own.urls.clone(), addresses.clone(), is_leader));
         if seen == last_seen && retry_at.is_none_or(|at| Instant::now() < at) {
             continue;
