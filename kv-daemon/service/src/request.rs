@@ -435,8 +435,7 @@ pub struct ListResult {
     /// A hash of the set of slots that this cluster served when it read the page
     /// ([`carp::Ownership::slots_digest`]). A node that merges the pages of several clusters uses
     /// their digests to check that no moving slot was missed or listed twice. The digest is 0 if
-    /// there is no shard map, if the list is part of a transaction, or if the request names a
-    /// revision.
+    /// there is no shard map, or if the list is part of a transaction.
     pub slots_digest: u64,
 }
 
