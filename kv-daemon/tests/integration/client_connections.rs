@@ -48,7 +48,7 @@ fn a_watch_has_begun_in_every_cluster_when_the_call_returns_or_says_so() {
     }
     let client = Client::new(settings(closed_address().port(), Duration::from_millis(100)));
     let first = finish(&runtime, async { client.watch(Default::default()).await.next().await });
-    assert!(matches!(first, Some(Err(Error::Unavailable(why))) if why.contains("has not begun")));
+    assert!(matches!(first, Some(Err(Error::Unavailable(why))) if why.contains("misses its")));
 }
 
 #[test]
