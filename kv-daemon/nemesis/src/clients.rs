@@ -43,7 +43,7 @@ pub const ALL: [(&str, Work); 13] = [
 const HOT_KEYS: u64 = 6;
 const FOLDERS: u64 = 8;
 const PAIRS: u64 = 4;
-const LEASES: u64 = 12;
+pub const LEASES: u64 = 12;
 
 pub struct Client<'a> {
     site: &'a Site,

@@ -133,7 +133,7 @@ fn check_counts(counts: &Counts) -> Result {
 fn unshare_command() -> Result<String> {
     let user = if rustix::process::geteuid().is_root() { "" } else { " --user --map-root-user" };
     let unshare =
-        format!("setpriv --pdeathsig KILL unshare{user} --mount --net --pid --kill-child");
+        format!("setpriv --pdeathsig KILL unshare{user} --mount-proc --net --pid --kill-child");
     match succeeds(&format!("{unshare} sh -c 'ip link add x type veth && nsenter -V && bash -c :'"))
     {
         true => Ok(unshare),

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::{fs, slice, thread};
 
 use kv_client::HttpRequest;
+use kv_client::http::Method;
 
 use super::{Step, cluster_size, disk};
 use crate::Result;
+use crate::clients::LEASES;
 use crate::site::{CLIENT_TIMEOUT, Node, Site, State, join};
 
 pub fn upgrade(step: &mut Step<'_>) -> Result {
@@ -213,10 +215,20 @@ pub fn restore_cluster(step: &mut Step<'_>) -> Result {
             &format!("{} --restore={file}.{name}", site.flags_without(node, "--join")),
         )?;
         step.others().chunks(1).try_for_each(|it| site.start(it))?;
-        complete_cluster(site, node)
+        complete_cluster(site, node)?;
+        (1..=LEASES).try_for_each(|id| revoke_moved_lease(site, node, id))
     })?;
     site.kv_in_store(&format!("kv carp weight {name} 1 --no-wait"))?;
     site.kv_in_store("kv carp moves --watch").map(drop)
+}
+
+/// A restore loses the grants since its backup. Their ids may be granted again, which would block the move back.
+fn revoke_moved_lease(site: &Site, via: &Node, id: u64) -> Result {
+    let request = HttpRequest::new(Method::DELETE, format!("/leases/{id}?key=leases/{id}"));
+    site.retry(|| match site.ask(via, request.clone())? {
+        (200 | 404, _) => Ok(()),
+        (_, problem) => Err(format!("the lease {id} is not revoked: {problem}").into()),
+    })
 }
 
 /// All disks of a cluster but one are lost.
