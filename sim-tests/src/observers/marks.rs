@@ -485,10 +485,6 @@ described_enum! {
     DepartedLeaseIdRefused,
     /// a request followed a lease from a cluster that it had only passed through
     LeaseFollowedFromSecondHome,
-    /// a key's new owner allowed an undo of what its former owner had done
-    UndoOfDepartedKey,
-    /// a key's new owner knew of a later change, which an undo would have overwritten
-    UndoStoppedByNewOwner,
     /// several clusters were lost at once, and forgotten
     SeveralClustersForgotten,
     /// a cluster restarted empty, and was forgotten
@@ -529,6 +525,10 @@ described_enum! {
     RestoredClusterCheckedSlots,
     /// a call for a lock gave up while an earlier one with its lease was waiting
     GaveUpBesideWaiter,
+    /// a key's new owner allowed an undo of what its former owner had done
+    UndoOfDepartedKey,
+    /// a key's new owner knew of a later change, which an undo would have overwritten
+    UndoStoppedByNewOwner,
 }
 
 /// A bit set of the marks that one or more runs have hit.
