@@ -128,7 +128,9 @@ impl Source {
             {
                 copies.add(salvage.copies);
             }
-            if copies.entry(last).is_some() && copies.before(last).is_some() {
+            // Without the entry before it, the asker might have nothing by which to notice another history.
+            let is_complete = |before| before != neighbour || copies.has_head(before);
+            if copies.entry(last).is_some() && copies.before(last).is_some_and(is_complete) {
                 break;
             }
         }
