@@ -158,6 +158,7 @@ def check_examples(document, url, other_url, joining_url, rights_url):
     call("get_map", query={"since": 1})
     call("move_tag", body={"tag": "user:7", "to": "b"})
     call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
+    call("check_departed_keys", body=b"[]")
     call(
         "join_cluster",
         202,
