@@ -46,7 +46,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     let is_unchanged = condition.if_none_match.is_some_and(matches_epoch)
         || wait_epoch.is_some_and(|known_epoch| epoch <= known_epoch);
     let mut response = match (is_unchanged, format.as_deref(), since_epoch) {
-        (true, _, _) => reply::empty(StatusCode::NOT_MODIFIED),
+        (true, None | Some("ranges"), _) => reply::empty(StatusCode::NOT_MODIFIED),
         (false, None, None) => whole_map(map),
         (false, None, Some(since)) => changes_since(&context, map, since),
         (false, Some("ranges"), None) => {
@@ -55,7 +55,7 @@ pub async fn get_map(mut context: RequestContext<'_>) -> Result<Response, HttpEr
         (false, Some("ranges"), Some(_)) => {
             return Err(bad_param("give `format` or `since`, not both".to_owned()));
         }
-        (false, Some(_), _) => return Err(bad_param("`format` can only be `ranges`".to_owned())),
+        (_, Some(_), _) => return Err(bad_param("`format` can only be `ranges`".to_owned())),
     };
     add_headers(response.headers_mut(), &ownership);
     add_store_id(response.headers_mut(), context.require_serving()?.store_id());
