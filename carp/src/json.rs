@@ -246,22 +246,33 @@ struct FormatHeader {
 struct MapJson {
     /// The format version.
     carp: u32,
+    /// The name of the shard map, which never changes.
     name: String,
     epoch: Option<Epoch>,
+    /// The rules that place keys. Only `xxh64-log-quota-1` is accepted.
     scheme: Option<String>,
+    /// The seed of the hash function; 0 by default. It cannot change later.
     seed: Option<u64>,
+    /// There are 2^`slot_bits` slots. From 1 to 16; 14 by default. It cannot change later.
     slot_bits: Option<u8>,
     /// How many seconds a client may cache the map.
     ttl_s: Option<u32>,
+    /// The clusters that share the keys; at least one must be active.
     members: Vec<MemberJson>,
+    /// In base64: for each slot, the index of its owner in `members`, as 16 bits, little-endian. It is
+    /// computed if a hand-written map leaves it out.
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_owners: Option<String>,
+    /// How many owners each slot has had; absent until a slot changes its owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_epochs: Option<PackedSlotEpochs>,
+    /// The planned owners, in the form of `slot_owners`; absent if no moves are planned.
     #[serde(skip_serializing_if = "Option::is_none")]
     slot_targets: Option<String>,
+    /// How many slots the current plan moves in total, including those that have moved.
     #[serde(skip_serializing_if = "Option::is_none")]
     slots_planned: Option<u32>,
+    /// How fast slots move; absent if it is the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pace: Option<Pace>,
     /// The slots that plans leave with their targets.
@@ -284,19 +295,26 @@ impl schemars::JsonSchema for ShardMap {
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 struct PackedSlotEpochs {
+    /// The lowest epoch of any slot.
     min: u32,
+    /// The width of each number in `above_min`; at most 32.
     bits: u32,
+    /// In base64: one number per slot, without gaps, the least significant bit first.
     above_min: String,
 }
 
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ShardMapMember"))]
 struct MemberJson {
+    /// The name of the cluster, which decides the slots that it gets.
     id: String,
+    /// Its share of the slots, relative to the weights of the other clusters; 1 by default.
     #[serde(default = "default_weight")]
     weight: u32,
+    /// Whether it takes slots or gives them up; `active` by default.
     #[serde(default)]
     state: MemberState,
+    /// Where clients and other clusters reach it.
     #[serde(default)]
     urls: Vec<String>,
     /// The number of slots that the member owns.

@@ -36,6 +36,7 @@ struct Compare {
     op: Option<CompareOp>,
     /// A string if the target is `value`, and otherwise a number.
     value: Option<Operand>,
+    /// Instead of `value`: the bytes to compare with, in base64.
     value_b64: Option<String>,
 }
 
@@ -50,12 +51,15 @@ enum Operand {
 struct Range {
     /// Only keys with this prefix.
     prefix: Option<String>,
+    /// Instead of `prefix`: the same in base64.
     prefix_b64: Option<String>,
     /// Only keys at or after this one.
     start: Option<String>,
+    /// Instead of `start`: the same in base64.
     start_b64: Option<String>,
     /// Only keys before this one.
     end: Option<String>,
+    /// Instead of `end`: the same in base64.
     end_b64: Option<String>,
 }
 
@@ -84,7 +88,9 @@ struct Operation {
 struct PutOperation {
     #[serde(flatten)]
     key: KeyJson,
+    /// The new value as text.
     value: Option<String>,
+    /// Instead of `value`: the same in base64.
     value_b64: Option<String>,
     /// The key must exist, and keeps its lease or the time that it has left to live.
     keep_ttl: Option<bool>,
@@ -114,10 +120,15 @@ struct GetOperation {
 struct ListOperation {
     #[serde(flatten)]
     range: Range,
+    /// The maximum number of items, from 1 to 10000; 1000 by default.
     limit: Option<u32>,
+    /// Lists the keys in descending order.
     reverse: Option<bool>,
+    /// Returns only the keys, without values.
     keys: Option<bool>,
+    /// Returns only the number of keys.
     count: Option<bool>,
+    /// The field `next` of the previous page.
     cursor: Option<String>,
 }
 
@@ -127,7 +138,9 @@ struct ListOperation {
 struct ExpireOperation {
     #[serde(flatten)]
     key: KeyJson,
+    /// The time until the key is deleted, such as `30s`. Not allowed together with `lease`.
     ttl: Option<String>,
+    /// The id of the lease to attach the key to.
     lease: Option<u64>,
 }
 
@@ -145,11 +158,17 @@ pub struct TransactionResult {
 #[derive(JsonSchema)]
 #[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 struct OperationResult {
+    /// Whether the key is new, and its version.
     put: Option<PutResult>,
+    /// How many keys were deleted.
     delete: Option<DeleteResult>,
+    /// The record, or null if the key does not exist.
     get: Option<ReceivedItem>,
+    /// One page of the range, or its count.
     list: Option<ReceivedPage>,
+    /// Whether the key was found.
     expire: Option<ExpireResult>,
+    /// The result of the nested transaction.
     transaction: Option<TransactionResult>,
 }
 

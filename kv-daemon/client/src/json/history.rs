@@ -12,6 +12,7 @@ pub struct HistoryPage {
     /// Set if there is a shard map.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
+    /// One summary for each revision, the newest first.
     pub items: Vec<RevisionSummary>,
     /// The `before` of the following page, if there is one. A page may be empty and still have it.
     pub next: Option<u64>,
@@ -28,9 +29,13 @@ pub struct HistoryPage {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RevisionSummary {
+    /// The revision of the store after these changes.
     pub revision: u64,
+    /// How many keys were new.
     pub created: u64,
+    /// How many existing keys were written.
     pub replaced: u64,
+    /// How many keys were deleted.
     pub deleted: u64,
     #[serde(flatten)]
     pub key: KeyJson,
@@ -72,6 +77,7 @@ pub struct UndoReport {
 pub struct UndoItem {
     #[serde(flatten)]
     pub key: KeyJson,
+    /// `restore` or `remove`, or else the reason why the key is left as it is.
     pub action: UndoAction,
     /// With `changed-since`: the key has moved between clusters, so that its later changes cannot be known.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -97,12 +103,15 @@ pub struct UsagePage {
     /// Set if there is a shard map.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
+    /// The number of keys in the whole folder, not only on this page.
     pub keys: u64,
+    /// The total size of these keys and their values.
     pub bytes: u64,
     /// Its keys and subfolders, in the order of their names.
     pub items: Vec<UsageItem>,
     /// The `cursor` of the following page, if there is one.
     pub next: Option<String>,
+    /// How full the whole cluster is, regardless of the folder.
     pub quotas: Vec<QuotaUsage>,
     /// The size of the cluster's history, which counts towards no quota.
     pub history_bytes: u64,
@@ -114,7 +123,9 @@ pub struct UsagePage {
 pub struct UsageItem {
     #[serde(flatten)]
     pub key: KeyJson,
+    /// The number of keys at any depth of the subfolder; 1 for a key.
     pub keys: u64,
+    /// The total size of these keys and their values.
     pub bytes: u64,
 }
 
@@ -124,6 +135,8 @@ pub struct UsageItem {
 pub struct QuotaUsage {
     /// The server's flag that sets it.
     pub flag: String,
+    /// The bytes that count towards the quota.
     pub used: u64,
+    /// The size of the quota in bytes.
     pub limit: u64,
 }

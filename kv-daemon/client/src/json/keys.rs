@@ -15,8 +15,10 @@ use super::{ItemJson, ValueEncoding, decode_bytes, encode_cursor};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "schema", schemars(rename = "Key"))]
 pub struct KeyJson {
+    /// The key as text; absent if `key_b64` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
+    /// The key in base64, for keys that are not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_b64: Option<String>,
 }
@@ -25,6 +27,7 @@ pub struct KeyJson {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct WrittenKey {
+    /// False if an existing value was replaced.
     pub created: bool,
     #[serde(flatten)]
     pub key: KeyJson,
@@ -32,7 +35,9 @@ pub struct WrittenKey {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
     pub previous: Option<Value>,
+    /// The revision of this write, which is the key's new `ETag`.
     pub revision: u64,
+    /// The number of writes to the key since it was created, including this one.
     pub version: u64,
 }
 
@@ -49,6 +54,7 @@ pub struct DeletedKeys {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
     pub previous: Option<Value>,
+    /// The revision of the store after the delete. Each cluster counts its own revisions.
     pub revision: u64,
 }
 

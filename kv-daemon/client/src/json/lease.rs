@@ -23,10 +23,15 @@ pub struct GrantRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Lease"))]
 #[cfg_attr(feature = "schema", schemars(description = "A lease and its keys."))]
 pub struct LeaseJson {
+    /// Identifies the lease in `?lease=` and below `/leases/`.
     id: u64,
+    /// The time to live, which starts again with each renewal.
     ttl_ms: u64,
+    /// The time until the lease expires, which only the leader knows.
     left_ms: Option<u64>,
+    /// The attached keys, in order; at most the first 1000.
     keys: Vec<KeyJson>,
+    /// The number of attached keys, without those that the client may neither read nor write.
     key_count: u64,
 }
 
@@ -35,7 +40,9 @@ pub struct LeaseJson {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GrantedLease {
+    /// Identifies the lease in `?lease=` and below `/leases/`.
     pub id: u64,
+    /// The time to live, which starts again with each renewal.
     #[serde(default)]
     pub ttl_ms: u64,
 }
@@ -45,6 +52,7 @@ pub struct GrantedLease {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LeasePage {
+    /// The ids in ascending order; at most 10000 per page.
     pub leases: Vec<u64>,
     /// The `after` of the following page, if there is one.
     pub next: Option<u64>,

@@ -10,10 +10,16 @@ use super::shard_map::PlannedChange;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum PlanRequest {
-    Add(AddClusterRequest),
+    Add(
+        /// Previews adding this cluster.
+        AddClusterRequest,
+    ),
     Drain(ClusterName),
     Remove(ClusterName),
-    Weight(ClusterWeight),
+    Weight(
+        /// Previews giving a cluster this weight.
+        ClusterWeight,
+    ),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,6 +27,7 @@ pub enum PlanRequest {
 #[serde(deny_unknown_fields)]
 pub struct ClusterWeight {
     pub id: ClusterName,
+    /// Its share of the slots, relative to the weights of the other clusters; at least 1.
     pub weight: u32,
 }
 
@@ -56,8 +63,10 @@ pub struct AddClusterRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct UpdateClusterRequest {
+    /// The new relative share of the slots, at least 1; unchanged if absent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
+    /// `draining` makes the cluster give up its slots, and is not allowed together with `weight`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<MemberState>,
 }
@@ -77,6 +86,7 @@ pub struct LimitRequest {
 pub struct MapChanged {
     /// False if the map was already as requested.
     pub changed: bool,
+    /// The version number of the resulting map.
     pub epoch: u64,
     /// How many slots still have to move. Missing after a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]

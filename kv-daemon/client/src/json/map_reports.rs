@@ -15,14 +15,18 @@ const RANKED_MEMBERS_MAX: usize = 5;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct MapMember {
+    /// The name of the cluster.
     pub id: String,
     /// With `format=ranges`: its slots in the form `0-3,7`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ranges: Option<String>,
+    /// How many slots it owns.
     pub slots: usize,
     /// `active` or `draining`.
     pub state: String,
+    /// Where clients and other clusters reach it.
     pub urls: Vec<String>,
+    /// Its share of the slots, relative to the weights of the other clusters.
     pub weight: u32,
 }
 
@@ -30,8 +34,11 @@ pub struct MapMember {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MapRanges {
+    /// The version number of the shard map.
     pub epoch: u64,
+    /// All clusters in the map, each with its `ranges`.
     pub members: Vec<MapMember>,
+    /// The name of the shard map, which never changes.
     pub name: String,
 }
 
@@ -39,10 +46,15 @@ pub struct MapRanges {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MapChanges {
+    /// The slots whose owner differs between the two maps.
     pub changes: Vec<SlotChange>,
+    /// The version number of the current map.
     pub epoch: u64,
+    /// All clusters in the current map.
     pub members: Vec<MapMember>,
+    /// The name of the shard map, which never changes.
     pub name: String,
+    /// The epoch of the earlier map.
     pub since: u64,
 }
 
@@ -52,6 +64,7 @@ pub struct MapChanges {
 pub struct SlotChange {
     pub owner: ClusterName,
     pub slot: Slot,
+    /// How many owners the slot has had.
     pub slot_epoch: Option<u32>,
 }
 
@@ -63,14 +76,18 @@ pub struct SlotOwner {
     pub owner: ClusterName,
     /// How many owners the slot has had.
     pub slot_epoch: u32,
+    /// The version number of the shard map.
     pub epoch: u64,
+    /// Where clients reach the owner.
     pub urls: Vec<String>,
     /// The state of the slot in the cluster that answers.
     pub here: String,
     pub moves_to: Option<ClusterName>,
     /// The clusters with the highest scores for the slot.
     pub rank: Vec<String>,
+    /// For people: whether the owner has the slot because of its score, or for balance.
     pub why: String,
+    /// The key in the request, with invalid UTF-8 replaced; absent if the request named a slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The part of the key that decides its slot.
@@ -83,22 +100,31 @@ pub struct SlotOwner {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct ClusterStats {
+    /// The name of the cluster that answers.
     pub cluster: String,
     /// The name of the shard map.
     pub map: String,
+    /// The version number of the shard map.
     pub epoch: u64,
+    /// A hash that is equal in all clusters with the same map.
     pub digest: String,
+    /// The number of slots in the whole map.
     pub slots: usize,
+    /// How many slots this cluster serves now.
     pub slots_serving: usize,
+    /// How many slots this cluster is receiving and does not serve yet.
     pub slots_importing: usize,
     /// Not counted with `top=0`.
     pub slots_with_keys: Option<usize>,
+    /// The number of keys in this cluster.
     pub keys: u64,
+    /// The total size of this cluster's keys and values.
     pub bytes: u64,
     /// How many requests this node has passed to another cluster.
     pub forwarded: u64,
     /// How many requests this node has answered with 421.
     pub misdirected: u64,
+    /// All clusters in the current map.
     pub members: Vec<MapMember>,
     /// The largest slots.
     pub top: Vec<SlotStats>,
@@ -109,8 +135,11 @@ pub struct ClusterStats {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct SlotStats {
+    /// The number of the slot, from 0.
     pub slot: usize,
+    /// How many keys it holds.
     pub keys: u64,
+    /// The total size of its keys and values.
     pub bytes: u64,
 }
 
@@ -119,8 +148,11 @@ pub struct SlotStats {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct MapCheck {
+    /// Whether every cluster has answered with the same map.
     pub agree: bool,
+    /// The version number of the map on the node that answers.
     pub epoch: u64,
+    /// One result for each cluster, beginning with the one that answers.
     pub clusters: Vec<CheckedCluster>,
 }
 
@@ -129,12 +161,16 @@ pub struct MapCheck {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct CheckedCluster {
+    /// The name of the cluster.
     pub id: String,
+    /// Whether the state is `same`.
     pub agrees: bool,
     /// `same`, `older`, `newer`, `conflict` (another map with the same epoch) or `unknown`.
     pub state: String,
+    /// The version number of its map; absent if the state is `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
+    /// A hash of its map; absent if the state is `unknown`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
     /// Why the state is `unknown`.

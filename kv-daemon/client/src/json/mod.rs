@@ -208,13 +208,21 @@ pub fn decode_cursor(cursor: &[u8]) -> Option<Bytes> {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Record"))]
 #[cfg_attr(feature = "schema", schemars(description = "A key and its value. A folder has only a key.", extend("required" = [])))]
 pub(crate) struct ReceivedItem {
+    /// The key as text; absent if `key_b64` is set.
     key: Option<String>,
+    /// The key in base64, for keys that are not UTF-8.
     key_b64: Option<String>,
+    /// The value as text; absent if `value_b64` is set, or if only keys were requested.
     value: Option<String>,
+    /// Instead of `value`: the same in base64.
     value_b64: Option<String>,
+    /// The revision at which the key was last changed, which is its `ETag`.
     revision: u64,
+    /// The revision at which the key was created, or created again after a delete.
     create_revision: u64,
+    /// The number of writes since the key was created; 1 after the first.
     version: u64,
+    /// The id of the key's lease; absent if it has none.
     #[serde(default)]
     lease: u64,
     /// With `sizes`: the size of the value.
@@ -272,11 +280,14 @@ pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "Page"))]
 #[cfg_attr(feature = "schema", schemars(description = "A page of a list."))]
 pub(crate) struct ReceivedPage {
+    /// The records in the requested order; none with `count`.
     #[serde(default)]
     pub items: Vec<ReceivedItem>,
     /// The `cursor` of the following page, if there is one.
     pub next: Option<String>,
+    /// The number of items on this page; with `count`, the number of all matching keys.
     pub count: u64,
+    /// The revision of the store when the page was read.
     pub revision: u64,
     /// The cluster that these keys come from. Set only if the shard map has several clusters.
     pub cluster: Option<String>,

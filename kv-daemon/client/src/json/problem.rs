@@ -13,10 +13,13 @@ use serde::{Deserialize, Serialize};
 pub struct ProblemJson {
     /// For programs, such as `urn:kv:no-key`. It does not change between versions.
     pub r#type: String,
+    /// For people: a short summary of the error.
     pub title: String,
+    /// The HTTP status code of the response.
     pub status: u16,
     /// For people: what to do next.
     pub detail: String,
+    /// For writes: whether the store may have changed despite the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<WriteOutcome>,
     /// After a failed condition: the revision of the key, if it exists.
@@ -24,9 +27,13 @@ pub struct ProblemJson {
     pub current_revision: Option<u64>,
     /// The URL of the leader, if the node knows it.
     pub leader: Option<String>,
+    /// The name of the node that reports the error.
     pub node: String,
+    /// The latest Raft term that this node knows.
     pub term: u64,
+    /// The revision of the store when the request failed, as far as this node knows.
     pub revision: u64,
+    /// How long to wait before a retry; absent if the server suggests none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_ms: Option<u64>,
     // An `Option`, so that the outcome is read even if these fields cannot be.

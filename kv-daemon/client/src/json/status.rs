@@ -25,15 +25,25 @@ pub struct Health {
     pub node_id: String,
     /// The id of the cluster; `None` until the node belongs to one.
     pub cluster: Option<String>,
+    /// `leader`, `follower`, `candidate` or `learner`; before Raft runs, `forming` or `starting`.
     pub role: String,
+    /// The name of the leader; `None` if this node knows of none.
     pub leader: Option<String>,
+    /// The URL at which the leader serves clients, if a leader is known.
     pub leader_url: Option<String>,
+    /// The latest Raft term that this node knows.
     pub term: u64,
+    /// The last log entry that this node knows to be committed.
     pub commit_index: u64,
+    /// The last log entry that this node has applied to its store.
     pub applied_index: u64,
+    /// The last entry in this node's log, which may not be committed yet.
     pub last_log_index: u64,
+    /// The revision of this node's store, which may lag behind the leader's.
     pub revision: u64,
+    /// The release that this node runs, such as `0.4.0`.
     pub version: String,
+    /// The seconds since this node started.
     pub uptime_s: u64,
     /// Whether the node is healthy, as the string `true` or `false`. Programs that were written for
     /// etcd read this field.
@@ -113,6 +123,7 @@ impl ClusterReport {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct ClusterStatus {
+    /// The id of the cluster, which is the same on all its members.
     pub cluster: String,
     /// The name of the cluster in the shard map, which assigns keys to clusters.
     pub cluster_name: Option<ClusterName>,
@@ -120,14 +131,23 @@ pub struct ClusterStatus {
     pub carp_epoch: Option<u64>,
     /// The name of this node.
     pub id: String,
+    /// The latest Raft term that this node knows.
     pub term: u64,
+    /// The name of the leader; `None` if this node knows of none.
     pub leader: Option<String>,
+    /// The URL at which the leader serves clients, if a leader is known.
     pub leader_url: Option<String>,
+    /// The last log entry that this node knows to be committed.
     pub commit_index: u64,
+    /// The last log entry that this node has applied to its store.
     pub applied_index: u64,
+    /// The last entry in this node's log, which may not be committed yet.
     pub last_log_index: u64,
+    /// The last log entry that this node's snapshot covers; 0 without a snapshot.
     pub snapshot_index: u64,
+    /// The revision of this node's store, which may lag behind the leader's.
     pub revision: u64,
+    /// The release that this node runs, such as `0.4.0`.
     pub version: String,
     /// The level of the cluster, as far as this node has applied the log.
     pub level: u32,
@@ -142,6 +162,7 @@ pub struct ClusterStatus {
     pub config_digest: String,
     /// Whether a change of the membership is in progress.
     pub changing: bool,
+    /// All voters and learners, sorted by name.
     pub members: Vec<MemberStatus>,
 }
 
@@ -154,31 +175,44 @@ pub struct MemberStatus {
     pub id: String,
     /// The member's Raft node id, in hexadecimal.
     pub node_id: String,
+    /// The host and port at which other nodes reach it.
     pub address: String,
+    /// Its address with `http://` or `https://`.
     pub url: String,
+    /// `leader`, `follower` or `learner`. A node may also report itself as `candidate`.
     pub role: String,
+    /// Whether it counts towards the quorum.
     pub voter: bool,
+    /// Whether it receives the log without voting; the opposite of `voter`.
     pub learner: bool,
     /// What a learner becomes when it has caught up: `voter`, or `voter instead of node3`.
     pub becomes: Option<String>,
     /// Why a learner that has caught up is not a voter yet, and what the operator can do about it.
     #[serde(rename = "waiting")]
     pub waiting_reason: Option<String>,
+    /// Whether it answers; `None` if the reporting node cannot tell.
     pub reachable: Option<bool>,
+    /// The release that it runs; `None` unless it is known to be reachable.
     pub version: Option<String>,
     /// The highest level that the member supports.
     pub max_level: Option<u32>,
+    /// Its Raft term; `None` if the reporting node cannot tell.
     pub term: Option<u64>,
     /// The index up to which the member has synced the log to its disk.
     pub match_index: Option<u64>,
+    /// The last committed entry that it has, if known. For a follower, this is the leader's estimate.
     pub commit_index: Option<u64>,
+    /// The last log entry that it has applied to its store, if known.
     pub applied_index: Option<u64>,
     /// How many entries of the leader's log the member has not acknowledged yet.
     pub lag: Option<u64>,
+    /// The size of the entries that the leader has sent it and that are not acknowledged yet.
     pub inflight_bytes: Option<u64>,
     /// How the leader replicates to the member: `probe`, `replicate` or `snapshot`.
     pub replication: Option<String>,
+    /// The time since the leader last heard from it; `None` for the leader, or if unknown.
     pub last_contact_ms: Option<u64>,
+    /// The smoothed time from the leader's heartbeat to the member's answer, if it answers.
     pub rtt_ms: Option<f64>,
     /// Why the member does not answer, or why it refuses this node's messages.
     pub problem: Option<String>,
@@ -189,10 +223,15 @@ pub struct MemberStatus {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(!default))]
 #[serde(default)]
 pub struct Leader {
+    /// The leader's name, such as `node1`.
     pub id: String,
+    /// Its Raft id, in hexadecimal.
     pub node_id: String,
+    /// The host and port at which other nodes reach it.
     pub address: String,
+    /// Its address with `http://` or `https://`.
     pub url: String,
+    /// The Raft term in which it leads.
     pub term: u64,
 }
 
@@ -221,9 +260,13 @@ impl VersionReport {
 pub struct Version {
     /// The commit that the program was built from.
     pub build: String,
+    /// The cluster version that is reported to etcd's clients.
     pub etcdcluster: String,
+    /// The server version that is reported to etcd's clients.
     pub etcdserver: String,
+    /// The name of the server's Cargo package.
     pub name: String,
+    /// The release that this node runs, such as `0.4.0`.
     pub version: String,
 }
 
@@ -231,10 +274,14 @@ pub struct Version {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeConfig<S = NodeSettings> {
+    /// The host and port at which other nodes reach this one.
     pub address: String,
+    /// The version number of the shard map, if there is a map.
     pub carp_epoch: Option<u64>,
     pub cluster_name: Option<ClusterName>,
+    /// The name of this node, such as `node1`.
     pub name: String,
+    /// The settings in effect, including defaults.
     pub settings: S,
 }
 
@@ -258,6 +305,7 @@ pub struct Snapshot {
     pub index: u64,
     /// 0 if nothing has changed since the previous snapshot.
     pub bytes: u64,
+    /// How long the snapshot took; 0 if no new one was needed.
     pub took_ms: u64,
 }
 
@@ -265,6 +313,7 @@ pub struct Snapshot {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AppendedEntry {
+    /// Its position in the Raft log, which is not a revision.
     pub index: u64,
 }
 
@@ -272,9 +321,12 @@ pub struct AppendedEntry {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Digest {
+    /// Equal on all nodes that have the same data at this index.
     pub digest: String,
+    /// The log entry at which the store was hashed.
     #[serde(default)]
     pub index: u64,
+    /// The revision of the store at that entry.
     #[serde(default)]
     pub revision: u64,
 }
