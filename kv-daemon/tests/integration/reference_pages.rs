@@ -28,7 +28,10 @@ const PARAMETER_COLUMNS: &[&str] = &["name", "in", "type", "meaning"];
 #[test]
 fn the_http_reference_is_current() {
     let document = OneNode::start("").get("/openapi.json").json();
-    check_page("http-reference.md", &http_page(&document));
+    let page = http_page(&document);
+    check_page("http-reference.md", &page);
+    let undescribed = Vec::from_iter(page.lines().filter(|row| row.ends_with("|  |")));
+    assert!(undescribed.is_empty(), "these fields need a doc comment: {undescribed:#?}");
 }
 
 #[test]
