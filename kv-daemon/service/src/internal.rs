@@ -89,7 +89,7 @@ pub mod rights {
 pub mod history {
     pub use crate::store::revisions::{Summary, summarize};
     pub use crate::store::undo::{
-        DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope, take_overtaken,
+        DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys,
     };
 }
 

@@ -8,7 +8,7 @@ use kv_client::HttpRequest;
 use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{Obstacle, Reversal, UndoScope, take_overtaken};
+use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys};
 use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
 use kv_service::store::command::{Command, Operation};
@@ -39,6 +39,7 @@ impl Undo {
     /// A failure after the first write has an unknown outcome.
     pub async fn run(self, changes: Changes, scope: UndoScope) -> Result<UndoReport, Fault> {
         let (plan, withheld) = changes.plan_undo(&scope)?;
+        let mut untouched = UntouchedKeys::of(&plan);
         let mut report = UndoReport { hidden: withheld.has_hidden.into(), ..UndoReport::default() };
         withheld.denied.iter().for_each(|key| self.note(&mut report, key, UndoAction::Denied));
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
@@ -52,8 +53,8 @@ impl Undo {
                 Some(None) => return Ok(report),
                 None => break Reason::Busy.into(),
             };
-            let overtaken = take_overtaken(&mut batch, &store.view(), plan.planned_at);
-            report.items.extend(overtaken.iter().map(|it| left_item(&it.key, Obstacle::Changed)));
+            let overtaken = untouched.take_overtaken(&mut batch, &store.view());
+            report.items.extend(overtaken.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
             let actions = match self.is_dry_run || batch.is_empty() {
                 true => Ok(batch.iter().map(action_of).collect()),
                 false => self.write(&batch).await,
@@ -91,8 +92,10 @@ impl Undo {
         report: &mut UndoReport,
     ) -> Vec<Reversal> {
         if batch[0].departure().is_some() {
-            let mut obstacles = self.ask_owner(&batch).await.into_iter().flatten();
-            batch.retain(|it| {
+            let (revision, obstacles) = self.ask_owner(&batch).await.unwrap_or_default();
+            let mut obstacles = obstacles.into_iter();
+            batch.retain_mut(|it| {
+                it.checked_at = revision;
                 let obstacle = obstacles.next().unwrap_or(Some(Obstacle::Moved));
                 report.items.extend(obstacle.map(|why| left_item(&it.key, why)));
                 obstacle.is_none()
@@ -101,7 +104,8 @@ impl Undo {
         batch
     }
 
-    async fn ask_owner(&self, batch: &[Reversal]) -> Option<Vec<Option<Obstacle>>> {
+    /// Returns the owner's revision too.
+    async fn ask_owner(&self, batch: &[Reversal]) -> Option<(u64, Vec<Option<Obstacle>>)> {
         self.node.require_original().ok()?;
         let ownership = self.node.raft()?.ownership()?;
         let (owner, _) = ownership.owner(ownership.shard_map().slot(&batch[0].key));

@@ -12,7 +12,7 @@
 //! | 5 | the command of `super::fingerprint`; members share what they have acknowledged |
 //! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
 //! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it; a transaction counts and pages ranges of any size; users, roles and tokens |
-//! | 8 | the user of a shard map or a compaction is checked at its place in the log; snapshots hold who was granted each lease |
+//! | 8 | the user of a shard map or a compaction is checked at its place in the log; snapshots hold who was granted each lease; a compare can tell that a deleted key is unchanged |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -47,6 +47,9 @@ pub(super) const ADMINISTRATION_LEVEL: u32 = 8;
 
 /// From this level on, a lease remembers the user that has asked for it.
 pub(super) const LEASE_HOLDER_LEVEL: u32 = 8;
+
+/// From this level on, the write of an undo fails if its key was created and deleted again.
+pub(super) const UNDO_GUARD_LEVEL: u32 = 8;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use super::files::{Applied, Prepared, Ranking, Value};
 use super::history::Change;
-use super::level::QUERY_COST_LEVEL;
+use super::level::{QUERY_COST_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
+use super::records::RangeAt;
 use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
 use crate::reference::REFERENCE_BIT;
@@ -131,6 +132,18 @@ impl Store {
         let result = OperationResult::Put { created: before.is_none(), version: after.version() };
         self.history.push(revision, Change { key, after: Some(after), before });
         result
+    }
+
+    /// Whether the history proves, in little time, that a key has no change after this revision.
+    fn is_unchanged_since(&self, key: &[u8], revision: u64) -> bool {
+        let from = EventId { revision: revision.saturating_add(1), number: 0 };
+        (self.oldest_revision()..=self.revision + 1).contains(&from.revision)
+            && !self.has_moved_since(key, revision)
+            && self.history.count_from(from) <= RANGE_KEYS_MAX
+            && RangeAt::new(self, &KeyRange::of_key(key), revision)
+                .old_records(false)
+                .next()
+                .is_none()
     }
 
     /// Returns the number of deleted keys: 0 or 1.
@@ -320,7 +333,14 @@ impl Execution<'_> {
         let store = self.original_store.unwrap_or(self.store);
         let holds = |stored| predicate.holds(stored, store, &self.prepared.ranking);
         let range = match keys {
-            KeyOrRange::One(key) => return Ok(holds(store.map.get(key.as_ref()))),
+            KeyOrRange::One(key) => {
+                return Ok(match (store.map.get(key.as_ref()), predicate.as_unchanged_since()) {
+                    (None, Some(revision)) if UNDO_GUARD_LEVEL <= store.level => {
+                        store.is_unchanged_since(key, revision)
+                    }
+                    (stored, _) => holds(stored),
+                });
+            }
             KeyOrRange::Range(range) => range,
         };
         self.visit_counter.add(store.range(range))?;

@@ -35,6 +35,8 @@ pub struct Reversal {
     pub before: Option<Record>,
     /// The `mod_revision` that the key must still have; 0 if it must not exist.
     expected_revision: u64,
+    /// The last revision of its owner at which the key was seen unchanged.
+    pub checked_at: u64,
     /// The revision at which its slot has left this cluster, if it has.
     left_at: Option<u64>,
 }
@@ -76,7 +78,7 @@ pub struct UndoPlan {
     /// that owner has to [check](DepartedKey::obstacle) those that [have departed](Reversal::departure).
     pub batches: Vec<Vec<Reversal>>,
     /// The revision of the store for which it was made.
-    pub planned_at: u64,
+    planned_at: u64,
     /// The keys that cannot be taken back.
     pub left: Vec<(Bytes, Obstacle)>,
     /// The number of keys that later changes have already taken back.
@@ -126,6 +128,7 @@ impl UndoPlan {
                     key: key.to_bytes(),
                     before: before.map(StoredRecord::to_record),
                     expected_revision,
+                    checked_at: store.revision,
                     left_at: (!is_here).then_some(boundary.left_at),
                 });
             }
@@ -214,15 +217,61 @@ fn trace_after<'a>(
     })))
 }
 
-/// Takes the keys out of a batch that have changed since its plan. The condition of a write would miss a key that
-/// was created and deleted again.
-pub fn take_overtaken(batch: &mut Vec<Reversal>, store: &Store, planned_at: u64) -> Vec<Reversal> {
-    let Some((first, last)) = batch.first().zip(batch.last()) else { return Vec::new() };
-    let span = KeyRange { start: first.key.clone(), end: KeyRange::of_key(&last.key).end };
-    let later =
-        RangeAt::new(store, &span, planned_at.max(store.oldest_revision())).old_records(false);
-    let later = BTreeSet::from_iter(later.map(|(key, _)| key.as_bytes()));
-    batch.extract_if(.., |it| later.contains(&it.key[..])).collect()
+/// The deleted keys of a plan that nobody has written since. It follows the history from batch to batch, because a
+/// large undo may outlast it.
+pub struct UntouchedKeys {
+    keys: BTreeSet<Bytes>,
+    planned_at: u64,
+    checked_at: u64,
+}
+
+impl UntouchedKeys {
+    /// At first, all are untouched.
+    pub fn of(plan: &UndoPlan) -> UntouchedKeys {
+        let keys = plan
+            .batches
+            .iter()
+            .flatten()
+            .filter(|it| it.is_deleted_here())
+            .map(|it| it.key.clone());
+        UntouchedKeys {
+            keys: keys.collect(),
+            planned_at: plan.planned_at,
+            checked_at: plan.planned_at,
+        }
+    }
+
+    /// Takes the deleted keys out of a batch that have been written since the plan, or may have been.
+    pub fn take_overtaken(
+        &mut self,
+        batch: &mut Vec<Reversal>,
+        store: &Store,
+    ) -> Vec<(Bytes, Obstacle)> {
+        let from = EventId { revision: self.checked_at + 1, number: 0 };
+        if from.revision < store.oldest_revision() {
+            self.keys.clear();
+        }
+        store
+            .history
+            .changes_from(from)
+            .for_each(|(_, it)| _ = self.keys.remove(it.key.as_bytes()));
+        self.checked_at = self.checked_at.max(store.revision);
+        let mut overtaken = Vec::new();
+        batch.retain_mut(|it| {
+            if !it.is_deleted_here() {
+                return true;
+            }
+            it.checked_at = self.checked_at;
+            let obstacle =
+                match store.serves(&it.key) && !store.has_moved_since(&it.key, self.planned_at) {
+                    true => (!self.keys.contains(&it.key)).then_some(Obstacle::Changed),
+                    false => Some(Obstacle::Moved),
+                };
+            overtaken.extend(obstacle.map(|why| (it.key.clone(), why)));
+            obstacle.is_none()
+        });
+        overtaken
+    }
 }
 
 fn check_kept(store: &Store, first: u64, last: u64) -> Result<(), Reason> {
@@ -254,6 +303,10 @@ impl DepartedKey {
 }
 
 impl Reversal {
+    fn is_deleted_here(&self) -> bool {
+        self.expected_revision == 0 && self.left_at.is_none()
+    }
+
     /// What to ask the key's owner, if that is another cluster by now.
     pub fn departure(&self) -> Option<DepartedKey> {
         let lease = self.before.as_ref().map_or(0, |it| it.lease);
@@ -273,7 +326,14 @@ impl Reversal {
                 Operation::Expire { key: key(), expiry: Expiry::WithLease { id } },
             ],
         };
-        Command { compares: vec![Compare { keys: one_key(), predicate }], then, otherwise: vec![] }
+        // A key that was created and deleted again has the same `mod_revision`, 0.
+        let guard =
+            (self.expected_revision == 0).then(|| Predicate::unchanged_since(self.checked_at));
+        let compares = [predicate]
+            .into_iter()
+            .chain(guard)
+            .map(|predicate| Compare { keys: one_key(), predicate });
+        Command { compares: compares.collect(), then, otherwise: vec![] }
     }
 }
 

@@ -5,13 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::LogPosition;
 
-use crate::internal::history::{Obstacle, UndoPlan, UndoScope, summarize};
+use crate::internal::history::{Obstacle, UndoPlan, UndoScope, UntouchedKeys, summarize};
 use crate::internal::size_of_range;
 use crate::key_range::KeyRange;
 use crate::request::{EventId, ListQuery};
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::command::{Command, KeyOrRange, Operation, encode_compact};
+use crate::store::level::encode_raise;
+use crate::store::shared::SharedStore;
 
 fn any_operation() -> impl Strategy<Value = Operation> {
     let key = || "[ab]{1,3}".prop_map(Bytes::from);
@@ -73,6 +77,43 @@ fn model(
         }
     }
     (values, left)
+}
+
+#[test]
+fn a_key_that_is_created_and_deleted_during_an_undo_stays_deleted() {
+    let create_and_delete = |store: &mut SharedStore, key: &'static str| {
+        let put = Operation::Put { key: key.into(), value: "v".into() };
+        for operation in [put, Operation::Delete(KeyOrRange::One(key.into()))] {
+            apply(store, Command { then: vec![operation], ..Command::default() }.encode());
+        }
+    };
+    for case in 0..16 {
+        let [is_same_key, is_in_commit, is_compacted, is_old] =
+            [1, 2, 4, 8].map(|it| case & it != 0);
+        let mut store = SharedStore::new();
+        apply(&mut store, encode_raise(if is_old { 7 } else { 8 }));
+        create_and_delete(&mut store, "k");
+        let planned = store.view();
+        let scope = UndoScope::Revisions([planned.revision()].into());
+        let mut plan = UndoPlan::new(&planned, &scope, &KeyRange::default(), |_| true).unwrap();
+        create_and_delete(&mut store, if is_same_key { "k" } else { "other" });
+        if is_compacted {
+            create_and_delete(&mut store, "last");
+            let compact = encode_compact(store.revision());
+            apply(&mut store, compact);
+        }
+        let mut store = store.view();
+        UntouchedKeys::of(&plan)
+            .take_overtaken(&mut plan.batches[0], if is_in_commit { &planned } else { &store });
+        carry_out(&mut store, &plan);
+        // Below level 8, all replicas have to apply the write as 0.4.0 does.
+        let is_restored = !is_same_key && !is_compacted || is_old && is_in_commit;
+        assert_eq!(store.get(b"k").unwrap().is_some(), is_restored, "case {case}");
+    }
+}
+
+fn apply(store: &mut SharedStore, command: Bytes) {
+    store.apply(LogPosition::ORIGIN, &command);
 }
 
 proptest! {

@@ -125,7 +125,9 @@ pub async fn check_departed_keys(mut context: RequestContext<'_>) -> Result<Resp
         .node
         .whole_store(&context.client, ReadLevel::Linearizable, context.deadline)
         .await?;
-    let checking = async move { Vec::from_iter(keys.iter().map(|it| it.obstacle(&store))) };
+    let checking = async move {
+        (store.revision(), Vec::from_iter(keys.iter().map(|it| it.obstacle(&store))))
+    };
     let obstacles =
         serde_json::json!(context.api.shared.run_in_background(checking).await).to_string();
     Ok(reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, obstacles))

@@ -36,7 +36,7 @@
 //! | 1 | tests 1 to 4 and 7: relation: 1 equal, 2 not equal, 3 greater, 4 less |
 //! | int | tests 1 to 3 and 7: the number to compare with |
 //! | int, n | test 4: value length, value |
-//! | int, int each | tests 5 and 6: number of revisions, revisions |
+//! | int, int each | tests 5 and 6: number of revisions, revisions. From level 8 on, test 6 with 2^64 - 1 and one other revision means that a deleted key is unchanged since that one |
 //!
 //! | operation | field |
 //! |---|---|

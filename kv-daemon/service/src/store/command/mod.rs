@@ -575,6 +575,18 @@ impl Predicate {
     pub const EXISTS: Predicate = Predicate::Number(RecordField::Version, Relation::Greater, 0);
     /// The key does not exist.
     pub const ABSENT: Predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
+
+    /// Nothing has happened to a deleted key after this revision. Programs match `Predicate` exhaustively, so this is a
+    /// list that begins with an impossible revision. Below level 8, it holds for every deleted key.
+    pub(super) fn unchanged_since(revision: u64) -> Predicate {
+        Predicate::RevisionNotAmong(vec![u64::MAX, revision])
+    }
+
+    /// The reverse of `unchanged_since`.
+    pub(super) fn as_unchanged_since(&self) -> Option<u64> {
+        let Predicate::RevisionNotAmong(revisions) = self else { return None };
+        if let [u64::MAX, revision] = revisions[..] { Some(revision) } else { None }
+    }
 }
 
 impl Relation {

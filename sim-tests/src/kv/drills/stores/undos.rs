@@ -3,15 +3,16 @@
 
 use bytes::Bytes;
 use kv_service::internal::history::{
-    Obstacle, Reversal, UndoPlan, UndoScope, summarize, take_overtaken,
+    Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys, summarize,
 };
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Event, EventId, Record};
+use kv_service::request::{Answer, Condition, Event, EventId, Record, Request};
 use kv_service::store::Store as State;
 use kv_service::store::command::Command;
 
 use super::Store;
 use super::client::put;
+use super::cluster::Cluster;
 use super::executor::Checked;
 use crate::observers::marks::AddedMark;
 
@@ -30,25 +31,28 @@ impl Store {
         let range = KeyRange::with_prefix(b"key-");
         let Ok(plan) = UndoPlan::new(&state, &scope, &range, |_| true) else { return Ok(()) };
         let mut reversals = plan.batches.concat();
-        reversals.retain(|it| self.passes_at_owner(it));
+        reversals.retain_mut(|it| self.passes_at_owner(it));
         reversals.iter().try_for_each(|it| self.check_reversal(&state, &scope, it))?;
 
         let Some(reversal) = world.pick(&reversals) else { return Ok(()) };
-        let later_write = put(reversal.key.clone(), world.below(1 << 30).to_string().into());
-        let is_overtaken = world.below(3) == 0 && self.compare(&via, later_write).await?.is_some();
-        let now = via.store.view();
-        let has_changed_here = events_of(&now, &reversal.key)
-            .last()
-            .is_some_and(|it| plan.planned_at < it.id.revision);
-        let overtaken = take_overtaken(&mut vec![reversal.clone()], &now, plan.planned_at);
-        ensure!(
-            overtaken.len() == usize::from(has_changed_here),
-            "{reversal:?} is overtaken: {overtaken:?}"
-        );
+        let (key, mut batch) = (reversal.key.clone(), vec![reversal]);
+        let mut is_overtaken = self.overtake(&via, &key).await?;
+        // A move or a compaction may hide a write, so the key is left alone then too.
+        let is_certain = || {
+            via.store.view().get_at(&key, state.revision()).is_ok() && via.store.get(&key).is_ok()
+        };
+        let overtaken = UntouchedKeys::of(&plan).take_overtaken(&mut batch, &via.store.view());
+        let Some(reversal) = batch.pop() else {
+            ensure!(is_overtaken || !is_certain(), "an undo leaves {overtaken:?} alone");
+            return Ok(());
+        };
+        is_overtaken |= self.overtake(&via, &key).await?;
         let command = reversal.command(value_of(&reversal.before).unwrap_or_default());
         if let Ok(Answer::Transaction(result)) = via.serve(command.clone().into_request(), 0).await
         {
-            ensure!(result.succeeded != is_overtaken, "{reversal:?} has the result {result:?}");
+            let is_right =
+                if result.succeeded { !is_overtaken } else { is_overtaken || !is_certain() };
+            ensure!(is_right, "{reversal:?} has the result {result:?}");
             if result.succeeded {
                 self.oracle
                     .must(Command { compares: Vec::new(), ..command }.into_request())
@@ -58,10 +62,26 @@ impl Store {
         Ok(())
     }
 
+    /// Sometimes writes the key, and perhaps deletes it again. Returns whether it has written.
+    async fn overtake(&self, via: &Cluster, key: &Bytes) -> Checked<bool> {
+        let write = put(key.clone(), self.world.below(1 << 30).to_string().into());
+        let has_written = self.world.below(4) == 0 && self.compare(via, write).await?.is_some();
+        if has_written && self.world.below(2) == 0 {
+            self.compare(
+                via,
+                Request::Delete { key: key.clone(), condition: Condition::default() },
+            )
+            .await?;
+        }
+        Ok(has_written)
+    }
+
     /// A node with an outdated map may ask any cluster.
-    fn passes_at_owner(&self, reversal: &Reversal) -> bool {
+    fn passes_at_owner(&self, reversal: &mut Reversal) -> bool {
         let Some(key) = reversal.departure() else { return true };
-        let obstacle = key.obstacle(&self.any_member().store.view());
+        let owner = self.any_member().store.view();
+        let obstacle = key.obstacle(&owner);
+        reversal.checked_at = owner.revision();
         match obstacle {
             None => self.world.hit(AddedMark::UndoOfDepartedKey),
             Some(Obstacle::Changed) => self.world.hit(AddedMark::UndoStoppedByNewOwner),
