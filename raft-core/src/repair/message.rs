@@ -18,6 +18,9 @@ use crate::storage::salvage::EntryCopy;
 use crate::types::{ClusterId, LogPosition, Term};
 use crate::write::SnapshotMeta;
 
+/// Says that the peer knows a cluster with only one voter. Older programs neither send nor read it.
+pub(super) const ONE_VOTER: Bytes = Bytes::from_static(&[1]);
+
 /// A request of a damaged node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
@@ -38,6 +41,7 @@ pub struct Answer {
     pub(super) addresses: Vec<String>,
     pub(super) snapshots: Vec<SnapshotMeta>,
     pub(super) copies: Vec<EntryCopy>,
+    /// After a query for the leader or for entries, this is [`ONE_VOTER`] or empty.
     pub(super) chunk: Bytes,
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub(crate) use self::copies::Copies;
+use self::message::ONE_VOTER;
 pub use self::message::{Answer, Query};
 pub use self::source::Source;
 use self::transfer::Transfer;
@@ -55,6 +56,8 @@ pub struct Repair {
     log: Result<PartialLog, String>,
     /// Of the newest membership that is readable.
     voter_count: usize,
+    /// Whether that makes this node one of several voters.
+    votes_with_others: bool,
     own_address: String,
     peers: Vec<String>,
     /// Until when a node that knows no peer waits to be contacted.
@@ -132,7 +135,10 @@ impl Repair {
         let known =
             copies.memberships().take(2).chain(memberships.iter().map(|(at, it)| (*at, it)));
         let known = Vec::from_iter(known);
-        let voter_count = known.iter().max_by_key(|it| it.0).map_or(0, |it| it.1.voters().len());
+        let newest = known.iter().max_by_key(|it| it.0).map(|it| it.1);
+        let voter_count = newest.map_or(0, |it| it.voters().len());
+        let votes_with_others =
+            1 < voter_count && newest.is_some_and(|it| it.is_voter(owner.node) && !it.is_joint());
         let members =
             known.iter().flat_map(|it| it.1.members()).filter(|(id, _)| *id != owner.node);
         let configured = settings.peers.iter().chain(&settings.join).map(|it| &it.address);
@@ -161,6 +167,7 @@ impl Repair {
             recover_command: settings.option_names.recover_command,
             log,
             voter_count,
+            votes_with_others,
             own_address,
             peers: Vec::new(),
             alone_until: now + settings.formation_delay,
@@ -269,11 +276,14 @@ impl Repair {
     /// The peer may be an old copy that leads alone, and that nobody has noticed yet. It must neither
     /// repair nor replace this node.
     fn screen(&self, answer: Answer) -> Result<Answer, String> {
+        let is_alone =
+            answer.addresses.len() == 1 || self.votes_with_others && answer.chunk == ONE_VOTER;
         // A cluster cannot shrink below three without the vote of each voter that stays.
         let has_leader = answer.has_leader
+            && !is_alone
             && !(1..self.voter_count.clamp(2, 3)).contains(&answer.addresses.len());
         let me = self.snapshots.owner().node;
-        let is_other_history = answer.addresses.len() == 1
+        let is_other_history = is_alone
             || self.log.as_ref().is_ok_and(|log| {
                 log.copies.contradiction(&answer.copies, &[]).is_some()
                     || answer.snapshots.first().is_some_and(|it| log.has_lost_voters(me, it))

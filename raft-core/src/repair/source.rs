@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
+use super::message::ONE_VOTER;
 use super::{Answer, Copies, Query};
 use crate::consensus::event::Status;
 use crate::storage::disk::Disk;
@@ -49,6 +50,11 @@ impl Source {
             addresses: members.map(|(_, member)| member.address.clone()).collect(),
             ..Answer::default()
         };
+        let has_one_voter =
+            status.is_some_and(|it| it.membership.voters().len() == 1 && !it.membership.is_joint());
+        if has_one_voter && matches!(query, Query::Leader | Query::Entries(_)) {
+            answer.chunk = ONE_VOTER;
+        }
         self.read(owner, query, &mut answer)?;
         Ok(answer.encode())
     }

@@ -2,7 +2,9 @@
 
 use raft_core::cluster::Settings;
 use raft_core::config::Config;
+use raft_core::consensus::event::Status;
 use raft_core::integrity::Notice;
+use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::message::Message;
 use raft_core::repair::{self, Repair, Source};
 use raft_core::replica::{Input, Replica};
@@ -40,6 +42,14 @@ pub fn open_or_repair(
     disk: &SimulatedDisk,
     peer: &SimulatedDisk,
 ) -> Result<Option<RecoveredState>, StorageError> {
+    open_or_repair_beside(disk, peer, None)
+}
+
+fn open_or_repair_beside(
+    disk: &SimulatedDisk,
+    peer: &SimulatedDisk,
+    status: Option<&Status>,
+) -> Result<Option<RecoveredState>, StorageError> {
     let damage = match open_storage(disk) {
         Err(error) if error.is_damage() => error,
         result => return result.map(|it| Some(it.1)),
@@ -51,7 +61,7 @@ pub fn open_or_repair(
     let source = Source::new(stored::open_node_disk(peer)?);
     loop {
         match repair.step(Time(0))? {
-            repair::Step::Ask(_, query, _) => repair.on_answer(source.answer(&query, None))?,
+            repair::Step::Ask(_, query, _) => repair.on_answer(source.answer(&query, status))?,
             repair::Step::Wait(_) | repair::Step::Replace(_) => return Ok(None),
             repair::Step::Repaired(_) => return open_storage(disk).map(|it| Some(it.1)),
         }
@@ -164,4 +174,32 @@ fn a_copy_must_match_the_checksum_of_the_damaged_record() {
     }
     assert_eq!(open_or_repair(&disk, &other).unwrap(), None);
     assert_eq!(open_or_repair(&disk, &intact).unwrap(), Some(open_storage(&intact).unwrap().1));
+}
+
+#[test]
+fn a_voter_takes_nothing_from_a_peer_that_knows_only_one_voter() {
+    let members = [NodeId(1), NodeId(2), NODE].map(|id| {
+        (id, Member { name: format!("node{}", id.0), address: format!("localhost:{}", id.0) })
+    });
+    let three = Membership::of_voters(members.clone());
+    let learners = [NodeId(2), NODE].map(|id| (id, LearnerGoal::Voter));
+    let one =
+        Membership::new(members.into(), [NodeId(1)].into(), [].into(), learners.into()).unwrap();
+    for (ours, theirs, is_repaired) in
+        [(&three, &three, true), (&one, &one, true), (&three, &one, false)]
+    {
+        let (intact, mut write) = (sample_disk(), append_write(1, 3, 14, 14, 1));
+        write.entries[0].payload = Payload::Membership(ours.clone());
+        open_storage(&intact).unwrap().0.write(&[write]).unwrap();
+        let recovered = open_storage(&intact.durable_image()).unwrap().1;
+        let peer = Replica::new(Config::new(NODE), recovered, CommandList::default(), 9, Time(0));
+        let mut status = peer.raft().status();
+        status.membership = theirs.clone();
+
+        let disk = intact.durable_image();
+        let (path, offset) = &used_bytes(&disk)[500];
+        disk.flip_bit(path, 8 * *offset as u64);
+        let result = open_or_repair_beside(&disk, &intact, Some(&status)).unwrap();
+        assert_eq!(result.is_some(), is_repaired, "{ours:?} beside {theirs:?}");
+    }
 }
