@@ -162,7 +162,7 @@ impl<'a> Scatter<'a> {
         let begin = || Listing::new(query.clone(), self.raft.store.ownership().as_deref());
         let (mut listing, mut pages, mut timeout_reason) = (begin(), Vec::new(), Reason::Deadline);
         loop {
-            match listing.step(std::mem::take(&mut pages)) {
+            match listing.step(std::mem::take(&mut pages), self.raft.store.ownership().is_some()) {
                 ListStep::Fetch(queries) => {
                     let fetch = |(remote, query)| self.fetch_page(remote, query, level, origin);
                     let fetches = try_join_all(queries.into_iter().map(fetch));

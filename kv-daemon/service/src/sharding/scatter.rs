@@ -88,9 +88,11 @@ impl Listing {
         Listing { query, page_limit, digest_of_all_slots, cursors, listed: None, value_bytes: 0 }
     }
 
-    /// Takes the pages of the last [`ListStep::Fetch`].
-    pub fn step(&mut self, pages: Vec<ListResult>) -> ListStep {
-        if !pages.is_empty() && !self.add_pages(pages) {
+    /// Takes the pages of the last [`ListStep::Fetch`], and whether this cluster has a shard map by now.
+    pub fn step(&mut self, pages: Vec<ListResult>, has_map: bool) -> ListStep {
+        // The digests would miss a first map that gives this cluster no slots: both have 0.
+        let has_got_map = has_map && self.digest_of_all_slots == 0;
+        if has_got_map || !pages.is_empty() && !self.add_pages(pages) {
             return ListStep::Restart;
         }
         while self.query.shape != ListShape::Count || self.listed.is_none() {

@@ -26,7 +26,7 @@ fn list(query: ListQuery, a: &Store, b: &Store) -> Option<ListResult> {
     let mut listing = Listing::new(query, a.ownership().map(|it| &**it));
     let mut pages = Vec::new();
     loop {
-        pages = match listing.step(pages) {
+        pages = match listing.step(pages, true) {
             ListStep::Fetch(queries) => Vec::from_iter(queries.iter().map(|(remote, query)| {
                 let store = if remote.is_some() { b } else { a };
                 ListResult {
@@ -83,4 +83,14 @@ fn a_range_delete_is_repeated_without_its_idempotency_key_if_slots_have_moved() 
     let failure = range.on_answer(&b, ForwardResult::NothingSent).unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
     assert_eq!(range.on_survey(Ok(vec![2, 1])), Ok(ControlFlow::Break((6, 8))));
+}
+
+#[test]
+fn a_list_starts_over_if_its_cluster_joins_a_store_without_slots() {
+    for has_joined in [false, true] {
+        let mut listing = Listing::new(RangeDelete::survey(), None);
+        assert!(matches!(listing.step(Vec::new(), false), ListStep::Fetch(_)));
+        let step = listing.step(vec![ListResult::default()], has_joined);
+        assert_eq!(matches!(step, ListStep::Restart), has_joined);
+    }
 }

@@ -23,10 +23,10 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
-use kv_service::internal::ResultOf;
-use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record};
+use kv_service::internal::{Purpose, ResultOf};
+use kv_service::request::{Answer, Expiry, ListResult, OperationResult, ReadLevel, Record};
 use kv_service::store::command::{
-    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
+    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation, routing_key,
 };
 use kv_service::store::query::Query;
 
@@ -58,13 +58,19 @@ pub async fn txn(
     let memory_bytes = MEMORY_PER_OPERATION_BYTES * count_operations(&request);
     let _reservation = context.reserve(memory_bytes)?;
     let is_large = SHORT_MESSAGE_BYTES_MAX < memory_bytes;
-    let task_context = Arc::clone(&context);
     let translation = context.run_in_background_if(is_large, async move {
         let (command, branches) = translate(request, 1)?;
-        command.key_ranges().iter().try_for_each(|range| task_context.check_one_cluster(range))?;
-        Ok::<_, Status>((command.into_request(), branches))
+        let wide_range = command.key_ranges().into_iter().find(|it| routing_key(it).is_none());
+        Ok::<_, Status>((command.into_request(), branches, wide_range))
     });
-    let (request, branches) = translation.await?;
+    let (request, branches, wide_range) = translation.await?;
+    if let Some(range) = wide_range {
+        // Otherwise it might wait for the first shard map, and then cover only this cluster.
+        if context.shared.node.check_readiness(Purpose::Keys).is_err() {
+            Box::pin(context.barrier(ReadLevel::Linearizable)).await?;
+        }
+        context.check_one_cluster(&range)?;
+    }
     // `serve_request` executes a read-only transaction on the calling thread. Call it on a
     // background thread in that case, because the current thread also serves other connections.
     let (task_context, is_write) = (Arc::clone(&context), request.is_write());

@@ -162,7 +162,7 @@ impl Store {
         let (mut listing, mut pages, deadline) =
             (begin(), Vec::new(), self.world.now() + REQUEST_TIMEOUT / 10);
         loop {
-            match listing.step(std::mem::take(&mut pages)) {
+            match listing.step(std::mem::take(&mut pages), via.store.ownership().is_some()) {
                 ListStep::Fetch(queries) => {
                     for (member, query) in queries {
                         pages.push(self.fetch_page(via, member, query, deadline).await?);
