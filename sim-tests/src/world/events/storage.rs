@@ -104,9 +104,11 @@ impl<A: App> World<A> {
             running.log_thread.writes_in_progress.take().expect("a log write is in progress");
         let entries = writes.iter().flat_map(|it| &it.entries);
         running.log_thread.unwritten_bytes += entries.map(|it| it.size()).sum::<u64>();
-        // A batch that is larger than a segment gets a segment of its own size.
-        let needed_bytes =
-            2 * self.plan.settings.segment_bytes_max + running.log_thread.unwritten_bytes;
+        // A batch that is larger than a segment gets a segment of its own size. With copy on write, filling that
+        // takes as much again.
+        let copy_count = 1 + u64::from(self.space.copies_on_write);
+        let needed_bytes = 2 * self.plan.settings.segment_bytes_max
+            + copy_count * running.log_thread.unwritten_bytes;
         if host.lacks_room() || host.disk.free_bytes().is_some_and(|free| free < needed_bytes) {
             host.log_last_full_at = Some(now);
         }

@@ -10,6 +10,7 @@ use kv_service::request::{
     Answer, Condition, Expiry, Failure, LeaseAction, Outcome, ReadLevel, Reason, Request,
 };
 use kv_service::store::command::{Command, Operation};
+use kv_service::store::moves::ImportError;
 
 use super::Store;
 use super::cluster::Cluster;
@@ -43,6 +44,7 @@ impl Client {
         let mut client = Client { store, leases: Default::default(), loss_count: u64::MAX };
         loop {
             world.sleep(Duration::from_millis(world.below(150))).await;
+            client.store.revoke_revived_lease().await;
             if client.store.wants_quiet.get() {
                 continue;
             }
@@ -184,6 +186,25 @@ impl Store {
         }
         self.wants_quiet.set(false);
         Ok(())
+    }
+
+    /// A restore brings back leases that have ended or left since the backup. If one meets another with its id, the move
+    /// stops, and asks the operator to revoke one.
+    async fn revoke_revived_lease(&self) {
+        let members = self.members();
+        let ids =
+            members.iter().filter_map(|it| match it.store.view().import_totals().last_failure {
+                Some((_, ImportError::LeaseExists(id))) => Some(id),
+                _ => None,
+            });
+        for id in ids.filter(|id| *id <= self.loss_count.get() * LEASE_COUNT as u64) {
+            for cluster in &members {
+                let shown = cluster.serve(on_lease(LeaseAction::Show { id }), 0).await;
+                if matches!(shown, Ok(Answer::Lease(it)) if it.keys.is_empty()) {
+                    drop(cluster.serve(on_lease(LeaseAction::Revoke { id }), 0).await);
+                }
+            }
+        }
     }
 
     pub(super) async fn quieten(&self) {

@@ -59,9 +59,7 @@ impl<A: App> World<A> {
             self.write(keeper, 8)?;
             self.take_snapshots(&members)?;
         }
-        // Zeroes would also be found in the padding of a log that no longer has the value.
-        let is_in_log =
-            |it: &Machine| value.iter().any(|byte| *byte != 0) && self.has_in_log(*it, &value);
+        let is_in_log = |it: &Machine| self.surely_has_in_log(*it, &value);
         if turn == 2 || turn == 0 && !members.iter().any(is_in_log) {
             let disk = &self.hosts[keeper].disk;
             flipped.retain(|(contents, path, _)| disk.contents(path) == *contents);

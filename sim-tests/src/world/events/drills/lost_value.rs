@@ -46,7 +46,8 @@ impl<A: App> World<A> {
                 let is_packed = |it: &Machine| !self.hosts[*it].disk.places_of(*id).is_empty();
                 8 <= value.len()
                     && older.contains(id) == (keeper == behind)
-                    && (keeper != behind || self.has_in_log(behind, &value) && !is_packed(&behind))
+                    && (keeper != behind
+                        || self.surely_has_in_log(behind, &value) && !is_packed(&behind))
                     && !(may_hide && A::requests_to_hide(self.state_on(ahead[0]), *id).is_empty())
                     && ahead.iter().all(is_packed)
                     && !damaged.iter().any(|it| self.hosts[*it].disk.shares_with_log(*id))
@@ -126,6 +127,11 @@ impl<A: App> World<A> {
 
     pub(super) fn has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
         self.place_in_log(machine, value).is_some()
+    }
+
+    /// A chunk that repeats one byte is also found in the padding of the log, or of another value.
+    pub(super) fn surely_has_in_log(&self, machine: Machine, value: &[u8]) -> bool {
+        value.iter().any(|it| *it != value[0]) && self.has_in_log(machine, value)
     }
 
     pub(super) fn place_in_log(&self, machine: Machine, value: &[u8]) -> Option<(String, u64)> {

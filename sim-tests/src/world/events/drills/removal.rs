@@ -131,7 +131,7 @@ impl<A: App> World<A> {
         self.kill(&[behind]);
         let mut absent = behind;
         self.expect("the others agree", |world| world.agree(&ahead))?;
-        if self.outlive_log(&ahead, &value)? && self.has_in_log(behind, &value) {
+        if self.outlive_log(&ahead, &value)? && self.surely_has_in_log(behind, &value) {
             self.kill(&ahead);
             ahead.iter().for_each(|it| self.rot_value(*it, id));
             absent = ahead[0];
