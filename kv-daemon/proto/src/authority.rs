@@ -1,16 +1,18 @@
 //! Overwrites the value of the header `:authority` in the bytes that an HTTP/2 client sends.
 //!
 //! gRPC clients put their configured target in that header, such as `http://host:2379` (etcdctl
-//! 3.4) or a list of addresses. etcd ignores the value, and so does this server, but the h2 crate
+//! 3.4) or a list of addresses. etcd ignores the value, but the h2 crate
 //! refuses a call unless the value is `host:port`.
 //!
-//! Each byte of the value becomes an `X`, so frames keep their lengths.
+//! Each byte of the value becomes an `X`, so frames keep their lengths. The first value is kept aside.
 //!
 //! The overwriting does not break header compression (HPACK, RFC 7541). In HPACK, client and server
 //! each keep a table of recent headers, and the client may send a table index instead of a header.
 //! A full table evicts its oldest entries. The overwritten header takes no more space in the
 //! server's table than the original does in the client's. So the server still has every entry that
 //! the client can refer to.
+
+use std::sync::{Arc, OnceLock};
 
 /// The length of the fixed text that a client sends before its first frame.
 const PREFACE_BYTES: usize = 24;
@@ -27,6 +29,19 @@ const AUTHORITY_NAME: &[u8] = b":authority";
 const AUTHORITY_INDEX: u8 = 1;
 /// `X` in the Huffman code of HPACK.
 const HUFFMAN_X: u8 = 0xfc;
+/// The characters whose Huffman codes have 5 to 13 bits, in the order of their codes (RFC 7541, appendix B).
+const HUFFMAN_CHARACTERS: [&[u8]; 9] = [
+    b"012aceiost",
+    b" %-./3456789=A_bdfghlmnpru",
+    b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
+    b"&*,;XZ",
+    b"",
+    b"!\"()?",
+    b"'+|",
+    b"#>",
+    b"\0$@[]~",
+];
+const KEPT_BYTES_MAX: usize = 300;
 
 /// Overwrites `:authority` on one connection. The caller must pass it every byte of the
 /// connection, starting with the first.
@@ -39,6 +54,8 @@ pub struct AuthorityHeaderRewriter {
     expected: Expected,
     /// The part of the next 9-byte frame header that has arrived so far.
     partial_frame_header: Vec<u8>,
+    partial_value: Vec<u8>,
+    first_value: Arc<OnceLock<Vec<u8>>>,
 }
 
 /// The state of the HPACK parser: what it expects the next byte to be. An encoded header begins
@@ -69,6 +86,8 @@ impl Default for AuthorityHeaderRewriter {
             hpack_bytes_left: 0,
             expected: Expected::StartOfHeader,
             partial_frame_header: Vec::new(),
+            partial_value: Vec::new(),
+            first_value: Arc::default(),
         }
     }
 }
@@ -84,6 +103,7 @@ impl AuthorityHeaderRewriter {
                 self.read_frame_header_byte(*byte);
             } else {
                 self.hpack_bytes_left -= 1;
+                self.keep(*byte);
                 self.expected = self.expected.consume_byte(byte);
             }
             // The value of any other header stays unchanged, so skip it in one step.
@@ -97,6 +117,26 @@ impl AuthorityHeaderRewriter {
                     (self.hpack_bytes_left - self.bytes_to_skip, Expected::StartOfHeader);
             }
             bytes = rest;
+        }
+    }
+
+    /// Gets the first `:authority` as the client has sent it, or the beginning of a very long one.
+    #[doc(hidden)]
+    pub fn first_value(&self) -> Arc<OnceLock<Vec<u8>>> {
+        Arc::clone(&self.first_value)
+    }
+
+    fn keep(&mut self, byte: u8) {
+        if let Expected::Bytes { string: HpackString::Value { replacement: Some(x) }, bytes_left } =
+            self.expected
+            && self.first_value.get().is_none()
+        {
+            self.partial_value.push(byte);
+            if bytes_left == 1 || self.partial_value.len() == KEPT_BYTES_MAX {
+                let value = std::mem::take(&mut self.partial_value);
+                self.first_value
+                    .get_or_init(|| if x == HUFFMAN_X { decode_huffman(&value) } else { value });
+            }
         }
     }
 
@@ -119,6 +159,24 @@ impl AuthorityHeaderRewriter {
         (self.hpack_bytes_left, self.expected) =
             (length - self.bytes_to_skip, Expected::StartOfHeader);
     }
+}
+
+/// Stops at a character with a longer code, which no address has.
+fn decode_huffman(bytes: &[u8]) -> Vec<u8> {
+    let mut bits =
+        bytes.iter().flat_map(|byte| (0..8).rev().map(move |it| usize::from(byte >> it & 1)));
+    let next_character = || {
+        let mut index = (0..4).try_fold(0, |index, _| Some(2 * index + bits.next()?))?;
+        for characters in HUFFMAN_CHARACTERS {
+            index = 2 * index + bits.next()?;
+            match characters.get(index) {
+                Some(character) => return Some(*character),
+                None => index -= characters.len(),
+            }
+        }
+        None
+    };
+    std::iter::from_fn(next_character).collect()
 }
 
 impl Expected {
@@ -238,6 +296,14 @@ mod tests {
                 (connection_bytes(b"a/b", b"ab"), AuthorityHeaderRewriter::default());
             bytes.chunks_mut(chunk_bytes).for_each(|piece| rewriter.rewrite(piece));
             assert_eq!(bytes, connection_bytes(b"XXX", &[HUFFMAN_X; 2]));
+            assert_eq!(rewriter.first_value().get().unwrap(), b"a/b");
         }
+    }
+
+    #[test]
+    fn addresses_are_decoded_as_in_rfc_7541() {
+        let url = b"\x9d\x29\xad\x17\x18\x63\xc7\x8f\x0b\x97\xc8\xe9\xae\x82\xae\x43\xd3";
+        assert_eq!(decode_huffman(url), b"https://www.example.com");
+        assert_eq!(decode_huffman(b"\xff\xdf\xff\x3f"), b"[]");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use tokio::time::timeout;
 use warp::http::Request;
-use warp::http::header::CONTENT_TYPE;
+use warp::http::header::{CONTENT_TYPE, HOST, HeaderValue};
 
 use super::departure::Departure;
 use super::timeouts::{ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
@@ -59,6 +59,7 @@ pub(super) async fn serve(
     handler: StreamHandler,
     departure: &Departure,
 ) -> Result<(), Box<dyn std::error::Error>> {
+    let first_authority = stream.first_authority();
     let handshake = Builder::new()
         .max_concurrent_streams(STREAMS_MAX)
         // A client cancels a call by resetting its stream. h2 closes the connection if too many
@@ -75,6 +76,7 @@ pub(super) async fn serve(
         connection,
         handler,
         running_calls: FuturesUnordered::new(),
+        first_authority,
         has_call_ended: false,
         uploads: Arc::default(),
     };
@@ -105,6 +107,15 @@ pub(super) async fn serve(
             }
             close_result = poll_fn(|cx| calls.poll(cx)) => return Ok(close_result?),
         }
+    }
+}
+
+/// Handlers look for the host in the header of HTTP/1. Some gRPC clients send a whole URL.
+fn add_host_header(request: &mut Request<RecvStream>, overwritten: Option<&Vec<u8>>) {
+    let host = overwritten.and_then(|it| it.rsplit(|byte| *byte == b'/').find(|it| !it.is_empty()));
+    let host = host.or(request.uri().authority().map(|it| it.as_str().as_bytes()));
+    if let Some(Ok(host)) = host.map(HeaderValue::from_bytes) {
+        request.headers_mut().entry(HOST).or_insert(host);
     }
 }
 
@@ -141,6 +152,7 @@ pub async fn send_data(
 
 /// A connection, and the calls that are in progress on it.
 struct ConnectionCalls {
+    first_authority: Arc<OnceLock<Vec<u8>>>,
     connection: Connection<Coalesced<TimedStream>, Bytes>,
     handler: StreamHandler,
     running_calls: FuturesUnordered<BoxFuture<'static, ()>>,
@@ -156,9 +168,10 @@ impl ConnectionCalls {
         loop {
             // Besides accepting calls, this reads and writes the frames of all streams.
             while let Poll::Ready(accepted) = self.connection.poll_accept(cx) {
-                let Some((request, mut responder)) = accepted.transpose()? else {
+                let Some((mut request, mut responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
+                add_host_header(&mut request, self.first_authority.get());
                 if CALLS_MAX <= self.running_calls.len() {
                     responder.send_reset(Reason::REFUSED_STREAM);
                 } else if is_grpc(&request) || request.body().is_end_stream() {

@@ -5,6 +5,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -204,6 +205,11 @@ impl TimedStream {
             (first_bytes == HTTP2_PREFIX).then(AuthorityHeaderRewriter::default);
         self.first_bytes = first_bytes;
         Ok(self.authority_rewriter.is_some())
+    }
+
+    /// Gets the first `:authority` that is overwritten.
+    pub fn first_authority(&self) -> Arc<OnceLock<Vec<u8>>> {
+        self.authority_rewriter.as_ref().map(|it| it.first_value()).unwrap_or_default()
     }
 
     /// Leaves `:authority` as it is.

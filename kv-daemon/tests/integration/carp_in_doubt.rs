@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use kv_proto::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse};
 use serde_json::json;
 
 use crate::support::SetOnDrop;
 use crate::support::daemon::{Daemon, Setup};
+use crate::support::etcd::GrpcClient;
 use crate::support::forwarded_port::ForwardedPort;
 use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv_at, kv_ok};
@@ -81,7 +83,12 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     store.clusters[0].kill(0);
     replace_b(&mut store, |_| {});
     store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp apply");
+    let etcd = GrpcClient::connect(b.port);
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
+    let deleting =
+        thread::spawn(move || etcd.call::<DeleteRangeResponse>("KV/DeleteRange", &delete));
     let applied = kv_at(b.port, &format!("carp apply {}", store.path("carp.json").display()));
+    assert!(deleting.join().unwrap().is_err(), "the keys of a are not deleted");
     assert!(applied.stderr.contains("a does not have the shard map yet"), "{applied:?}");
     kv_ok(b.port, &format!("put {key} v"), "");
 }
@@ -235,6 +242,9 @@ fn a_copy_takes_no_write_that_comes_through_the_load_balancer_of_its_original() 
         let refusal = connection.receive("PUT").unwrap();
         assert_eq!(refusal.status, 503);
         assert_eq!(refusal.text().contains("kv carp attach here"), !reaches_itself);
+        let put = PutRequest { key: key.clone().into(), ..PutRequest::default() };
+        let refusal = GrpcClient::connect(balanced.port).call::<PutResponse>("KV/Put", &put);
+        assert!(refusal.is_err(), "{refusal:?}");
         store.clusters[0].start_node(0);
         if !reaches_itself {
             kv_ok(balanced.port, "--timeout 30s carp attach", "");
