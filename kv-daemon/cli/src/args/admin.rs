@@ -261,7 +261,7 @@ pub enum Role {
 pub enum MemberCommand {
     /// Show the members
     List,
-    /// Add a running node; it becomes a voter when it has caught up
+    /// Add a running node that has no cluster yet; it becomes a voter when it has caught up
     Add {
         /// The name of the node
         name: String,

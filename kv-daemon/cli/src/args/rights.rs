@@ -12,7 +12,7 @@ use kv_service::units::parse_duration;
 pub enum AuthCommand {
     /// Require every client to be a user, and print a new token for the user root
     Enable,
-    /// Let in clients that are no users. The users and roles are kept
+    /// Turn rights off. The users and roles are kept
     Disable,
     /// Show whether rights are on
     Status,

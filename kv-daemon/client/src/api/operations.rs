@@ -151,10 +151,11 @@ pub const GET_STATUS: Operation =
 pub const LIST_MEMBERS: Operation = Operation::new("GET", "list_members", "List the members")
     .returns(&[(200, json::<Vec<MemberStatus>>())]);
 
-pub const ADD_MEMBER: Operation = Operation::new("POST", "add_member", "Add a running node")
-    .with(&[WAIT_FOR_ROLE, ROUTING])
-    .takes(json::<AddMemberRequest>())
-    .returns(&[(200, json::<MemberStatus>()), (202, json::<MemberStatus>()), (204, None)]);
+pub const ADD_MEMBER: Operation =
+    Operation::new("POST", "add_member", "Add a running node that has no cluster yet")
+        .with(&[WAIT_FOR_ROLE, ROUTING])
+        .takes(json::<AddMemberRequest>())
+        .returns(&[(200, json::<MemberStatus>()), (202, json::<MemberStatus>()), (204, None)]);
 
 pub const GET_MEMBER: Operation = Operation::new("GET", "get_member", "Show a member")
     .with(&[MEMBER_ID])

@@ -71,14 +71,14 @@ pub const KEY_READ: &[Param] = &[
     response_header("Location", TEXT, "with 307: the same request at that cluster"),
     header("Range", TEXT, "only these bytes of the raw value, such as `bytes=0-99`"),
     header("If-Range", TEXT, "the whole value instead, unless it has this revision, in quotes"),
-    response_header("Accept-Ranges", TEXT, "`bytes`, for a raw value"),
+    response_header("Accept-Ranges", TEXT, "`bytes`, for a large value or a part of a value"),
     response_header(
         "Content-Range",
         TEXT,
         "with 206: the bytes that are sent, and the whole length",
     ),
     response_header("KV-Create-Revision", NUMBER, "the revision at which the key was created"),
-    response_header("KV-Version", NUMBER, "the number of writes since then"),
+    response_header("KV-Version", NUMBER, "the number of writes since the key was created"),
     response_header("KV-Lease", NUMBER, "the lease of the key"),
     response_header("KV-TTL-Ms", NUMBER, "the time to live of the key"),
 ];

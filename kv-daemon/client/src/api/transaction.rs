@@ -18,7 +18,7 @@ pub struct Transaction {
     compare: Vec<Compare>,
     /// Run in order if all conditions hold. Each sees the changes of those before it.
     success: Vec<Operation>,
-    /// Run in the same way if a condition does not hold.
+    /// Run in order if a condition does not hold.
     failure: Vec<Operation>,
 }
 

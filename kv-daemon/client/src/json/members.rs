@@ -12,7 +12,7 @@ pub struct AddMemberRequest {
     /// The node's name or node id. If given, it must match the node that answers at `address`.
     #[serde(alias = "node_id")]
     pub id: Option<String>,
-    /// Whether the node becomes a voter once it has caught up.
+    /// Whether the node becomes a voter once it has caught up; true by default.
     #[serde(default = "default_voter")]
     pub voter: bool,
 }
@@ -56,7 +56,7 @@ pub struct TransferredLeader {
 pub struct JoinRequest {
     /// Members of the cluster to join, as `host:port`.
     pub addresses: Vec<String>,
-    /// Whether the node becomes a voter once it has caught up.
+    /// Whether the node becomes a voter once it has caught up; true by default.
     #[serde(default = "default_voter")]
     pub voter: bool,
 }
