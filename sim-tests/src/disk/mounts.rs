@@ -27,6 +27,16 @@ struct State {
     folder_number: u64,
     /// New files in this folder get other bytes than are written.
     garbled_folder: Option<&'static str>,
+    used_up_quota: Option<Quota>,
+    after_next_link: Option<Box<dyn FnOnce() + Send>>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Quota {
+    /// No file can be created.
+    Files,
+    /// New files stay empty.
+    Bytes,
 }
 
 #[derive(Clone)]
@@ -44,6 +54,8 @@ struct MountedDisk {
 }
 
 struct GarbledFile(Box<dyn DiskFile>);
+
+struct FileBeyondQuota(Box<dyn DiskFile>);
 
 impl Mounts {
     /// Call this while no process runs.
@@ -72,6 +84,17 @@ impl Mounts {
     #[cfg(feature = "kv")]
     pub fn renumber_folders(&self) {
         self.state().folder_number += 1;
+    }
+
+    #[cfg(feature = "kv")]
+    pub fn use_up(&self, quota: Quota) {
+        self.state().used_up_quota = Some(quota);
+    }
+
+    /// `action` is what other threads do before that call returns.
+    #[cfg(feature = "kv")]
+    pub fn after_next_link(&self, action: impl FnOnce() + Send + 'static) {
+        self.state().after_next_link = Some(Box::new(action));
     }
 
     pub fn lose_lock_file(&self) {
@@ -118,6 +141,13 @@ impl Disk for MountedDisk {
         if self.mounts.is_deleted(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
+        let quota = self.mounts.state().used_up_quota;
+        if quota == Some(Quota::Files) {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        if quota == Some(Quota::Bytes) {
+            return Ok(Box::new(FileBeyondQuota(self.at(path, |disk| disk.create(path))?)));
+        }
         let folder = folder_of(path);
         self.at(path, |disk| {
             // A mount point exists before the node makes its folder.
@@ -139,10 +169,13 @@ impl Disk for MountedDisk {
 
     fn link(&self, from: &str, to: &str) -> io::Result<()> {
         let device = |path| self.identity(folder_of(path)).map(|(device, _)| device);
-        match device(from) == device(to) {
-            true => self.at(to, |disk| disk.link(from, to)),
-            false => Err(io::ErrorKind::CrossesDevices.into()),
+        if device(from) != device(to) {
+            return Err(io::ErrorKind::CrossesDevices.into());
         }
+        self.at(to, |disk| disk.link(from, to))?;
+        let action = self.mounts.state().after_next_link.take();
+        action.into_iter().for_each(|it| it());
+        Ok(())
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
@@ -216,6 +249,24 @@ impl DiskFile for GarbledFile {
         let mut data = data.to_vec();
         data.iter_mut().step_by(5000).skip(1).for_each(|it| *it ^= 1);
         self.0.write_at(offset, &data)
+    }
+
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.0.read_at(offset, buf)
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+}
+
+impl DiskFile for FileBeyondQuota {
+    fn write_at(&mut self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::ErrorKind::QuotaExceeded.into())
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {

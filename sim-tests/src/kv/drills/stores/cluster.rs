@@ -168,6 +168,17 @@ impl Cluster {
         }
     }
 
+    pub fn admission(&self) -> Admission<'_> {
+        Admission {
+            store: &self.store,
+            quota: &self.quota,
+            answer_bytes_max: u64::MAX,
+            is_out_of_memory: false,
+            comes_from_ac9c422: false,
+            readiness: self.readiness(),
+        }
+    }
+
     pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
         let (user, request) = Principal::open(request);
         self.serve_as(user, request, hops).await
@@ -182,7 +193,7 @@ impl Cluster {
         if let (Request::SetMap { .. }, Some(failure)) = (&request, &*self.map_failure.borrow()) {
             return Err(failure.clone());
         }
-        let (world, store, quota) = (&self.world, &self.store, &self.quota);
+        let (world, store) = (&self.world, &self.store);
         let call = Call::new(request, world.now() + REQUEST_TIMEOUT, hops, Limits::default());
         let mut call = with_user(call, user);
         let mut input = call::Input::Begin;
@@ -196,15 +207,7 @@ impl Cluster {
                 phase: self.phase.get(),
                 ownership: ownership.as_deref(),
             };
-            let admission = Admission {
-                store,
-                quota,
-                answer_bytes_max: u64::MAX,
-                is_out_of_memory: false,
-                comes_from_ac9c422: false,
-                readiness: self.readiness(),
-            };
-            input = match admission.step(&mut call, world.now(), &view, input) {
+            input = match self.admission().step(&mut call, world.now(), &view, input) {
                 call::Step::Propose(command) => {
                     let (at, reply) = self.commit(&command).await;
                     call::Input::Proposed(proposals::Outcome::Applied { at, reply })

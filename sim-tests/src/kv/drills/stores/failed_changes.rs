@@ -143,13 +143,13 @@ impl Store {
     }
 }
 
-fn expect_failure<T>(result: Result<T, Failure>, why: &str) -> Checked {
+pub(super) fn expect_failure<T>(result: Result<T, Failure>, why: &str) -> Checked {
     let found = text(result.err());
     ensure!(found.contains(why), "a change of the map fails with {found}, and not with {why:?}");
     Ok(())
 }
 
-fn set_map(cluster: &Cluster, json: String) -> Request {
+pub(super) fn set_map(cluster: &Cluster, json: String) -> Request {
     Request::SetMap { cluster: cluster.name.clone(), map_json: json.into() }
 }
 

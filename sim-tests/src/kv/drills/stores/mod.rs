@@ -1,7 +1,7 @@
 //! Two sharded stores with the same names run side by side, each with a client and an operator. They have
 //! a world of their own, in which the server's rules decide about every map, move and request.
 //!
-//! Short stories about limits and failures follow. Each has a new world, and so its own random draws.
+//! Short stories about limits and failures follow. Most have a new world, and so their own random draws.
 
 /// Ends the story with this message unless the condition holds.
 macro_rules! ensure {
@@ -22,6 +22,7 @@ macro_rules! ensure_matches {
     };
 }
 
+mod calls;
 mod client;
 mod cluster;
 mod contenders;
@@ -31,6 +32,7 @@ mod edges;
 mod executor;
 mod failed_changes;
 mod first_move;
+mod late_move;
 mod limits;
 mod lone;
 mod mistakes;
@@ -40,6 +42,7 @@ mod refusals;
 mod restore;
 mod rights;
 mod undos;
+mod wakeups;
 mod watchers;
 
 use std::cell::{Cell, RefCell};
@@ -94,7 +97,17 @@ pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     run_story(bed, false, contenders::run)?;
     run_story(bed, false, edges::run)?;
     run_story(bed, false, first_move::run)?;
-    run_story(bed, false, lone::run)
+    run_story(bed, false, run_last_stories)
+}
+
+/// They share a world, because each new one changes the draws of the rest of the run.
+async fn run_last_stories(world: Rc<World>) -> Checked {
+    lone::run(Rc::clone(&world)).await?;
+    match world.below(3) {
+        0 => calls::run(&world).await,
+        1 => wakeups::run(&world).await,
+        _ => late_move::run(&world).await,
+    }
 }
 
 /// One store, whose rights change.

@@ -289,7 +289,7 @@ impl Node {
         .map(drop)
     }
 
-    fn shorten_log(&mut self) -> Checked {
+    pub(super) fn shorten_log(&mut self) -> Checked {
         (0..3).try_for_each(|_| {
             self.commit(encode_raise(LEVEL_MAX)).and_then(|()| self.take_snapshot())
         })

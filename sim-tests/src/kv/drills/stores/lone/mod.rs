@@ -1,9 +1,13 @@
 //! A single voter with the real replica and storage, on a disk of its own. No peer can repair it, so whatever
 //! it gets wrong shows in its keys.
 
+mod deferred;
 mod failures;
 mod files;
+mod packs;
+mod peers;
 mod recovery;
+mod space;
 mod values;
 
 use std::rc::Rc;
@@ -18,6 +22,7 @@ use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::config::Config;
+use raft_core::consensus::event::ProposalRefusal;
 use raft_core::internal::{ReplicaDriver, Setup, check_presence};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::{Member, Membership};
@@ -33,7 +38,7 @@ use raft_core::storage::snapshot::SnapshotStore;
 use raft_core::storage::{FileRemover, Storage, StorageOptions};
 use raft_core::types::{AdminRequestId, NodeId, ProposalId, Time};
 
-pub(super) use self::values::load_with_damage;
+pub(super) use self::values::{load_with_damage, with_files};
 use super::client::{key, put};
 use super::executor::Checked;
 use super::{World, text};
@@ -58,6 +63,7 @@ struct Node<S: StateMachine = SharedStore> {
     reader: SnapshotFileReader,
     remover: FileRemover,
     removal_error: Option<StorageError>,
+    finishes_snapshots: bool,
     dir: DataDir,
     now: Time,
 }
@@ -84,7 +90,35 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     files::run(&world, &original, &keys)?;
     recovery::run(&world, &original, &keys)?;
     failures::run(&world, &original)?;
-    values::run(&world, &original).await
+    values::run(&world, &original).await?;
+    run_on_restored(&world, &original, &keys)
+}
+
+/// These stories begin with an empty log and plain packs, without encryption.
+fn run_on_restored(world: &World, original: &Directory, keys: &Keys) -> Checked {
+    let dir = &Directory::restored(original.copy().start()?.replica.state(), None)?;
+    match world.below(4) {
+        0 => {
+            packs::remove_while_linking(world, &dir.copy())?;
+            packs::take_name_while_writing(&dir.copy())?;
+            packs::search_in_steps(&dir.copy(), keys)
+        }
+        1 => {
+            space::repair_torn_tail(&dir.copy(), keys)?;
+            space::exceed_quotas(dir)?;
+            space::idle_with_room(&dir.copy())
+        }
+        2 => {
+            deferred::submit_to_full_disk(&dir.copy())?;
+            deferred::hang_in_snapshot(world, &dir.copy())
+        }
+        _ => {
+            peers::send_bad_notices(&dir.copy())?;
+            peers::answer_as_former_members(&dir.copy())?;
+            peers::list_joint_voters(&Directory::default())?;
+            peers::repair_from_other_history(dir)
+        }
+    }
 }
 
 impl Directory {
@@ -109,10 +143,18 @@ impl Directory {
 
     /// A node before its first pass.
     fn load<S: StateMachine>(&self, state: S) -> Result<Node<S>, StorageError> {
+        self.load_with(state, |_| ())
+    }
+
+    fn load_with<S: StateMachine>(
+        &self,
+        state: S,
+        adjust: impl FnOnce(&mut Setup),
+    ) -> Result<Node<S>, StorageError> {
         let (dir, now) = (self.lock()?, Time(0));
         let opened = Storage::open(Arc::clone(dir.disk()), dir.meta(), OPTIONS)?;
         let snapshots = opened.0.snapshots().clone();
-        let setup = Setup {
+        let mut setup = Setup {
             config: Config::new(dir.meta().node_id),
             waiting_max: WAITING_MAX,
             defers_state_calls: false,
@@ -120,6 +162,7 @@ impl Directory {
             guards_disk: true,
             watches_space: self.disk.free_bytes().is_some(),
         };
+        adjust(&mut setup);
         let (replica, log) = setup.assemble(opened, state, now)?;
         let reader = SnapshotFileReader::new(snapshots.clone());
         Ok(Node {
@@ -129,6 +172,7 @@ impl Directory {
             reader,
             remover: FileRemover::default(),
             removal_error: None,
+            finishes_snapshots: true,
             dir,
             now,
         })
@@ -164,9 +208,13 @@ impl Directory {
 
     /// Damages each copy of the value that consists of this byte.
     fn rot(&self, byte: u8) -> Checked {
+        self.rot_in("values/", byte)
+    }
+
+    fn rot_in(&self, folder: &str, byte: u8) -> Checked {
         let disk = self.open().map_err(text)?;
         let header_bytes = self.secret.map_or(0, |_| HEADER_PAGE_BYTES);
-        for path in self.paths_with("values/") {
+        for path in self.paths_with(folder) {
             let file = disk.open(&path).map_err(text)?;
             let mut bytes = vec![0; file.len().map_err(text)? as usize];
             file.read_at(0, &mut bytes).map_err(text)?;
@@ -197,7 +245,9 @@ impl<S: StateMachine> Node<S> {
             self.removal_error = self.remover.run(job).err();
         }
         inputs.extend(work.restore_piece_request.take().map(|it| self.reader.read_piece(&it)));
-        if let Some(SnapshotJob { position, membership, mut source }) = work.snapshot_job.take() {
+        if let Some(SnapshotJob { position, membership, mut source }) = work.snapshot_job.take()
+            && self.finishes_snapshots
+        {
             let mut writer = self.snapshots.new_writer(position, &membership)?;
             writer.name_values(source.value_ids())?;
             while writer.pack_next_values()? {}
@@ -206,7 +256,13 @@ impl<S: StateMachine> Node<S> {
             }
             inputs.push(Input::SnapshotWritten(writer.finish()?));
         }
-        for mut job in self.replica.take_jobs(false).values {
+        let jobs = self.replica.take_jobs(false);
+        if let Some(job) = jobs.state {
+            let state = self.replica.deferred_state().as_mut().expect("no thread has taken it");
+            let report = job.run(state, || false);
+            self.replica.finish_state_job(self.now, report);
+        }
+        for mut job in jobs.values {
             while job.step(&self.snapshots) {}
         }
         inputs.into_iter().for_each(|it| self.step(it));
@@ -236,6 +292,11 @@ impl<S: StateMachine> Node<S> {
         .map(drop)
     }
 
+    /// Lets two seconds pass.
+    fn idle(&mut self) -> Checked {
+        (0..20).try_for_each(|_| self.pass().map(drop)).map_err(text)
+    }
+
     fn propose(&mut self, id: u64, command: Bytes) {
         self.step(Input::Propose { id: ProposalId(id), command, deadline: Time::NEVER });
     }
@@ -246,7 +307,14 @@ impl<S: StateMachine> Node<S> {
     }
 
     fn put(&mut self, number: u8, value: Bytes) -> Checked {
-        self.commit(Command::encode_request(&put(key(number.into()), value)).expect("it is a put"))
+        self.append_put(number, value).map_err(text)?;
+        self.settle()
+    }
+
+    fn append_put(&mut self, number: u8, value: Bytes) -> Result<(), ProposalRefusal> {
+        let command =
+            Command::encode_request(&put(key(number.into()), value)).expect("it is a put");
+        self.replica.append_command(self.now, ProposalId(0), command).map(drop)
     }
 
     /// Writes so much that a segment can become a pack.

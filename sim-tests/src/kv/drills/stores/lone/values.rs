@@ -143,7 +143,7 @@ async fn pin_values(world: &Rc<World>, dir: &Directory) -> Checked {
     Ok(())
 }
 
-fn with_files(world: &Rc<World>) -> Rc<Cluster> {
+pub(in crate::kv::drills::stores) fn with_files(world: &Rc<World>) -> Rc<Cluster> {
     let cluster = Cluster::alone(world, LEVEL_MAX);
     cluster.apply(&FileCommand::Start(Layout::STANDARD).encode());
     cluster

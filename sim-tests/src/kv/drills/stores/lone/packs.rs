@@ -1,0 +1,63 @@
+//! Files change while a pack is made, and packs are unreadable for a while.
+
+use std::sync::mpsc;
+
+use kv_service::store::shared::SharedStore;
+use raft_core::internal::set_unreadable_pages;
+use raft_core::state_machine::StateMachine;
+use raft_core::storage::snapshot::SnapshotWriter;
+
+use super::{Checked, Directory, Keys, Node, World, contents, membership, text};
+
+/// A snapshot's thread stalls just after it has linked a segment, until the log has removed that segment.
+pub(super) fn remove_while_linking(world: &World, dir: &Directory) -> Checked {
+    let mut node = dir.start()?;
+    node.fill_segment(world, 10)?;
+    let (keys, mut writer) = (contents(node.replica.state())?, node.begin_snapshot()?);
+    let (sender, receiver) = mpsc::channel();
+    dir.mounts.after_next_link(move || _ = sender.send(node.shorten_log().map(|()| node)));
+    writer.pack_next_values().map_err(text)?;
+    let _node = receiver.try_recv().map_err(|_| "no segment is linked")??;
+    ensure_matches!("linking a removed segment", dir.paths_with(".segment")[..], []);
+    dir.expect(&keys)
+}
+
+/// Somebody puts back a file with the name of the pack that is being written. That file stays.
+pub(super) fn take_name_while_writing(dir: &Directory) -> Checked {
+    let mut node = dir.start()?;
+    node.put(101, vec![101; 2000].into())?;
+    let mut writer = node.begin_snapshot()?;
+    writer.pack_next_values().map_err(text)?;
+    let unfinished = dir.paths_with(".pack.tmp").pop().ok_or("no pack is being written")?;
+    let path = unfinished.trim_end_matches(".tmp");
+    dir.disk.put_file(path, b"put back");
+    ensure_matches!("a pack that has lost its name", writer.pack_next_values(), Err(_));
+    drop(writer);
+    node.take_snapshot()?;
+    let files = [path, &unfinished].map(|it| dir.disk.contents(it));
+    ensure_matches!("giving up a pack", files, [Some(it), None] if it == b"put back");
+    dir.expect(&contents(node.replica.state())?)
+}
+
+/// Four values are lost at the start, and each fills a pack. A search brings only two into memory.
+pub(super) fn search_in_steps(dir: &Directory, keys: &Keys) -> Checked {
+    let packs = dir.paths_with(".pack");
+    packs.iter().for_each(|it| set_unreadable_pages(&dir.disk, it, 0..32));
+    let mut node = dir.load(SharedStore::new()).map_err(text)?;
+    packs.iter().for_each(|it| set_unreadable_pages(&dir.disk, it, []));
+    let values = node.replica.state().values().clone();
+    values.set_pack_bytes(19_000);
+    node.run_until("it has found a value", |_, _| 0 < values.stats().unpacked_bytes)?;
+    ensure_matches!("one search", values.stats().unpacked_bytes, 38_000..41_000);
+    node.await_keys(keys)
+}
+
+impl Node {
+    /// A snapshot of which the replica knows nothing, before its values are packed.
+    fn begin_snapshot(&self) -> Checked<SnapshotWriter> {
+        let position = self.replica.raft().log().last();
+        let mut writer = self.snapshots.new_writer(position, &membership()).map_err(text)?;
+        writer.name_values(self.replica.state().snapshot().value_ids()).map_err(text)?;
+        Ok(writer)
+    }
+}

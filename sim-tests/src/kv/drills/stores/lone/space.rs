@@ -1,0 +1,66 @@
+//! The disk is full, has a quota, or has ample room.
+
+use std::time::Duration;
+
+use kv_service::store::shared::SharedStore;
+use raft_core::internal::Shortage;
+use raft_core::storage::simulated_disk::OpKind;
+
+use super::{Checked, Directory, Keys, contents, text};
+use crate::disk::mounts::Quota;
+
+/// A start has no room to copy a torn log. The torn batch is erased and synced before another takes its place.
+pub(super) fn repair_torn_tail(dir: &Directory, keys: &Keys) -> Checked {
+    let mut node = dir.start()?;
+    node.idle()?;
+    let path = &dir.paths_with(".log")[0];
+    let log = || dir.disk.contents(path).unwrap_or_default();
+    let before = log();
+    node.append_put(101, vec![101; 12_000].into()).map_err(text)?;
+    node.pass().map_err(text)?;
+    drop(node);
+    let sector = log().chunks(512).rposition(|it| it == [101; 512]).ok_or("nothing is written")?;
+    dir.disk.overwrite(path, 512 * sector as u64, &[0; 512]);
+
+    dir.disk.set_free_bytes(Some(0));
+    let mut node = dir.load(SharedStore::new()).map_err(text)?;
+    dir.disk.set_free_bytes(None);
+    dir.disk.fail_nth(OpKind::Sync, 1);
+    ensure_matches!("a failed sync", node.settle(), Err(_));
+    ensure!(log() == before, "a batch is written over a torn one");
+    dir.expect(keys)
+}
+
+/// A snapshot that exceeds a quota names that quota, and loses nothing.
+pub(super) fn exceed_quotas(original: &Directory) -> Checked {
+    for (quota, cause) in [(Quota::Files, Shortage::FileQuota), (Quota::Bytes, Shortage::ByteQuota)]
+    {
+        let dir = original.copy();
+        let mut node = dir.start()?;
+        node.put(101, vec![101; 2000].into())?;
+        dir.mounts.use_up(quota);
+        ensure_matches!("a quota", node.take_snapshot(), Err(it) if it.contains(&cause.to_string()));
+        dir.expect(&contents(node.replica.state())?)?;
+    }
+    Ok(())
+}
+
+/// An idle node measures its disk rarely, but only once it has its reserve, and while room is ample.
+pub(super) fn idle_with_room(dir: &Directory) -> Checked {
+    dir.disk.resize(4 << 30);
+    let mut node = dir.start()?;
+    for (free_bytes, sleeps) in [(4 << 30, false), (4 << 30, true), (1 << 29, false)] {
+        dir.disk.resize(free_bytes);
+        node.idle()?;
+        let pause = node.log.deadline().since(node.now);
+        ensure!(
+            (Duration::from_secs(4) < pause) == sleeps,
+            "a log with {free_bytes} free bytes sleeps for {pause:?}"
+        );
+        while let Some(job) = node.log.reserve_job() {
+            job.run();
+            node.idle()?;
+        }
+    }
+    Ok(())
+}
