@@ -309,3 +309,21 @@ fn show_or_renew_lease(
 ) -> Option<crate::request::LeaseInfo> {
     store.leader_timers().show_or_renew_lease(&store.view(), 7, now, should_renew)
 }
+
+#[test]
+fn beyond_256_mib_of_leases_nothing_gets_an_expiry() {
+    let mut node = Node::default();
+    // With its overhead, each lease takes 4 KiB.
+    let key = Bytes::from(vec![b'k'; 4096 - 40]);
+    for id in 1..=1 << 16 {
+        node.apply(1, &LeaseCommand::Grant { id, ttl_ms: 5000, key: key.clone() }.encode());
+    }
+    node.put("a", AFTER_A_SECOND);
+    assert_eq!(node.put("b", AFTER_A_SECOND), Reply::NoRoomForLeases);
+    assert_eq!(node.put("c", Expiry::WithLease { id: 1 }), Reply::NoRoomForLeases);
+    assert_eq!(node.grant(0, 5000), Reply::NoRoomForLeases);
+    node.apply(1, &encode_as_command(&put("d", "v")));
+    node.apply(1, &LeaseCommand::Revoke { id: 1, key: Bytes::new() }.encode());
+    node.put("e", AFTER_A_SECOND);
+    assert_eq!(node.joined_keys(), "ade");
+}
