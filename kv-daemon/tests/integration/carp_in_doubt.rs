@@ -83,12 +83,15 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     store.clusters[0].kill(0);
     replace_b(&mut store, |_| {});
     store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp apply");
+    let mut undoing = Connection::to_port(b.port);
+    undoing.send(b"POST /undo?to=1&prefix=k HTTP/1.1\r\nHost: b\r\n\r\n").unwrap();
     let etcd = GrpcClient::connect(b.port);
     let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: false };
     let deleting =
         thread::spawn(move || etcd.call::<DeleteRangeResponse>("KV/DeleteRange", &delete));
     let applied = kv_at(b.port, &format!("carp apply {}", store.path("carp.json").display()));
     assert!(deleting.join().unwrap().is_err(), "the keys of a are not deleted");
+    assert_ne!(undoing.receive("POST").unwrap().status, 200, "the undo covers only b");
     assert!(applied.stderr.contains("a does not have the shard map yet"), "{applied:?}");
     kv_ok(b.port, &format!("put {key} v"), "");
 }

@@ -27,8 +27,8 @@ use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
-use kv_service::internal::Fault;
 use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof};
+use kv_service::internal::{Fault, Purpose};
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
 use kv_service::request::{Answer, ReadLevel, Request};
@@ -299,6 +299,14 @@ impl Context {
     /// Refuses the client before work that would be refused at its end.
     pub async fn require_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Status> {
         self.shared.node.require_range(&self.client, range, modes).await.map_err(status_from_reason)
+    }
+
+    /// Call this before deciding whether a range spans clusters. The node may still wait for its shard map.
+    pub async fn await_map(&self) -> Result<(), Status> {
+        match self.shared.node.check_readiness(Purpose::Keys) {
+            Ok(()) => Ok(()),
+            Err(_) => Box::pin(self.barrier(ReadLevel::Linearizable)).await,
+        }
     }
 
     /// Fails if the range might contain keys of several clusters.

@@ -42,6 +42,7 @@ pub async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<(DeleteRangeResponse, LargeValues), Status> {
     if context.may_scatter {
+        context.await_map().await?;
         let range = convert::range(&request.key, &request.range_end)?;
         if context.spans_clusters(&range) {
             let response = Box::pin(scatter::delete(&context, range, request.prev_kv)).await?;

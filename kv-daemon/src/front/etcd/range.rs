@@ -94,8 +94,11 @@ fn level_of(request: &RangeRequest) -> ReadLevel {
 async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), Status> {
     let context = Arc::clone(&call.context);
     let (query, level) = (convert::query(&request)?, level_of(&request));
-    if context.may_scatter && context.spans_clusters(&query.range) {
-        return call.respond_with_values(scatter::range(&context, query, level).await?).await;
+    if context.may_scatter {
+        context.await_map().await?;
+        if context.spans_clusters(&query.range) {
+            return call.respond_with_values(scatter::range(&context, query, level).await?).await;
+        }
     }
     let found = if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
         Found::Elsewhere

@@ -23,8 +23,8 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
-use kv_service::internal::{Purpose, ResultOf};
-use kv_service::request::{Answer, Expiry, ListResult, OperationResult, ReadLevel, Record};
+use kv_service::internal::ResultOf;
+use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record};
 use kv_service::store::command::{
     Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation, routing_key,
 };
@@ -65,10 +65,7 @@ pub async fn txn(
     });
     let (request, branches, wide_range) = translation.await?;
     if let Some(range) = wide_range {
-        // Otherwise it might wait for the first shard map, and then cover only this cluster.
-        if context.shared.node.check_readiness(Purpose::Keys).is_err() {
-            Box::pin(context.barrier(ReadLevel::Linearizable)).await?;
-        }
+        context.await_map().await?;
         context.check_one_cluster(&range)?;
     }
     // `serve_request` executes a read-only transaction on the calling thread. Call it on a

@@ -243,14 +243,16 @@ fn dispatch<'a>(
         pretty,
         encoding,
         client,
+        names_cluster: false,
         written_in: None,
         body_stream: body,
     };
     let cluster = context.params.take_text("cluster")?;
     if route.path == "/undo" {
-        super::history::refuse_unclear_undo(&mut context, cluster.is_some())?;
+        super::history::refuse_body_of_undo(&context)?;
     }
     if let Some(name) = cluster {
+        context.names_cluster = true;
         let request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
         if let Some(response) = relay::to_cluster(&context, &name, request)? {
             return Ok(response);

@@ -57,6 +57,14 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let changes = changes_in(&mut context, range).await?;
+    // Only now is the node sure to have its shard map.
+    let ownership = context.require_serving()?.ownership();
+    let is_unclear = !context.names_cluster && ownership.is_some_and(|it| it.has_other_clusters());
+    if is_unclear && matches!(scope, UndoScope::After(_)) {
+        let why =
+            "`to` needs `cluster=NAME`: send it for each cluster, with a revision of that one";
+        return Err(bad_param(why.to_owned()));
+    }
     let shared = &context.api.shared;
     // Like a stream, an undo keeps old values alive.
     let permit = Arc::clone(&context.api.ndjson_permits).try_acquire_owned();
@@ -76,27 +84,15 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
 }
 
 /// Runs before a relay, which would drop the body.
-pub fn refuse_unclear_undo(
-    context: &mut RequestContext<'_>,
-    names_cluster: bool,
-) -> Result<(), HttpError> {
+pub fn refuse_body_of_undo(context: &RequestContext<'_>) -> Result<(), HttpError> {
     let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-    let ownership = context.node.raft().and_then(|it| it.ownership());
-    let needs_cluster =
-        !names_cluster && ownership.is_some_and(|it| 1 < it.shard_map().members().len());
     // Some clients send `{}` or `null` for no body.
     if Some("null".len()) < length {
-        Err(bad_param(
+        return Err(bad_param(
             "an undo takes no body: put `dry_run` and the rest into the query".to_owned(),
-        ))
-    } else if needs_cluster && context.params.take("to").is_some() {
-        Err(bad_param(
-            "`to` needs `cluster=NAME`: send it for each cluster, with a revision of that one"
-                .to_owned(),
-        ))
-    } else {
-        Ok(())
+        ));
     }
+    Ok(())
 }
 
 fn take_scope(context: &mut RequestContext<'_>, range: &KeyRange) -> Result<UndoScope, HttpError> {

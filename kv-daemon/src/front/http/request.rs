@@ -83,6 +83,8 @@ pub struct RequestContext<'a> {
     pub client: Client,
     /// Set for a write whose response names its cluster.
     pub written_in: Option<WrittenIn>,
+    /// Whether the query has `cluster=`.
+    pub names_cluster: bool,
     /// The body; read it with [`RequestContext::read_body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
 }
