@@ -6,18 +6,20 @@ use bytes::Bytes;
 use carp::{Change, ShardMap};
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::{ForwardResult, Input, Step};
-use kv_service::internal::sharding::Intent;
+use kv_service::internal::history::Obstacle;
+use kv_service::internal::sharding::{Intent, REVISION_BUMP};
 use kv_service::request::{Answer, LeaseAction, ReadLevel, Request};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::types::NodeId;
 use serde_json::{Map, Value};
 
 use super::calls::Driver;
-use super::client::{key, on_lease};
+use super::client::{key, on_lease, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::failed_changes::{expect_failure, lost_leader, set_map};
 use super::operator::name;
+use super::undos::{compact_during_undo, expect_obstacle, plan_undo_of_delete};
 use super::{Store, World, text};
 
 pub(super) async fn run(world: &Rc<World>) -> Checked {
@@ -35,6 +37,7 @@ pub(super) async fn run(world: &Rc<World>) -> Checked {
             |key: &Bytes| next.target(next.slot(key)).is_some_and(|it| it.id == target.name);
         (0..1000).map(key).filter(|it| next.route(it).member.id == a.name).find(goes_there)
     });
+    let mut undo = plan_undo_of_delete(&a, moving.clone().ok_or("no key moves")?).await?;
     for (id, key) in [(1, moving), (2, staying.clone())] {
         let action = LeaseAction::Grant { id, ttl_ms: 3_600_000 };
         a.must(Request::Lease { action, key, idempotency_key: None }).await?;
@@ -52,7 +55,16 @@ pub(super) async fn run(world: &Rc<World>) -> Checked {
     c.is_cut_off.set(false);
     a.map_failure.take();
     store.settle().await?;
-    revoke_at_follower(&a, &staying.ok_or("no key stays")?)
+    expect_obstacle(&a, &mut undo, Obstacle::Moved).await?;
+    let staying = staying.ok_or("no key stays")?;
+    compact_during_undo(&a, &staying).await?;
+    revoke_at_follower(&a, &staying)?;
+
+    a.store.clone().raise_revisions(REVISION_BUMP);
+    a.has_unchecked_slots.set(true);
+    let step = Driver::new(&a, NodeId(2)).begin(put(staying, "v".into())).1;
+    ensure_matches!("a write at a restored follower", step, Step::WaitToRetry { .. });
+    Ok(())
 }
 
 /// A text with only the members moves as many slots as the plan for the same change.

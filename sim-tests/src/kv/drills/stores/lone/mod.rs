@@ -105,6 +105,7 @@ fn run_on_restored(world: &World, original: &Directory, keys: &Keys) -> Checked 
         }
         1 => {
             space::repair_torn_tail(&dir.copy(), keys)?;
+            space::lack_room_for_zeroes(&dir.copy(), keys)?;
             space::exceed_quotas(dir)?;
             space::idle_with_room(&dir.copy())
         }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::Shortage;
+use raft_core::internal::{
+    Shortage, enable_copy_on_write, enable_direct_io, has_refused_overwrite,
+};
 use raft_core::storage::simulated_disk::OpKind;
 
 use super::{Checked, Directory, Keys, contents, text};
@@ -28,6 +30,21 @@ pub(super) fn repair_torn_tail(dir: &Directory, keys: &Keys) -> Checked {
     dir.disk.fail_nth(OpKind::Sync, 1);
     ensure_matches!("a failed sync", node.settle(), Err(_));
     ensure!(log() == before, "a batch is written over a torn one");
+    dir.expect(keys)
+}
+
+/// With copy on write, a batch fits, but the zeroes ahead of it do not.
+pub(super) fn lack_room_for_zeroes(dir: &Directory, keys: &Keys) -> Checked {
+    enable_direct_io(&dir.disk);
+    enable_copy_on_write(&dir.disk);
+    let mut node = dir.load(SharedStore::new()).map_err(text)?;
+    dir.disk.resize(16 << 10);
+    node.run_until("it has tried to zero its log", |_, _| has_refused_overwrite(&dir.disk))?;
+    // A refused batch would be retried only after three passes.
+    node.pass().map_err(text)?;
+    let log = node.replica.raft().log();
+    ensure!(log.committed() == log.last().index, "a batch waits for room that it does not need");
+    dir.disk.resize(1 << 30);
     dir.expect(keys)
 }
 
