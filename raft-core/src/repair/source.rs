@@ -1,13 +1,14 @@
 //! Serves what is readable in a directory, whether its node runs, is being repaired, or has lost its
 //! identity. Changes nothing.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 
 use super::message::ONE_VOTER;
 use super::{Answer, Copies, Query};
 use crate::consensus::event::Status;
+use crate::membership::Membership;
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::packs::Packs;
@@ -30,12 +31,19 @@ pub struct Source {
     turn: Arc<Mutex<Option<LogPosition>>>,
     /// The pin keeps the values of a node that does not run.
     values: Mutex<Option<(ValueStore, Option<ValuePin>)>>,
+    /// The membership of a node that does not run.
+    stored_membership: OnceLock<Option<Membership>>,
 }
 
 impl Source {
     /// Reads nothing yet.
     pub fn new(disk: Arc<dyn Disk>) -> Source {
-        Source { disk, turn: Arc::default(), values: Mutex::default() }
+        Source {
+            disk,
+            turn: Arc::default(),
+            values: Mutex::default(),
+            stored_membership: OnceLock::new(),
+        }
     }
 
     /// Answers an encoded [`Query`]. `status` is that of the node, if it runs. Waits for the disk.
@@ -43,16 +51,21 @@ impl Source {
         let (cluster, query) = Query::decode(query).map_err(|why| why.to_string())?;
         let owner = salvage::owner_of(&self.disk).filter(|it| it.cluster == cluster);
         let owner = owner.ok_or("it has no data of this cluster")?;
-        let members = status.into_iter().flat_map(|it| it.membership.members());
+        let membership = match (&query, status) {
+            (Query::Chunk(..) | Query::Values(_), _) => None,
+            (_, Some(status)) => Some(&status.membership),
+            (_, None) => {
+                self.stored_membership.get_or_init(|| self.newest_membership(owner)).as_ref()
+            }
+        };
+        let members = membership.into_iter().flat_map(Membership::members);
         let mut answer = Answer {
             has_leader: status
                 .is_some_and(|it| it.leader.is_some() && it.committed_term == it.term),
             addresses: members.map(|(_, member)| member.address.clone()).collect(),
             ..Answer::default()
         };
-        let has_one_voter =
-            status.is_some_and(|it| it.membership.voters().len() == 1 && !it.membership.is_joint());
-        if has_one_voter && matches!(query, Query::Leader | Query::Entries(_)) {
+        if membership.is_some_and(|it| it.voters().len() == 1 && !it.is_joint()) {
             answer.chunk = ONE_VOTER;
         }
         self.read(owner, query, &mut answer)?;
@@ -115,6 +128,26 @@ impl Source {
             }
         }
         Ok(())
+    }
+
+    /// The newest one that is readable in the snapshots and the log of a trusted node.
+    fn newest_membership(&self, owner: FileOwner) -> Option<Membership> {
+        trust::check(&*self.disk).ok()?;
+        let snapshots = SnapshotStore::open_read_only(Arc::clone(&self.disk), owner);
+        let positions = snapshots.list().unwrap_or_default().into_iter();
+        let in_snapshots =
+            positions.filter_map(|at| Some((at, snapshots.meta(at).ok()?.membership)));
+        let segments = salvage::segments(&*self.disk).unwrap_or_default();
+        let in_log = segments.into_iter().flat_map(|sequence| {
+            let mut salvage = Salvage::default();
+            _ = salvage.read_segment(&*self.disk, owner, sequence);
+            let in_entries = salvage.copies.into_iter().filter_map(|copy| match copy.payload {
+                Some(Payload::Membership(membership)) => Some((copy.position, membership)),
+                _ => None,
+            });
+            in_entries.chain(salvage.membership)
+        });
+        in_snapshots.chain(in_log).max_by_key(|it| it.0).map(|it| it.1)
     }
 
     /// Copies from the newest segments that have this entry, or at least its head.

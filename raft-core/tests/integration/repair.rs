@@ -28,13 +28,26 @@ pub fn sample_disk() -> SimulatedDisk {
         truncate_from: Some(Index(4)),
         ..append_write(3, 2, 4, 5, 40)
     };
+    let growing = membership_write(2, 13, &Membership::of_voters(three_members()));
     let writes = [append_write(1, 1, 2, 3, 600), append_write(2, 1, 4, 6, 40), replacing]
         .into_iter()
-        .chain((6..14).map(|index| append_write(index, 2, index, index, 30)))
-        .chain([Write { hard_state: Some(voted_in_term(3)), ..empty_write(14) }]);
+        .chain((6..13).map(|index| append_write(index, 2, index, index, 30)))
+        .chain([growing, Write { hard_state: Some(voted_in_term(3)), ..empty_write(14) }]);
     writes.for_each(|write| _ = storage.write(&[write]).unwrap());
     storage.append_empty_batch().unwrap();
     disk.durable_image()
+}
+
+fn membership_write(term: u64, index: u64, membership: &Membership) -> Write {
+    let mut write = append_write(index, term, index, index, 1);
+    write.entries[0].payload = Payload::Membership(membership.clone());
+    write
+}
+
+fn three_members() -> [(NodeId, Member); 3] {
+    [NodeId(1), NodeId(2), NODE].map(|id| {
+        (id, Member { name: format!("node{}", id.0), address: format!("localhost:{}", id.0) })
+    })
 }
 
 /// `None` if the repair has to wait.
@@ -162,7 +175,7 @@ fn a_copy_must_match_the_checksum_of_the_damaged_record() {
         meta().store(&*disk.start_process()).unwrap();
         write.entries[0].payload = Payload::Command(command[..].into());
         let (mut storage, _) = open_storage(&disk).unwrap();
-        for write in [write, append_write(2, 1, 3, 3, 30)] {
+        for write in [write, membership_write(1, 3, &Membership::of_voters(three_members()))] {
             storage.write(&[write]).unwrap();
         }
         disk.durable_image()
@@ -178,28 +191,34 @@ fn a_copy_must_match_the_checksum_of_the_damaged_record() {
 
 #[test]
 fn a_voter_takes_nothing_from_a_peer_that_knows_only_one_voter() {
-    let members = [NodeId(1), NodeId(2), NODE].map(|id| {
-        (id, Member { name: format!("node{}", id.0), address: format!("localhost:{}", id.0) })
-    });
+    let members = three_members();
     let three = Membership::of_voters(members.clone());
     let learners = [NodeId(2), NODE].map(|id| (id, LearnerGoal::Voter));
     let one =
         Membership::new(members.into(), [NodeId(1)].into(), [].into(), learners.into()).unwrap();
-    for (ours, theirs, is_repaired) in
-        [(&three, &three, true), (&one, &one, true), (&three, &one, false)]
-    {
-        let (intact, mut write) = (sample_disk(), append_write(1, 3, 14, 14, 1));
-        write.entries[0].payload = Payload::Membership(ours.clone());
-        open_storage(&intact).unwrap().0.write(&[write]).unwrap();
+    let disk_with = |memberships: &[&Membership]| {
+        let disk = sample_disk();
+        for (index, membership) in (14..).zip(memberships) {
+            let write = membership_write(3, index, membership);
+            open_storage(&disk).unwrap().0.write(&[write]).unwrap();
+        }
+        disk.durable_image()
+    };
+    for (ours, theirs, is_repaired) in [
+        (&three, &three, true),
+        (&one, &one, true),
+        (&three, &one, false),
+        (&one, &membership(), false),
+    ] {
+        let intact = disk_with(&[ours, theirs]);
         let recovered = open_storage(&intact.durable_image()).unwrap().1;
         let peer = Replica::new(Config::new(NODE), recovered, CommandList::default(), 9, Time(0));
-        let mut status = peer.raft().status();
-        status.membership = theirs.clone();
-
-        let disk = intact.durable_image();
-        let (path, offset) = &used_bytes(&disk)[500];
-        disk.flip_bit(path, 8 * *offset as u64);
-        let result = open_or_repair_beside(&disk, &intact, Some(&status)).unwrap();
-        assert_eq!(result.is_some(), is_repaired, "{ours:?} beside {theirs:?}");
+        for status in [Some(&peer.raft().status()), None] {
+            let disk = disk_with(&[ours]);
+            let (path, offset) = &used_bytes(&disk)[500];
+            disk.flip_bit(path, 8 * *offset as u64);
+            let result = open_or_repair_beside(&disk, &intact, status).unwrap();
+            assert_eq!(result.is_some(), is_repaired, "{ours:?} beside {theirs:?}, {status:?}");
+        }
     }
 }
