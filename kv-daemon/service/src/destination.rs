@@ -16,6 +16,10 @@ use crate::rights::spread::other_coordinator;
 use crate::store::command::Command;
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
 
+/// Nodes recognize this refusal by its text, also in the answers of other releases.
+pub const RANGE_NEEDS_TAG: &str =
+    "a range in a transaction needs a {tag} in its prefix if there are several clusters";
+
 /// Where to serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Destination {
@@ -124,9 +128,7 @@ fn transaction_routing_key(
 ) -> Result<Option<Bytes>, Reason> {
     let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
     if command.may_span_clusters(ownership) {
-        let why =
-            "a range in a transaction needs a {tag} in its prefix if there are several clusters";
-        return Err(Reason::Invalid { why: why.to_owned() });
+        return Err(Reason::invalid(RANGE_NEEDS_TAG));
     }
     let keys = command.routing_keys();
     let first_key_where = |is_wanted: fn(SlotState) -> bool| {

@@ -13,6 +13,7 @@ pub use crate::call::kind::needs_upload;
 pub use crate::call::read::{failure_of_loading, read_answer};
 pub use crate::call::readiness::{Purpose, Readiness, Unready};
 pub use crate::call::view::{Changes, View, Viewer, barrier};
+pub use crate::destination::RANGE_NEEDS_TAG;
 pub use crate::fault::{Fault, ResultOf};
 use crate::key_range::KeyRange;
 pub use crate::sharding::scatter::{

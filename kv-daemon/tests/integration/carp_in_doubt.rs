@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use carp::Change;
+use kv_proto::status::Code;
 use kv_proto::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse};
 use serde_json::json;
 
@@ -90,7 +92,8 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     let deleting =
         thread::spawn(move || etcd.call::<DeleteRangeResponse>("KV/DeleteRange", &delete));
     let applied = kv_at(b.port, &format!("carp apply {}", store.path("carp.json").display()));
-    assert!(deleting.join().unwrap().is_err(), "the keys of a are not deleted");
+    let refusal = deleting.join().unwrap().expect_err("the keys of a are not deleted");
+    assert_ne!(refusal.code, Code::InvalidArgument, "{refusal:?}");
     assert_ne!(undoing.receive("POST").unwrap().status, 200, "the undo covers only b");
     assert!(applied.stderr.contains("a does not have the shard map yet"), "{applied:?}");
     kv_ok(b.port, &format!("put {key} v"), "");
@@ -337,4 +340,38 @@ fn a_restored_cluster_takes_no_write_while_it_loads() {
             spawn_b(&mut store);
         }
     });
+}
+
+#[test]
+fn a_follower_that_has_missed_a_new_cluster_passes_no_part_of_a_range_off_as_the_whole() {
+    let layout =
+        ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 3, slot_bits: 8 };
+    let mut store = ShardedClusters::start(layout);
+    store.write_keys(&Vec::from_iter((0..40).map(|it| format!("k{it}"))), 1);
+    let follower = if store.clusters[0].wait_leader() == 2 { 1 } else { 2 };
+    let port = store.clusters[0].ports()[follower];
+    let range = json!({"key": "aw==", "range_end": "bA=="});
+    let mut calls = [
+        ("txn", json!({"success": [{"request_range": range}]})),
+        ("txn", json!({"compare": [range]})),
+        ("deleterange", range),
+    ]
+    .map(|(method, body)| (Connection::to_port(port), method, body.to_string()));
+    for (connection, ..) in &mut calls {
+        assert_eq!(connection.call(&Request::get("/kv/k0")).unwrap().status, 200);
+    }
+
+    store.clusters[0].pause(follower);
+    store.change_and_wait(Change::Add(store.member(1)));
+    for (connection, method, body) in &mut calls {
+        let head = format!("POST /v3/kv/{method} HTTP/1.1\r\nHost: a\r\nContent-Length");
+        connection.send(format!("{head}: {}\r\n\r\n{body}", body.len()).as_bytes()).unwrap();
+    }
+    store.clusters[0].resume(follower);
+
+    for (connection, _, body) in &mut calls {
+        let response = connection.receive("POST").unwrap();
+        assert_ne!(response.status, 200, "{body}: {}", response.text());
+    }
+    store.wait_key_count(40);
 }

@@ -58,7 +58,9 @@ fn add_writes<'a>(command: &'a Command, takes_all: bool, writes: &mut Vec<&'a Op
     for operation in command.then.iter().chain(&command.otherwise) {
         match operation {
             Operation::Transaction(inner) => add_writes(inner, takes_all, writes),
-            Operation::Delete(KeyOrRange::Range(_)) => writes.push(operation),
+            Operation::Delete(KeyOrRange::Range(it)) => {
+                writes.extend(it.ends_after(&it.start).then_some(operation))
+            }
             Operation::Get(_) | Operation::List(_) | Operation::Query(_) => {}
             _ => writes.extend(takes_all.then_some(operation)),
         }

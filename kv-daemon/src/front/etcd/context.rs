@@ -301,7 +301,7 @@ impl Context {
         self.shared.node.require_range(&self.client, range, modes).await.map_err(status_from_reason)
     }
 
-    /// Call this before deciding whether a range spans clusters. The node may still wait for its shard map.
+    /// Call this before deciding whether to scatter. The node may still wait for its shard map.
     pub async fn await_map(&self) -> Result<(), Status> {
         match self.shared.node.check_readiness(Purpose::Keys) {
             Ok(()) => Ok(()),
@@ -320,8 +320,8 @@ impl Context {
     }
 
     pub fn spans_clusters(&self, range: &KeyRange) -> bool {
-        let ownership = self.shared.node.raft().and_then(|it| it.ownership());
-        ownership.is_some_and(|it| it.has_other_clusters()) && routing_key(range).is_none()
+        let ownership = || self.shared.node.raft().and_then(|it| it.ownership());
+        routing_key(range).is_none() && ownership().is_some_and(|it| it.has_other_clusters())
     }
 
     /// Reserves memory within the limits of this connection.

@@ -6,7 +6,7 @@ use crate::connection::body::BodyError;
 use crate::node::access;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
-use kv_service::internal::Fault;
+use kv_service::internal::{Fault, RANGE_NEEDS_TAG};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
@@ -71,6 +71,7 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
         Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
+        Reason::Invalid { why } if why == RANGE_NEEDS_TAG => several_clusters_error([].iter()),
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
             "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \
@@ -125,6 +126,7 @@ pub fn status_from_admin(error: AdminError) -> Status {
 /// The error for a request whose keys are spread over these clusters.
 pub fn several_clusters_error<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> Status {
     let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
+    let names = if names.is_empty() { "of this store" } else { &names };
     let why = format!(
         "the keys span the clusters {names}; give them a prefix with a {{tag}}. Outside of a \
          transaction, a range can also be read or deleted with the metadata `scatter: true`"

@@ -11,7 +11,7 @@ use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{canceled, status_from_failure, status_from_refusal, unexpected_answer};
 use super::retries;
-use super::transaction::MEMORY_PER_OPERATION_BYTES;
+use super::transaction::{MEMORY_PER_OPERATION_BYTES, request_for_whole_store};
 use super::{convert, keys};
 use crate::node::RequestOrigin;
 use crate::node::access::Refusal;
@@ -204,10 +204,10 @@ async fn carry_out(
 async fn execute(context: &Arc<Context>, command: Command) -> Served {
     let operation_count = command.compares.len() + command.then.len();
     let _memory = context.reserve(MEMORY_PER_OPERATION_BYTES * operation_count)?;
-    command.key_ranges().iter().try_for_each(|range| context.check_one_cluster(range))?;
     // A query runs on the thread that serves it, and visits the whole queue.
     let is_slow = command.only_reads();
-    let serving = serve(Arc::clone(context), context.origin(), command.into_request());
+    let request = request_for_whole_store(context, command)?;
+    let serving = serve(Arc::clone(context), context.origin(), request);
     match context.run_in_background_if(is_slow, serving).await? {
         Ok(answer) => Ok(Ok(answer)),
         Err(Fault::Failure(failure)) => Ok(Err(failure)),

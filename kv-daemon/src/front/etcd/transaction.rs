@@ -24,9 +24,11 @@ use kv_proto::{
     TxnRequest, TxnResponse,
 };
 use kv_service::internal::ResultOf;
-use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record};
+use kv_service::key_range::KeyRange;
+use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record, Request};
 use kv_service::store::command::{
-    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation, routing_key,
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
+    routing_key,
 };
 use kv_service::store::query::Query;
 
@@ -58,16 +60,12 @@ pub async fn txn(
     let memory_bytes = MEMORY_PER_OPERATION_BYTES * count_operations(&request);
     let _reservation = context.reserve(memory_bytes)?;
     let is_large = SHORT_MESSAGE_BYTES_MAX < memory_bytes;
+    let task_context = Arc::clone(&context);
     let translation = context.run_in_background_if(is_large, async move {
         let (command, branches) = translate(request, 1)?;
-        let wide_range = command.key_ranges().into_iter().find(|it| routing_key(it).is_none());
-        Ok::<_, Status>((command.into_request(), branches, wide_range))
+        Ok::<_, Status>((request_for_whole_store(&task_context, command)?, branches))
     });
-    let (request, branches, wide_range) = translation.await?;
-    if let Some(range) = wide_range {
-        context.await_map().await?;
-        context.check_one_cluster(&range)?;
-    }
+    let (request, branches) = translation.await?;
     // `serve_request` executes a read-only transaction on the calling thread. Call it on a
     // background thread in that case, because the current thread also serves other connections.
     let (task_context, is_write) = (Arc::clone(&context), request.is_write());
@@ -90,6 +88,27 @@ pub async fn txn(
         Ok((builder.build_txn_response(branches, result.succeeded, header)?, large_values))
     });
     execution.await
+}
+
+/// A request that fails unless its ranges cover all of their keys, whatever map this node has seen.
+///
+/// With several clusters, the store limits a lone range to its own keys, but refuses a transaction with
+/// two. So a lone range is joined by an empty one, which needs the same right and has no result.
+pub fn request_for_whole_store(context: &Context, mut command: Command) -> Result<Request, Status> {
+    let ranges = command.key_ranges();
+    ranges.iter().try_for_each(|range| context.check_one_cluster(range))?;
+    if let [range] = &ranges[..]
+        && routing_key(range).is_none()
+    {
+        let keys = KeyOrRange::Range(KeyRange { end: range.start.clone(), ..range.clone() });
+        if command.only_reads() {
+            let predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
+            command.compares.push(Compare { keys, predicate });
+        } else {
+            command.otherwise.push(Operation::Delete(keys));
+        }
+    }
+    Ok(command.into_request())
 }
 
 fn count_operations(request: &TxnRequest) -> usize {
