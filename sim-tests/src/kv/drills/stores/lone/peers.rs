@@ -71,18 +71,20 @@ pub(super) fn repair_from_other_history(original: &Directory) -> Checked {
     };
     let (damaged, _) = with_values([11, 12, 13])?;
     damaged.rot_in("wal/", 12)?;
-    let same = repair(&damaged.copy(), with_values([11, 12, 13])?)?;
-    let other = repair(&damaged.copy(), with_values([21, 12, 13])?)?;
+    let same = repair(&damaged.copy(), with_values([11, 12, 13])?, true)?;
+    let other = repair(&damaged.copy(), with_values([21, 12, 13])?, true)?;
     ensure_matches!(
         "repairing from two histories",
         (same, other),
         (Step::Repaired(_), Step::Replace(_))
     );
+    let stopped = repair(&damaged.copy(), with_values([11, 12, 13])?, false);
+    ensure!(stopped.is_err_and(|why| why.contains("old copy")), "a stopped lone copy is trusted");
     Ok(())
 }
 
-/// Returns the last step.
-fn repair(dir: &Directory, (peer_dir, peer): (Directory, Node)) -> Checked<Step> {
+/// Returns the last step. The peer is alone by its disk, but one of three while it runs.
+fn repair(dir: &Directory, (peer_dir, peer): (Directory, Node), runs: bool) -> Checked<Step> {
     let (source, mut status) =
         (Source::new(peer_dir.open().map_err(text)?), peer.replica.raft().status());
     status.membership = Membership::of_voters(three_members());
@@ -94,7 +96,7 @@ fn repair(dir: &Directory, (peer_dir, peer): (Directory, Node)) -> Checked<Step>
     for _ in 0..100 {
         match repair.step(now).map_err(text)? {
             Step::Ask(_, query, _) => {
-                repair.on_answer(source.answer(&query, Some(&status))).map_err(text)?
+                repair.on_answer(source.answer(&query, runs.then_some(&status))).map_err(text)?
             }
             Step::Wait(until) => now = until,
             end => return Ok(end),
