@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use raft_core::consensus::event::{RoleName, Status};
 use raft_core::node::NodeEvent;
-use raft_core::types::{NodeId, Term};
+use raft_core::types::{LogPosition, NodeId, Term};
 
 use super::{KvNode, name_of};
 use crate::telemetry::log_lines::node_names;
@@ -20,9 +20,19 @@ pub(super) async fn handle_raft_events(
     let record_role = |term: Term, role, leader: Option<NodeId>| {
         node.role_history.record(term.0, role, leader.map(|id| name_of(&handle.status(), id)));
     };
-    // In a single-node cluster, the node elected itself before we subscribed to its events.
-    let Status { term, role, leader, .. } = handle.status().core;
+    let mut last_restored = LogPosition::ORIGIN;
+    let mut log_restored = |at| {
+        if std::mem::replace(&mut last_restored, at) != at {
+            log::info!("restored the snapshot at {at}");
+        }
+    };
+    // The node may have elected itself, or restored its snapshot, before we subscribed to its events.
+    let status = handle.status();
+    let Status { term, role, leader, snapshot, .. } = status.core;
     record_role(term, role, leader);
+    if !status.is_restoring {
+        log_restored(snapshot);
+    }
     let mut last_won_term = None;
     while let Some(event) = events.next().await {
         match event {
@@ -42,7 +52,7 @@ pub(super) async fn handle_raft_events(
                 log::info!("members: {membership}");
             }
             NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
-            NodeEvent::Restored(at) => log::info!("restored the snapshot at {at}"),
+            NodeEvent::Restored(at) => log_restored(at),
             NodeEvent::SnapshotTaken(at) => log::info!("took a snapshot at {at}"),
             NodeEvent::SnapshotFailed(_) => {}
             NodeEvent::DiskHasRoom(true) => {
