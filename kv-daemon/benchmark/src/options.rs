@@ -87,7 +87,7 @@ pub(crate) enum ValueRows {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A million keys; about 45 minutes on two cores
+    /// A million keys; about 35 minutes on two cores
     Full,
     /// Fewer keys and rounds; about ten minutes
     Short,
