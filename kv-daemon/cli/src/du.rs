@@ -21,6 +21,7 @@ const LIMIT_DEFAULT: usize = 50;
 pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
     let prefix = session.bytes(&args.prefix)?;
     let (mut sizes, mut clusters) = (BTreeMap::<Bytes, (u64, u64)>::new(), Vec::new());
+    let mut quotas = Vec::new();
     for cluster in clusters_of(&session.client, &KeyRange::with_prefix(&prefix)).await? {
         let (folder, mut cursor) = ((&prefix[..], args.separator), None);
         clusters.push(loop {
@@ -35,6 +36,7 @@ pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
                 break page;
             }
         });
+        quotas.extend(quota::of_folder(session, cluster.as_ref(), &prefix).await?);
     }
     let mut sizes = Vec::from_iter(sizes);
     sizes.sort_by_key(|(_, size)| Reverse(*size));
@@ -54,7 +56,6 @@ pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
     let limits = Vec::from_iter(clusters.iter().map(|it| {
         json!({ "cluster": it.cluster, "quotas": it.quotas, "history_bytes": it.history_bytes, "lease_owners": it.lease_owners })
     }));
-    let quotas = quota::of_folder(session, &prefix).await?;
     let more = !others.is_empty();
     let document = json!({
         "items": items, "more": more, "keys": keys, "bytes": bytes, "clusters": limits,

@@ -7,7 +7,9 @@ use carp::ClusterName;
 use futures_util::{StreamExt, stream};
 use kv_client::internal::history::clusters_of;
 use kv_client::internal::lock::keep_renewing;
+use kv_client::internal::rights::read;
 use kv_client::internal::{leases_of_user, revoke_lease_in};
+use kv_client::json::lease::LeaseJson;
 use kv_client::{Error, KeyRange};
 use kv_service::request::LeaseInfo;
 use serde_json::json;
@@ -42,9 +44,11 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                     keys.len()
                 ));
             }
+            let user = user_of(session, id, key.as_bytes()).await;
             let keys: Vec<String> = keys.iter().map(|key| escaped(key)).collect();
             output::print_json(&json!({
                 "id": id, "ttl_ms": ttl_ms, "left_ms": left_ms, "key_count": key_count, "keys": keys,
+                "user": user,
             }))?;
         }
         LeaseCommand::Revoke { id: None, user, .. } => {
@@ -58,9 +62,13 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
             ));
         }
         LeaseCommand::List { user: Some(user), .. } => {
-            for id in all_of(session, &user).await?.into_iter().flat_map(|(_, ids)| ids) {
-                output::print_json(&id)?;
-            }
+            let print = async |cluster: Option<ClusterName>| {
+                for id in all_of(session, cluster.as_ref(), &user).await? {
+                    output::print_json(&id)?;
+                }
+                Ok(())
+            };
+            session.in_each_cluster(b"", print).await??;
         }
         LeaseCommand::List { key, .. } => {
             for id in client.leases(key.as_bytes()).await? {
@@ -74,35 +82,49 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
     Ok(())
 }
 
-/// The leases of a user, in pages of one cluster each.
-async fn all_of(
-    session: &Session,
-    user: &str,
-) -> Result<Vec<(Option<ClusterName>, Vec<u64>)>, Error> {
-    let mut pages = Vec::new();
-    for cluster in clusters_of(&session.client, &KeyRange::default()).await? {
-        let mut next = Some(0);
-        while let Some(after) = next {
-            let page = leases_of_user(&session.client, cluster.as_ref(), user, after).await?;
-            next = page.next;
-            pages.push((cluster.clone(), page.leases));
-        }
-    }
-    Ok(pages)
+/// Only the nodes of the cluster that has a lease know its user.
+async fn user_of(session: &Session, id: u64, key: &[u8]) -> Option<String> {
+    let range = KeyRange::of_key(key);
+    let target = match &clusters_of(&session.client, &range).await.ok()?[..] {
+        [Some(cluster)] if !key.is_empty() => format!("/leases/{id}?cluster={cluster}"),
+        _ => format!("/leases/{id}"),
+    };
+    read::<LeaseJson>(&session.client, &target).await.ok()?.user
 }
 
-async fn revoke_all_of(session: &Session, user: &str) -> Result<(), Error> {
-    let (mut lease_count, mut key_count) = (0_u64, 0_u64);
-    for (cluster, ids) in all_of(session, user).await? {
+async fn all_of(
+    session: &Session,
+    cluster: Option<&ClusterName>,
+    user: &str,
+) -> Result<Vec<u64>, Error> {
+    let (mut ids, mut next) = (Vec::new(), Some(0));
+    while let Some(after) = next {
+        let page = leases_of_user(&session.client, cluster, user, after).await?;
+        next = page.next;
+        ids.extend(page.leases);
+    }
+    Ok(ids)
+}
+
+async fn revoke_all_of(session: &Session, user: &str) -> Result<(), CliError> {
+    let (mut lease_count, mut key_count, mut is_sharded) = (0_u64, 0_u64, false);
+    let revoke_all = async |cluster: Option<ClusterName>| {
+        is_sharded = cluster.is_some();
+        let ids = all_of(session, cluster.as_ref(), user).await?;
         let revoke = |id| revoke_lease_in(&session.client, cluster.as_ref(), id);
         let mut results = stream::iter(ids).map(revoke).buffer_unordered(CONCURRENT_REVOCATIONS);
         while let Some(deleted) = results.next().await {
             (lease_count, key_count) = (lease_count + 1, key_count + deleted?);
         }
-    }
+        Ok(())
+    };
+    let completeness = session.in_each_cluster(b"", revoke_all).await?;
     let (leases, keys) = (count_with_noun(lease_count, "lease"), count_with_noun(key_count, "key"));
     session.print_note(format!("revoked {leases} and deleted {keys}"));
-    Ok(())
+    if is_sharded {
+        session.print_warning("leases that have moved between clusters have no user, and stay");
+    }
+    completeness
 }
 
 async fn keep_alive(session: &Session, id: u64, key: &[u8]) -> Result<(), CliError> {

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use carp::ClusterName;
 use futures_util::future::select_ok;
 use hyper::header::CONTENT_LENGTH;
 use kv_client::connect::look_up;
 use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
-use kv_client::internal::history::locate_write;
+use kv_client::internal::history::{clusters_of, locate_write};
 use kv_client::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Exchange, KeyRange, Revision, ServerUrl, Settings};
@@ -19,7 +20,7 @@ use kv_service::request::ReadLevel;
 
 use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
 use crate::dev;
-use crate::exit::CliError;
+use crate::exit::{CliError, UNHEALTHY};
 use crate::suggest;
 use crate::terminal;
 use crate::unescape::unescape;
@@ -146,6 +147,29 @@ impl Session {
     /// Says that the result is only a part, or that something is left undone. `--quiet` must not hide that.
     pub fn print_warning(&self, text: impl AsRef<str>) {
         terminal::print_message(&suggest::complete(text.as_ref()));
+    }
+
+    /// Works on each cluster that may have keys with this prefix, and fails if all do. The inner error names
+    /// the clusters that are missing.
+    pub async fn in_each_cluster(
+        &self,
+        prefix: &[u8],
+        mut work: impl AsyncFnMut(Option<ClusterName>) -> Result<(), CliError>,
+    ) -> Result<Result<(), CliError>, CliError> {
+        let clusters = clusters_of(&self.client, &KeyRange::with_prefix(prefix)).await?;
+        let mut missing = Vec::new();
+        for cluster in &clusters {
+            let Err(error) = work(cluster.clone()).await else { continue };
+            match cluster.as_ref().filter(|_| missing.len() + 1 < clusters.len()) {
+                Some(name) => missing.push(format!("cluster {name} is missing: {}", error.message)),
+                None => return Err(error),
+            }
+        }
+        Ok(if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(CliError::new(UNHEALTHY, missing.join("; ")))
+        })
     }
 }
 

@@ -1,17 +1,17 @@
 //! The requests to `/auth` and `/quotas`. Any node of any cluster accepts them.
 
+use carp::ClusterName;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
-use crate::history::clusters_of;
 use crate::json::rights::{PrefixQuota, RightsChanged};
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
 use crate::url::{percent_encode, push_param};
-use crate::{Client, KeyRange};
 
 /// The path of a user, a role or a token: `kind` is `users`, `roles` or `tokens`.
 pub fn path_of(kind: &str, name: &str) -> String {
@@ -45,14 +45,13 @@ pub fn quotas_target(prefix: &[u8]) -> String {
     target
 }
 
-/// The quotas that cover any key with this prefix, once for each cluster that may have such keys.
-pub async fn quotas(client: &Client, prefix: &[u8]) -> Result<Vec<PrefixQuota>, Error> {
-    let mut quotas = Vec::new();
-    for cluster in clusters_of(client, &KeyRange::with_prefix(prefix)).await? {
-        let mut target = quotas_target(prefix);
-        cluster.inspect(|it| push_param(&mut target, "cluster", it.as_str().as_bytes()));
-        quotas.extend(read::<Vec<PrefixQuota>>(client, &target).await?);
-    }
-    quotas.sort_by_cached_key(|it| it.prefix.decode());
-    Ok(quotas)
+/// The quotas that cover any key with this prefix, in one cluster.
+pub async fn quotas(
+    client: &Client,
+    cluster: Option<&ClusterName>,
+    prefix: &[u8],
+) -> Result<Vec<PrefixQuota>, Error> {
+    let mut target = quotas_target(prefix);
+    cluster.inspect(|it| push_param(&mut target, "cluster", it.as_str().as_bytes()));
+    read(client, &target).await
 }

@@ -126,7 +126,7 @@ pub fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
 /// What takes the room of a store, and who.
 pub mod owners {
     pub use crate::quota::report::*;
-    pub use crate::store::owners::{OWNERS_LEVEL, lease_counts, leases_of};
+    pub use crate::store::owners::{OWNERS_LEVEL, lease_counts, leases_of, owner_of_lease};
 }
 
 /// The queue of a lock or an election.

@@ -16,6 +16,7 @@ pub struct AuditLine {
     client: Client,
     request: String,
     result: Option<String>,
+    hides_prefix: bool,
 }
 
 impl Client {
@@ -63,10 +64,25 @@ impl Client {
     }
 
     /// The line for a request, if it gets one.
-    pub fn audit(&self, request: &Request, takes_all_writes: bool) -> Option<Box<AuditLine>> {
+    pub fn audit(
+        &self,
+        request: &Request,
+        takes_all_writes: bool,
+        hides_keys: bool,
+    ) -> Option<Box<AuditLine>> {
         self.address()?;
         let request = describe_write(request, takes_all_writes)?;
-        Some(Box::new(AuditLine { client: self.clone(), request, result: None }))
+        let hides_prefix = hides_keys
+            && ["set the quota", "remove the quota"].iter().any(|it| request.starts_with(it));
+        Some(Box::new(AuditLine { client: self.clone(), request, result: None, hides_prefix }))
+    }
+}
+
+/// A text about a quota, without the prefix that it quotes.
+pub fn without_prefix(text: &str) -> String {
+    match text.split_once('"').zip(text.rsplit_once('"')) {
+        Some(((before, _), (_, after))) => format!("{before}(hidden){after}"),
+        None => text.to_owned(),
     }
 }
 
@@ -80,6 +96,7 @@ impl AuditLine {
 impl Drop for AuditLine {
     fn drop(&mut self) {
         let result = self.result.as_deref().unwrap_or("the outcome is unknown");
-        self.client.write_audit_log(format_args!("{}: {result}", self.request));
+        let show = if self.hides_prefix { without_prefix } else { str::to_owned };
+        self.client.write_audit_log(format_args!("{}: {}", show(&self.request), show(result)));
     }
 }

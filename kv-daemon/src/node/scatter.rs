@@ -87,7 +87,7 @@ impl<'a> Scatter<'a> {
         request: Request,
         position: &mut Vec<Revision>,
     ) -> Result<(u64, u64), Fault> {
-        let audit = self.origin.client.audit(&request, false);
+        let audit = self.origin.client.audit(&request, false, false);
         let result = self.delete_everywhere(range, request, position).await;
         if let Some(line) = audit {
             let answer =

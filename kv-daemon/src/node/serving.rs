@@ -106,7 +106,7 @@ impl KvNode {
             return self.serve_when_started(request, deadline, origin).left_future();
         };
         let limits = Limits { value_bytes_max: self.value_bytes_max };
-        let audit = origin.client.audit(&request, self.audits_writes);
+        let audit = origin.client.audit(&request, self.audits_writes, self.load.hides_keys);
         let call = Call::new(request, raft.handle.time_of(deadline), origin.hops, limits)
             .with_client_epoch(origin.map_epoch.map(NonZeroU64::get))
             .with_relay(!origin.is_barrier);

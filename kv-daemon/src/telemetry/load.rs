@@ -26,7 +26,7 @@ thread_local!(static OWN_WINDOW: usize = THREAD_COUNT.fetch_add(1, Ordering::Rel
 
 pub struct Load {
     started_at: Instant,
-    hides_keys: bool,
+    pub hides_keys: bool,
     windows: [Mutex<Window>; WINDOWS],
     /// Only accounts with open streams are here, so the limits on those bound it.
     streams: Mutex<BTreeMap<Account<'static>, u64>>,

@@ -1,5 +1,6 @@
 //! `kv quota`: the quotas for prefixes, which are kept with the rights.
 
+use carp::ClusterName;
 use hyper::Method;
 use kv_client::Error;
 use kv_client::internal::rights::{self, PrefixQuota, quotas_target};
@@ -17,7 +18,14 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<(), CliErro
         let changed = rights::change(&session.client, method, &target, None).await;
         report(session, &changed.map_err(explain)?, note)
     };
-    let list = async |prefix: &[u8]| rights::quotas(&session.client, prefix).await.map_err(explain);
+    let mut quotas = Vec::<PrefixQuota>::new();
+    let mut list = async |prefix: &[u8]| {
+        let ask = async |cluster: Option<ClusterName>| {
+            let answer = rights::quotas(&session.client, cluster.as_ref(), prefix).await;
+            answer.map(|it| quotas.extend(it)).map_err(explain)
+        };
+        session.in_each_cluster(prefix, ask).await
+    };
     match command {
         QuotaCommand::Set { prefix, size } => {
             let prefix = session.bytes(&prefix)?;
@@ -30,7 +38,7 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<(), CliErro
             if prefix.contains(&b'*') {
                 session.print_note(NO_WILDCARD);
             }
-            let quotas = list(&prefix).await.map_err(|it| {
+            list(&prefix).await.flatten().map_err(|it| {
                 CliError::new(
                     UNHEALTHY,
                     format!("the quota is set, but a cluster may not enforce it: {}", it.message),
@@ -44,7 +52,8 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<(), CliErro
                 .await
         }
         QuotaCommand::List => {
-            let quotas = list(b"").await?;
+            let completeness = list(b"").await?;
+            quotas.sort_by_cached_key(|it| it.prefix.decode());
             let mut table = Table::new(&["prefix", ">used", ">limit", ">%", "cluster"]);
             let size = |bytes: u64| {
                 if session.format == Format::Table { format_size(bytes) } else { bytes.to_string() }
@@ -60,14 +69,18 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<(), CliErro
                 ]);
             }
             output::print_data(session.format, &table, &quotas)?;
-            check_enforced(&quotas)
+            completeness.and(check_enforced(&quotas))
         }
     }
 }
 
 /// The quotas that cover any key of a folder. A server that is too old has none.
-pub async fn of_folder(session: &Session, prefix: &[u8]) -> Result<Vec<PrefixQuota>, Error> {
-    match rights::quotas(&session.client, prefix).await {
+pub async fn of_folder(
+    session: &Session,
+    cluster: Option<&ClusterName>,
+    prefix: &[u8],
+) -> Result<Vec<PrefixQuota>, Error> {
+    match rights::quotas(&session.client, cluster, prefix).await {
         Err(Error::InvalidRequest(problem)) if problem.kind == "no-route" => Ok(Vec::new()),
         result => result,
     }

@@ -33,6 +33,9 @@ pub struct LeaseJson {
     keys: Vec<KeyJson>,
     /// The number of attached keys, without those that the client may neither read nor write.
     key_count: u64,
+    /// Who has asked for it. Only an administrator gets this, from a `GET` without `key` to the cluster of the lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }
 
 /// The answer to `POST /leases`.
@@ -62,7 +65,7 @@ impl From<LeaseInfo> for LeaseJson {
     fn from(lease: LeaseInfo) -> LeaseJson {
         let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } = lease;
         let keys = keys.iter().map(|key| KeyJson::new(key)).collect();
-        LeaseJson { id, ttl_ms, left_ms, keys, key_count }
+        LeaseJson { id, ttl_ms, left_ms, keys, key_count, user: None }
     }
 }
 
@@ -70,7 +73,7 @@ impl LeaseJson {
     /// Parses a lease. The error says what is wrong with the JSON.
     pub(crate) fn parse(json: &[u8]) -> Result<LeaseInfo, String> {
         let received: LeaseJson = serde_json::from_slice(json).map_err(|why| why.to_string())?;
-        let LeaseJson { id, ttl_ms, left_ms, keys, key_count } = received;
+        let LeaseJson { id, ttl_ms, left_ms, keys, key_count, .. } = received;
         let keys =
             keys.iter().map(KeyJson::decode).collect::<Option<_>>().ok_or("a key is missing")?;
         Ok(LeaseInfo { id, ttl_ms, left_ms, keys, key_count })

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use super::Call;
 use super::admission::{Admission, Checked, Halt};
 use crate::request::{LeaseAction, Request};
-use crate::rights::{Access, Principal, QUOTAS_LEVEL, Refusal, RightsCommand};
+use crate::rights::{Access, Principal, Refusal, RightsCommand};
 use crate::store::Store;
 use crate::store::shared::SharedStore;
 
@@ -66,11 +66,9 @@ impl Admission<'_> {
             Request::Transaction { command, only_reads: false, .. }
                 if RightsCommand::is_kind_of(command) =>
             {
-                if self.store.with_store(Store::level) < QUOTAS_LEVEL
-                    && matches!(RightsCommand::decode(command), Some(Ok(it)) if it.level() == QUOTAS_LEVEL)
-                {
-                    let why = "Quotas need level 9: run kv upgrade finish on each cluster.";
-                    return Err(call.refuse_write(Refusal::NotPossible(why.to_owned())));
+                if let Some(Ok(command)) = RightsCommand::decode(command) {
+                    let level = self.store.with_store(Store::level);
+                    command.check_quotas(level).map_err(|it| call.refuse_write(it))?;
                 }
                 let is_known = if call.request.is_between_nodes() {
                     Store::knows_rights

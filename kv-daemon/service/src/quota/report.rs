@@ -3,7 +3,7 @@
 use super::{KEY_OVERHEAD_BYTES, Measure, Meter};
 use crate::rights::{Principal, Proof};
 use crate::store::Store;
-use crate::store::owners::{Owner, lease_counts};
+use crate::store::owners::{Owner, lease_counts, user_of};
 
 /// Keys are added up for at most this many ranges, so that a report takes only milliseconds.
 const RANGES_MAX: usize = 10_000;
@@ -36,8 +36,8 @@ pub fn reached_limits(
     let (mut reached, answer_bytes) = (Vec::new(), store.answer_count_and_bytes().1);
     if answer_bytes_max < answer_bytes {
         let holder = store.saved_answers.owners.holdings().max_by_key(|it| it.bytes).map(|it| {
-            let remedy = command_to_delete(&it.owner)
-                .filter(|_| store.rights().user(&it.owner).is_ok())
+            let remedy = user_of(&it.owner)
+                .and_then(command_to_delete)
                 .map_or(String::new(), |command| format!(", or run {command}"));
             let holds = holds_most(&it.owner, it.bytes, answer_bytes);
             format!("{holds}: stop its program and wait ten minutes{remedy}")
@@ -96,7 +96,7 @@ fn describe_holder(
 }
 
 fn holds_most(name: &str, bytes: u64, used_bytes: u64) -> String {
-    format!("user {} holds most ({} %)", quoted(name), 100 * bytes / used_bytes.max(1))
+    format!("user {} holds most ({} %)", quoted(name), 100 * bytes / used_bytes.max(bytes).max(1))
 }
 
 /// A name as one word of a shell.

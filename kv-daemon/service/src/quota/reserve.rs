@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{KEY_OVERHEAD_BYTES, Measure, Meter, Reservation, Shortage};
+use super::{CHUNK_OVERHEAD_BYTES, KEY_OVERHEAD_BYTES, Measure, Meter, Reservation, Shortage};
 use crate::rights::Principal;
 use crate::shared_limit::SharedLimit;
 use crate::store::Store;
@@ -18,9 +18,6 @@ const QUOTA_PER_RESERVE: u64 = 32;
 
 /// Writes that are admitted together can pass the quota. Up to this much, that does not use up the reserve.
 const OVERSHOOT_BYTES_MAX: u64 = 16 << 20;
-
-/// No larger value stays in memory, if there are files.
-const SMALL_VALUE_BYTES_MAX: u64 = 1 << 10;
 
 /// Only the leader has this, so a new one counts from what it finds.
 #[derive(Debug, Default)]
@@ -78,19 +75,17 @@ impl Meter {
         Ok(Reservation { reserved_bytes, bytes, of_disk_quota: None })
     }
 
-    /// About how much of this quota a user holds. The first call visits all keys.
+    /// How much of this quota a user holds. The first call visits all keys.
     pub(super) fn held_by(&self, owner: &Owner<'_>, store: &Store) -> u64 {
-        let (key_count, bytes) = store.map.size_of_set(&owner.access.writable);
+        let (key_count, [bytes, filed_bytes, chunk_count]) =
+            store.map.size_of_set(&owner.access.writable);
         let lease_count = store.leases.owners.held_by(&owner.name).0;
         let overhead_bytes = KEY_OVERHEAD_BYTES * (key_count + lease_count);
-        // The store does not know which part of a range is in files.
-        let filed_bytes = |at_most: u64| at_most.min(store.filed.bytes);
         match self.measure {
             Measure::All => overhead_bytes + bytes,
-            Measure::Files => filed_bytes(bytes),
+            Measure::Files => filed_bytes,
             Measure::Memory => {
-                let large_bytes = bytes.saturating_sub(SMALL_VALUE_BYTES_MAX * key_count);
-                overhead_bytes + bytes - filed_bytes(large_bytes)
+                overhead_bytes + bytes - filed_bytes + CHUNK_OVERHEAD_BYTES * chunk_count
             }
         }
     }

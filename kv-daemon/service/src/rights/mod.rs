@@ -124,7 +124,8 @@ impl Rights {
 
     /// The grants of a role, in the order of their ranges.
     pub fn grants(&self, role: &str) -> Result<impl Iterator<Item = (KeyRange, Modes)>, Refusal> {
-        let grants = self.roles.get(role).ok_or_else(|| Refusal::NoRole(role.to_owned()))?;
+        let grants = self.roles.get(role).filter(|_| role != quotas::QUOTAS_ROLE);
+        let grants = grants.ok_or_else(|| Refusal::NoRole(role.to_owned()))?;
         let range =
             |(start, end): &(Bytes, Bytes)| KeyRange { start: start.clone(), end: end.clone() };
         Ok(grants.iter().map(move |(bounds, modes)| (range(bounds), *modes)))

@@ -1,13 +1,13 @@
 //! The quotas for prefixes, as a part of the rights. `store::prefix_usage` counts what they cover, and
 //! `call::prefix_quota` checks writes.
 //!
-//! They are stored as the grants of a role that no client can add. Each grant allows nothing, and its bounds
+//! They are stored as the grants of a role that no client can name. Each grant allows nothing, and its bounds
 //! are the prefix and the limit, in 8 bytes. So rights have one format, and a cluster below level 9 keeps
 //! and passes on the quotas without knowing them.
 
 use bytes::Bytes;
 
-use super::{Change, Modes, RIGHTS_LEVEL, Refusal, Rights, RightsCommand};
+use super::{Change, Modes, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, check_name};
 use crate::request::KEY_BYTES_MAX;
 
 /// From this level on, a cluster changes and enforces quotas for prefixes.
@@ -58,6 +58,27 @@ impl Rights {
 }
 
 impl RightsCommand {
+    /// Decided before the log, because older programs would apply a change of the role of the quotas.
+    pub(crate) fn check_quotas(&self, level: u32) -> Result<(), Refusal> {
+        use Change::*;
+        let RightsCommand::Change(changes) = self else { return Ok(()) };
+        changes.iter().try_for_each(|change| match change {
+            SetQuota { .. } | RemoveQuota(_) if level < QUOTAS_LEVEL => Err(Refusal::NotPossible(
+                "Quotas need level 9: run kv upgrade finish on each cluster.".to_owned(),
+            )),
+            AddRole(role)
+            | DeleteRole(role)
+            | GrantRole { role, .. }
+            | Grant { role, .. }
+            | Revoke { role, .. }
+                if role == QUOTAS_ROLE =>
+            {
+                check_name(role)
+            }
+            _ => Ok(()),
+        })
+    }
+
     /// The level from which on programs can decode it.
     pub(crate) fn level(&self) -> u32 {
         let is_of_quota =

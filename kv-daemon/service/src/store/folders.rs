@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::files::Filed;
 use super::ordered_map::{OrderedMap, Weight};
 use super::record::{Key, StoredRecord};
 use super::{LIST_BYTES_MAX, Store, remaining_range};
@@ -80,8 +81,11 @@ impl Store {
 }
 
 impl Weight for (Key, StoredRecord) {
-    fn weight(&self) -> u64 {
-        (self.0.as_bytes().len() + self.1.value_length()) as u64
+    /// All its bytes, those in files, and the number of their chunks.
+    fn weight(&self) -> [u64; 3] {
+        let mut filed = Filed::default();
+        filed.add(&self.1);
+        [(self.0.as_bytes().len() + self.1.value_length()) as u64, filed.bytes, filed.chunk_count]
     }
 }
 
@@ -90,12 +94,12 @@ where
     (Key, V): Weight,
 {
     /// The number and the weight of the entries with these keys, hidden ones included.
-    pub(crate) fn size_of_set(&self, keys: &KeySet) -> (u64, u64) {
-        keys.ranges().iter().fold((0, 0), |sum, range| {
+    pub(crate) fn size_of_set(&self, keys: &KeySet) -> (u64, [u64; 3]) {
+        keys.ranges().iter().fold((0, [0; 3]), |sum, range| {
             let (start, end) = (&range.start[..], Some(&range.end[..]).filter(|it| !it.is_empty()));
             let count = end.map_or(self.len(), |it| self.rank(it)).saturating_sub(self.rank(start));
-            let weight = self.weight_before(end).saturating_sub(self.weight_before(Some(start)));
-            (sum.0 + count as u64, sum.1 + weight)
+            let (low, high) = (self.weight_before(Some(start)), self.weight_before(end));
+            (sum.0 + count as u64, [0, 1, 2].map(|it| sum.1[it] + high[it].saturating_sub(low[it])))
         })
     }
 }
@@ -105,7 +109,8 @@ pub(crate) fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
         store.range(range).map(|(key, it)| (key.as_bytes().len() + it.value_length()) as u64).sum()
     } else {
         let end = Some(&range.end[..]).filter(|it| !it.is_empty());
-        store.map.weight_before(end).saturating_sub(store.map.weight_before(Some(&range.start[..])))
+        let before = |key: Option<&[u8]>| store.map.weight_before(key)[0];
+        before(end).saturating_sub(before(Some(&range.start[..])))
     };
     (store.range_now(range).count(), bytes)
 }

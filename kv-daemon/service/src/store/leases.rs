@@ -225,7 +225,7 @@ impl Leases {
     /// About the size of a user's leases, and of the keys with a lease that it may write.
     pub fn held_by(&self, owner: &Owner<'_>) -> u64 {
         self.owners.held_by(&owner.name).1
-            + self.number_by_key.size_of_set(&owner.access.writable).1
+            + self.number_by_key.size_of_set(&owner.access.writable).1[0]
     }
 
     pub fn set_owner(&mut self, number: u64, owner: &str) {
@@ -446,8 +446,8 @@ impl Leases {
 }
 
 impl Weight for (Key, u64) {
-    fn weight(&self) -> u64 {
-        ENTRY_OVERHEAD_BYTES + self.0.as_bytes().len() as u64
+    fn weight(&self) -> [u64; 3] {
+        [ENTRY_OVERHEAD_BYTES + self.0.as_bytes().len() as u64, 0, 0]
     }
 }
 

@@ -17,12 +17,9 @@ pub const OWNERS_LEVEL: u32 = 9;
 /// Begins the owners in a snapshot. The departed leases, which come next, begin with a count above 0.
 const OWNERS_MARK: u8 = 0;
 
-/// Begins the name of a token of the file. A user with such a name is charged together with that token.
-pub(super) const TOKEN_PREFIX: &str = "file:";
-
 /// A user of the store, or a token of the file.
 pub(crate) struct Owner<'a> {
-    /// That of a token begins with `file:`.
+    /// That of a token begins with `file:`. A user that could be taken for one has `user:` before its name.
     pub name: Cow<'a, str>,
     pub access: &'a Access,
 }
@@ -48,7 +45,8 @@ type Stored<K> = BTreeMap<Arc<str>, Vec<(K, u32)>>;
 impl<'a> Owner<'a> {
     pub fn new(who: &Principal, access: &'a Access) -> Owner<'a> {
         let name = match who {
-            Principal::Declared(_) => format!("{TOKEN_PREFIX}{}", access.name).into(),
+            Principal::Declared(_) => format!("file:{}", access.name).into(),
+            _ if is_marked(&access.name) => format!("user:{}", access.name).into(),
             _ => access.name.as_str().into(),
         };
         Owner { name, access }
@@ -156,6 +154,20 @@ impl Store {
             Owners::restore(answers, |it| self.saved_answers.contains(it.as_bytes()))?;
         Ok(rest)
     }
+}
+
+fn is_marked(name: &str) -> bool {
+    name.trim_start_matches("user:").starts_with("file:")
+}
+
+/// The user that the name of an [`Owner`] stands for; `None` for a token.
+pub(crate) fn user_of(owner: &str) -> Option<&str> {
+    if is_marked(owner) { owner.strip_prefix("user:") } else { Some(owner) }
+}
+
+/// Who has asked this cluster for a lease.
+pub fn owner_of_lease(store: &Store, id: u64) -> Option<String> {
+    store.leases.owners.owner_of(&store.leases.number_of(id)?).map(str::to_owned)
 }
 
 /// The ids of the leases of an owner that are greater than `after`, in order. Passes those of others too.

@@ -9,7 +9,7 @@ use super::command::{Command, Reply};
 use super::entry::Entry;
 use super::files::FileCommand;
 use super::level::ADMINISTRATION_LEVEL;
-use super::owners::TOKEN_PREFIX;
+use super::owners::user_of;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
 use super::{LeaseCommand, LogCommand, Store};
@@ -212,7 +212,7 @@ impl Store {
         self.forget_changed_holders();
         let (old, new) = (before.users(), self.rights.rights.users());
         self.saved_answers.forget_owners(|it| {
-            !it.starts_with(TOKEN_PREFIX) && old.contains_key(it) && !new.contains_key(it)
+            user_of(it).is_some_and(|it| old.contains_key(it) && !new.contains_key(it))
         });
         self.follow_quotas();
         Reply::Transaction(report.into_result(self.revision))

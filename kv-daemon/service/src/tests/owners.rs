@@ -2,8 +2,11 @@
 
 use raft_core::state_machine::StateMachine;
 
+use super::files::{LAYOUT, apply_request, store_with};
 use super::snapshot::{collect_pieces, position_at, restore};
 use super::*;
+use crate::quota::Meter;
+use crate::quota::report::holder_of_quota;
 use crate::rights::{Access, Principal, Role};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_forget_answers, encode_with_idempotency_key};
@@ -64,4 +67,17 @@ fn leases_with_long_routing_keys_leave_the_reserve() {
     assert_eq!([&pay, &web].map(|who| (0..300).filter(|_| try_grant(who)).count()), [256, 8]);
     let reached = crate::quota::report::reached_limits(&store.view(), u64::MAX, &[]);
     assert!(reached[0].1.as_ref().unwrap().ends_with("kv lease revoke --user file:pay"));
+}
+
+#[test]
+fn a_value_counts_for_its_user_only_in_the_quota_that_it_takes() {
+    let (mut store, teams) = (store_with(Some(LAYOUT)), [team("pay"), team("web")]);
+    store.apply(position_at(2), &encode_raise(9));
+    apply_request(&mut store, &put("pay", &"v".repeat(64)));
+    let memory = Meter::new(1).with_disk_quota(1);
+    let holder =
+        |meter, store: &SharedStore| holder_of_quota(meter, &store.view(), &teams).unwrap();
+    assert!(holder(&memory, &store).contains("pay holds most (100 %)"));
+    apply_request(&mut store, &put(&"web".repeat(1000), ""));
+    assert!(holder(memory.disk().unwrap(), &store).contains("pay holds most (100 %)"));
 }

@@ -1,12 +1,12 @@
 //! Which writes the quota of a prefix refuses, and how quotas are changed and spread.
 
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{Index, NodeId, Term, Time};
+use raft_core::types::{Index, Time};
 
 use super::files::{LAYOUT, store_with};
+use super::quota::step_as_leader;
 use super::*;
-use crate::call::admission::Admission;
-use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
+use crate::call::{Call, Input, Limits, Step};
 use crate::internal::rights::{
     Change, QUOTAS_LEVEL, Refusal, Rights, RightsCommand, prefix_quotas,
 };
@@ -60,29 +60,9 @@ impl Leader {
         leader
     }
 
-    fn step(&self, call: &mut Call, input: Input) -> Step {
-        let admission = Admission {
-            store: &self.0,
-            quota: &self.1,
-            answer_bytes_max: u64::MAX,
-            is_out_of_memory: false,
-            comes_from_ac9c422: false,
-            readiness: Default::default(),
-        };
-        let view = LocalView {
-            me: NodeId(1),
-            leader: Some(NodeId(1)),
-            leader_term: Some(Term(1)),
-            last_leader_contact: None,
-            phase: Phase::Serving,
-            ownership: None,
-        };
-        admission.step(call, Time(0), &view, input)
-    }
-
     fn begin(&self, request: &Request) -> (Step, Call) {
         let mut call = Call::new(request.clone(), Time::NEVER, 0, Limits::default());
-        (self.step(&mut call, Input::Begin), call)
+        (step_as_leader(&self.0, &self.1, &mut call, Input::Begin), call)
     }
 
     /// A refusal has to follow a barrier.
@@ -93,7 +73,8 @@ impl Leader {
                 Ok(())
             }
             (Step::ReadBarrier, mut call) => {
-                match self.step(&mut call, Input::ReadBarrier(Ok(Index(1)))) {
+                match step_as_leader(&self.0, &self.1, &mut call, Input::ReadBarrier(Ok(Index(1))))
+                {
                     Step::Answer(Err(failure)) => Err(Refusal::of(&failure.reason).unwrap()),
                     step => panic!("{step:?}"),
                 }

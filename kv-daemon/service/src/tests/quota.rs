@@ -49,6 +49,31 @@ enum Decision {
     Refused,
 }
 
+pub(super) fn step_as_leader(
+    store: &SharedStore,
+    quota: &Meter,
+    call: &mut Call,
+    input: Input,
+) -> Step {
+    let admission = Admission {
+        store,
+        quota,
+        answer_bytes_max: u64::MAX,
+        is_out_of_memory: false,
+        comes_from_ac9c422: false,
+        readiness: Default::default(),
+    };
+    let view = LocalView {
+        me: NodeId(1),
+        leader: Some(NodeId(1)),
+        leader_term: Some(Term(1)),
+        last_leader_contact: None,
+        phase: Phase::Serving,
+        ownership: None,
+    };
+    admission.step(call, Time(0), &view, input)
+}
+
 /// A leader whose values use 88 % of its disk quota.
 struct Leader(SharedStore, Meter);
 
@@ -62,24 +87,8 @@ impl Leader {
     }
 
     fn begin(&self, request: &Request) -> (Decision, Call) {
-        let admission = Admission {
-            store: &self.0,
-            quota: &self.1,
-            answer_bytes_max: u64::MAX,
-            is_out_of_memory: false,
-            comes_from_ac9c422: false,
-            readiness: Default::default(),
-        };
-        let view = LocalView {
-            me: NodeId(1),
-            leader: Some(NodeId(1)),
-            leader_term: Some(Term(1)),
-            last_leader_contact: None,
-            phase: Phase::Serving,
-            ownership: None,
-        };
         let mut call = Call::new(request.clone(), Time::NEVER, 0, Limits::default());
-        let decision = match admission.step(&mut call, Time(0), &view, Input::Begin) {
+        let decision = match step_as_leader(&self.0, &self.1, &mut call, Input::Begin) {
             Step::Propose(_) => Decision::Admitted,
             Step::WaitToRetry { .. } => Decision::Waits,
             Step::Answer(Err(failure)) if failure.reason == Reason::Quota => Decision::Refused,

@@ -169,6 +169,7 @@ async fn handle_request<'a>(
             && api.shared.node.admit_peer(sender.caller).is_some()
     };
     if route_match.is_some_and(|(route, _)| is_audited(route, method)) && !is_first_rise() {
+        let query = if path == "/quotas" && api.shared.node.load.hides_keys { "" } else { query };
         let (separator, status) = (if query.is_empty() { "" } else { "?" }, response.status());
         let revision = api.shared.node.revision();
         client.unwrap_or_else(|| sender.stranger()).write_audit_log(format_args!(

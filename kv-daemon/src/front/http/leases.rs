@@ -11,8 +11,9 @@ use super::request::{HttpError, RequestContext, bad_param, internal_error, parse
 use kv_client::headers::REVISION;
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
-use kv_service::internal::owners::{OWNERS_LEVEL, leases_of};
+use kv_service::internal::owners::{OWNERS_LEVEL, leases_of, owner_of_lease};
 use kv_service::internal::parse_lease_id;
+use kv_service::internal::rights::Role;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, ReadLevel, Request};
 
 /// The size limit for the body of `POST /leases`.
@@ -102,11 +103,22 @@ async fn respond_with_lease_info(
     context: RequestContext<'_>,
     action: LeaseAction,
 ) -> Result<Response, HttpError> {
-    let pretty = context.pretty;
+    let (node, client, deadline, pretty) =
+        (context.node, context.client.clone(), context.deadline, context.pretty);
+    // With `key`, the lease may be that of another cluster.
+    let names_user = context.is_read
+        && context.params.is_empty()
+        && client.principal().name().is_some()
+        && node.check_role(&client, Role::Admin).is_ok();
     let Answer::Lease(info) = run_action(context, action).await? else {
         return Err(internal_error());
     };
-    Ok(reply::json(StatusCode::OK, &LeaseJson::from(info), pretty))
+    let (id, mut lease) = (info.id, LeaseJson::from(info));
+    if names_user {
+        let store = node.whole_store(&client, ReadLevel::Linearizable, deadline).await;
+        lease.user = store.ok().and_then(|it| owner_of_lease(&it, id));
+    }
+    Ok(reply::json(StatusCode::OK, &lease, pretty))
 }
 
 async fn run_action(

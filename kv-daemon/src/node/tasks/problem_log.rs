@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::KvNode;
+use crate::node::client::without_prefix;
 use crate::node::observe::problems::{self, Code};
 use crate::node::ticks::next_tick;
 
@@ -27,7 +28,11 @@ pub async fn run(node: Arc<KvNode>) {
             let (code, key) = (group[0].code, (group[0].code, group.len(), first_round));
             let count = before.remove(&key).unwrap_or(0) + 1;
             if count % ROUNDS_PER_REPEAT == first_round {
-                group.iter().for_each(|it| log::warn!("{}: {it}", code.name()));
+                let hides_prefix = code == Code::PrefixQuota && node.load.hides_keys;
+                let show = if hides_prefix { without_prefix } else { str::to_owned };
+                group
+                    .iter()
+                    .for_each(|it| log::warn!("{}: {}", code.name(), show(&it.to_string())));
             }
             rounds.insert(key, count);
         }

@@ -115,5 +115,10 @@ fn an_open_node_names_addresses_and_an_encrypted_one_logs_no_keys() {
     nobody.expect(201, &format!("PUT /kv/sesame?timeout=60s {}", large_value()));
     assert!(Some(1_200_000) <= load_of(&nobody, "127.0.0.1")["bytes_in"].as_u64());
     cluster.daemon(0).wait_for_log_text("a client at 127.0.0.1: PUT /kv/{key}: 201, 1200000 bytes");
+    nobody.expect(200, "PUT /quotas?prefix=sesame&limit=1");
+    nobody.expect(409, "PUT /quotas?prefix=sesame/a&limit=1");
+    cluster.daemon(0).wait_for_log_text("the fullest is");
+    nobody.expect(200, "DELETE /quotas?prefix=sesame");
+    cluster.daemon(0).wait_for_log_text("remove the quota");
     assert!(!cluster.daemon(0).stderr().contains("sesame"));
 }

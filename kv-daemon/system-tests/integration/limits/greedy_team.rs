@@ -150,9 +150,23 @@ fn with_a_token_of_the_file_at_a_follower() {
     check_that_others_work(&root, &web);
     assert_eq!(remedy(&root, &web, "quota", "file:pay"), "du");
     assert!(kv(&root, "lease list --user file:pay").text().contains(&id));
+    assert_eq!(kv(&root, &format!("lease show {id}")).json()["user"], "file:pay");
+    assert!(pay.send(&format!("GET /leases/{id}"), &[]).json()["user"].is_null());
 
     kv(&root, "user add file:web --no-password");
     kv(&root, "user delete file:web");
     let retry = web.send("PUT /kv/web/a?timeout=100s hello", &["Idempotency-Key: a"]);
     assert_eq!(retry.status, 201, "the answers of a token do not end with a user of its name");
+}
+
+#[test]
+fn a_user_is_never_charged_as_a_token_of_the_file() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.start_node(0);
+    let root = Caller::nobody(cluster.ports()[0]).enable();
+    for name in ["file:x", "user:file:x"] {
+        let id = root.add_team(name).expect(201, GRANT).json()["id"].to_string();
+        assert_eq!(kv(&root, "lease list --user file:x").text(), "");
+        assert_eq!(kv(&root, &format!("lease list --user user:{name}")).text().trim(), id);
+    }
 }

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::base64;
-use crate::support::kv::kv_ok;
+use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 use crate::support::wait_until;
@@ -20,6 +20,17 @@ fn a_team_at_its_quota_is_refused_alone_and_also_after_a_restore() {
     pay.expect(201, &put("pay/a", 9795));
     kv("quota set pay/ 10100");
     root.expect(409, "PUT /quotas?prefix=pay/a&limit=1MiB");
+    root.expect(404, "GET /auth/roles/%00quotas");
+    root.expect(400, "DELETE /auth/roles/%00quotas");
+    let role = "\0quotas";
+    for (path, body) in [
+        ("auth/role/add", json!({ "name": role })),
+        ("auth/role/grant", json!({ "name": role, "perm": { "key": base64("a") } })),
+        ("auth/role/revoke", json!({ "role": role, "key": base64("pay/") })),
+        ("auth/user/grant", json!({ "user": "pay", "role": role })),
+    ] {
+        assert_eq!(root.etcd(path, body)["code"], 3, "{path}");
+    }
 
     let numbers = r#""pay/" uses 10000 of its quota of 10100 bytes"#;
     for length in [1, 6 << 20] {
@@ -67,6 +78,14 @@ fn the_first_quota_of_an_open_store_reaches_a_cluster_that_was_down() {
     a.expect(201, &format!("PUT /kv/{key} 1"));
     sharded.clusters[1].stop(0);
     a.expect(202, "PUT /quotas?prefix=pay/&limit=1");
+    for (line, done) in [("quota list", "pay/"), ("lease revoke --user pay", "have moved")] {
+        wait_until("a answers within the timeout", || {
+            let output = kv_at(a.port, &format!("--timeout 2s {line}"));
+            output.code == Some(8)
+                && output.stderr.contains("cluster b is missing")
+                && (output.text().contains(done) || output.stderr.contains(done))
+        });
+    }
     sharded.clusters[1].start_node(0);
     wait_until("b has the quota", || a.expect(200, "GET /quotas?cluster=b").json() != json!([]));
     a.expect(507, &format!("PUT /kv/{key} 12"));

@@ -74,7 +74,7 @@ struct Inner<K, V, const WIDTH: usize> {
     /// The number of entries in all leaves below.
     len: usize,
     /// The sum of their [`Weight`], if a read has needed it since the last change.
-    weight: OnceLock<u64>,
+    weight: OnceLock<[u64; 3]>,
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {

@@ -14,8 +14,8 @@ use super::{Builder, Node, OrderedMap, VISITS, Weight};
 type NarrowMap = OrderedMap<u16, u32, 8>;
 
 impl Weight for (u16, u32) {
-    fn weight(&self) -> u64 {
-        self.1.into()
+    fn weight(&self) -> [u64; 3] {
+        [self.1.into(); 3]
     }
 }
 
@@ -92,7 +92,7 @@ proptest! {
             check_invariants(&tree);
             prop_assert_eq!(tree.len(), model.len());
             let weight: u64 = model.values().map(|it| u64::from(*it)).sum();
-            prop_assert_eq!(tree.weight_before::<u16>(None), weight);
+            prop_assert_eq!(tree.weight_before::<u16>(None), [weight; 3]);
             prop_assert_eq!(tree.first(), model.first_key_value());
         }
         views.push((tree, model));
@@ -102,7 +102,7 @@ proptest! {
                 prop_assert_eq!(view.get(&key), model.get(&key));
                 prop_assert_eq!(view.rank(&key), model.range(..key).count());
                 let weight: u64 = model.range(..key).map(|it| u64::from(*it.1)).sum();
-                prop_assert_eq!(view.weight_before(Some(&key)), weight);
+                prop_assert_eq!(view.weight_before(Some(&key)), [weight; 3]);
             }
         }
     }
@@ -169,7 +169,7 @@ fn a_sum_after_a_change_visits_only_the_children_along_two_paths() {
     tree.weight_before::<u16>(None);
     tree.insert(7, 0);
     VISITS.set(0);
-    assert_eq!(tree.weight_before(Some(&30_000)), 29_999 * 30_000 / 2 - 7);
+    assert_eq!(tree.weight_before(Some(&30_000))[0], 29_999 * 30_000 / 2 - 7);
     assert!(VISITS.get() <= 2 * 4 * 8, "{}", VISITS.get());
 }
 
