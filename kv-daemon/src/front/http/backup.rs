@@ -7,7 +7,7 @@ use warp::http::HeaderValue;
 use warp::http::header::{CONTENT_TYPE, ETAG};
 
 use super::condition;
-use super::partial::Partial;
+use super::partial::OwnedBefore;
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::node::admin::backup::{pause_writes, resume_writes};
@@ -17,6 +17,7 @@ static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/
 pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let set = context.headers.get(&BACKUP_SET).and_then(|it| it.to_str().ok()?.parse().ok());
+    let owned = OwnedBefore::now(context.node);
     let (revision, paused_at, pieces) =
         context.api.shared.backup(&context.client, set, context.deadline).await?;
     let mut response = warp::reply::stream(pieces).into_response();
@@ -25,7 +26,7 @@ pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     headers.insert(ETAG, condition::etag(revision));
     headers.insert(&REVISION, HeaderValue::from(revision));
     headers.extend(paused_at.map(|index| (PAUSED_AT.clone(), index.0.into())));
-    Ok(Partial::of_request(context.node, true).mark(response))
+    Ok(owned.after_request(context.node, true).mark(response))
 }
 
 /// `POST /backup/pause`.

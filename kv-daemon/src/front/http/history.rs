@@ -14,7 +14,7 @@ use warp::http::header::CONTENT_LENGTH;
 
 use super::json_body::JsonBody;
 use super::lists::{take_key_or_range, take_limit};
-use super::partial::Partial;
+use super::partial::OwnedBefore;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::front::large_values::LargeValues;
@@ -34,8 +34,9 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let before = context.params.take_number("before")?;
     let limit = take_limit(&mut context, REVISIONS_DEFAULT)? as usize;
     context.refuse_unknown_params_and_conditions()?;
+    let owned = OwnedBefore::now(context.node);
     let changes = changes_in(&mut context, range.clone()).await?;
-    let partial = Partial::of_range(context.node, &range);
+    let partial = owned.after_read(context.node, &range);
     let cluster = context.require_serving()?.ownership().map(|it| it.cluster().clone());
     let page = context.api.shared.run_in_background(async move {
         let (summaries, next) = changes.summarize(before, limit);

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::parse_ttl;
-use super::partial::Partial;
+use super::partial::OwnedBefore;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error, parse_json};
 use kv_client::headers::REVISION;
@@ -35,6 +35,7 @@ pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, HttpErro
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let after = context.params.take_number("after")?.unwrap_or(0);
     let (node, pretty) = (context.node, context.pretty);
+    let owned = OwnedBefore::now(node);
     let ids = match context.params.take_text("user")? {
         Some(user) => list_of_user(context, user, after).await?,
         None => match run_action(context, LeaseAction::List { after }).await? {
@@ -45,7 +46,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     // The client passes `next` as `?after=` to get the next page.
     let next = ids.last().copied().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
     let response = reply::json(StatusCode::OK, &LeasePage { leases: ids, next }, pretty);
-    Ok(Partial::of_request(node, true).mark(response))
+    Ok(owned.after_request(node, true).mark(response))
 }
 
 async fn list_of_user(

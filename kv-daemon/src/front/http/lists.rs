@@ -15,7 +15,7 @@ use warp::http::{HeaderValue, StatusCode};
 use super::json_body::{form_of, json_length};
 use super::keys::{add_freshness_headers, serve_in_background, take_read_level};
 use super::negotiation::accepts;
-use super::partial::Partial;
+use super::partial::{OwnedBefore, Partial};
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::connection::body::with_reservation;
@@ -90,6 +90,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
             (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
+    let owned = OwnedBefore::now(context.node);
     let local_range = (!wants_all_clusters).then(|| query.range.clone());
     let listed = if wants_all_clusters {
         let origin = RequestOrigin { takes_references: wants_sizes, ..origin };
@@ -107,7 +108,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     };
     let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
     let (cluster, revision) = (ownership.as_deref().map(Ownership::cluster), listed.revision);
-    let partial = local_range.map(|it| Partial::of_range(context.node, &it)).unwrap_or_default();
+    let partial = local_range.map(|it| owned.after_read(context.node, &it)).unwrap_or_default();
     let mut response = if wants_sizes {
         let page = page_with_sizes(listed, cluster);
         context.json_with_values(&partial.mark_body(page), LargeValues::default())?
@@ -141,7 +142,7 @@ async fn list_folder(
     level: ReadLevel,
 ) -> Result<Response, HttpError> {
     let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_range(context.node, &query.range);
+    let partial = Partial::of_view(&store, &query.range);
     let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
     let with_value = query.shape == ListShape::Items;
     let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
@@ -164,7 +165,7 @@ async fn stream_ndjson(
     let permit = context.api.ndjson_permits.take(context.client.principal(), 1);
     let permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
     let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_range(context.node, &query.range);
+    let partial = Partial::of_view(&store, &query.range);
     let (revision, encoding) = (store.revision(), context.encoding);
     let view = store.without_history().pin(context.require_serving()?.pins(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
@@ -281,6 +282,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     context.require_range(range.clone(), Modes::WRITE).await?;
     let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
     let mut position = Vec::new();
+    let owned = OwnedBefore::now(node);
     let (deleted, revision) = if wants_all_clusters {
         Scatter::new(node, deadline, origin).await?.delete(&range, request, &mut position).await?
     } else {
@@ -292,7 +294,7 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
     if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
         body.cluster = Some(ownership.cluster().clone());
     }
-    let partial = Partial::of_request(node, !wants_all_clusters && routing_key(&range).is_none());
+    let partial = owned.after_request(node, !wants_all_clusters && routing_key(&range).is_none());
     let body = partial.mark_body(DeletedRange::new(body, position));
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));

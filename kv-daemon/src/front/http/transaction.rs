@@ -8,7 +8,7 @@ use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::json_body::{JsonBody, form_of};
-use super::partial::Partial;
+use super::partial::OwnedBefore;
 use super::reply::{Problem, Response};
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::large_values::LargeValues;
@@ -61,6 +61,7 @@ async fn parse_and_execute(
     let (is_write, origin) =
         (request.is_write(), RequestOrigin { takes_references: true, ..origin });
     let client = origin.client.clone();
+    let owned = OwnedBefore::now(&shared.node);
     let answer = shared.node.serve_request(request.clone(), deadline, origin).await?;
     let Answer::Transaction(result) = answer else { return Err(internal_error()) };
     let loaded =
@@ -76,5 +77,5 @@ async fn parse_and_execute(
     if let Some(range) = logged_range {
         response.extensions_mut().insert(range);
     }
-    Ok(Partial::of_request(&shared.node, is_local).mark(response))
+    Ok(owned.after_request(&shared.node, is_local).mark(response))
 }

@@ -29,7 +29,7 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let level = take_read_level(&mut context)?;
     context.refuse_unknown_params_and_conditions()?;
     let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_range(context.node, &query.range);
+    let partial = Partial::of_view(&store, &query.range);
     let raft = context.require_serving()?;
     let history_bytes = raft.totals()?.history_bytes;
     let quotas = Vec::from_iter(context.node.quota.meters().map(|(flag, meter)| {

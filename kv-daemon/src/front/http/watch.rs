@@ -18,7 +18,7 @@ use warp::sse;
 
 use super::json_body::json_length;
 use super::lists::take_key_or_range;
-use super::partial::Partial;
+use super::partial::{OwnedBefore, Partial};
 use super::reply::{Problem, Response};
 use super::request::{HttpApi, HttpError, RequestContext, bad_param};
 use crate::connection::body::{ReservedMemory, SMALL_BODY_BYTES};
@@ -276,7 +276,7 @@ fn progress_event(node: &KvNode, watch: &Watch) -> sse::Event {
 
 /// A watch of one slot is never partial, because it ends with a redirect if the slot is elsewhere.
 fn partial_of(node: &KvNode, watch: &Watch) -> Partial {
-    Partial::of_request(node, routing_key(watch.range()).is_none())
+    OwnedBefore::now(node).after_request(node, routing_key(watch.range()).is_none())
 }
 
 /// The event that tells the client why its watch cannot continue.
