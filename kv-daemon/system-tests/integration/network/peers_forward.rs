@@ -6,9 +6,11 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use crate::support::peers::{
-    CLUSTER, Node, answer_with_success, membership_at, put, send_http, start_pair,
+    CLUSTER, Node, answer_with_success, bind_listeners, heartbeat, membership_at, message, put,
+    send_http, start_pair,
 };
 use crate::support::wait_until;
+use kv_daemon::cluster::transport::PeersConfig;
 use kv_service::call::ForwardResult;
 use kv_service::request::Answer;
 use raft_core::types::{ClusterId, NodeId};
@@ -62,7 +64,7 @@ fn an_unreachable_node_is_reported_as_nothing_sent() {
 
 #[test]
 fn a_refused_stream_is_reported_as_nothing_sent() {
-    let listeners: Vec<TcpListener> = crate::support::peers::bind_listeners(2);
+    let listeners: Vec<TcpListener> = bind_listeners(2);
     let membership = membership_at(&listeners);
     let mut listeners = listeners.into_iter();
     let mut start_node = |id, cluster| {
@@ -125,4 +127,24 @@ fn forwarded_requests_name_their_sender() {
     let (status, text) = send_http(&one.address, "POST /raft/propose HTTP/1.1\nkv-from: 77", b"");
     assert_eq!(status, 200, "{text}");
     assert!(one.service.calls().is_empty());
+}
+
+#[test]
+fn a_request_to_a_slow_peer_outlasts_the_raft_streams_that_time_out() {
+    let mut listeners = bind_listeners(2);
+    let (membership, answer_timeout) = (membership_at(&listeners), Duration::from_millis(100));
+    let [one, two] = [1, 2].map(|id| {
+        let config = PeersConfig { answer_timeout, ..PeersConfig::new(NodeId(id), CLUSTER) };
+        Node::start_with_config(config, listeners.remove(0), membership.clone(), Box::new(|_| None))
+    });
+    *one.core.slow_peer_checks.lock().unwrap() = Some(0);
+    let permits = two.service.hold_answers();
+    let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
+    wait_until("the peer has the request", || two.service.calls().len() == 1);
+    wait_until("the streams were opened three more times", || {
+        one.send(message(1, 2, 1, heartbeat(1)));
+        call.is_finished() || Some(3) <= *one.core.slow_peer_checks.lock().unwrap()
+    });
+    permits.add_permits(1);
+    assert_eq!(revision_of(one.block_on(call).expect("no panic")), 10);
 }

@@ -57,6 +57,8 @@ pub struct FakeCore {
     pub sync_gate: Mutex<Option<Receiver<()>>>,
     /// The peers that the transport has reported as down.
     pub down_peers: Mutex<Vec<NodeId>>,
+    /// If set, all peers are slow, and this counts how often the transport has asked.
+    pub slow_peer_checks: Mutex<Option<u32>>,
 }
 
 /// A fake key-value service. It records each request with its hop count (how often the request was
@@ -147,6 +149,7 @@ impl Node {
             received_messages: Mutex::default(),
             sync_gate: Mutex::default(),
             down_peers: Mutex::default(),
+            slow_peer_checks: Mutex::default(),
         });
         let service = Arc::new(FakeService::default());
         peers.attach(core.clone(), service.clone());
@@ -338,6 +341,10 @@ impl LocalNode for FakeCore {
 
     fn membership(&self) -> Membership {
         self.membership.clone()
+    }
+
+    fn is_slow_peer(&self, _: NodeId) -> bool {
+        self.slow_peer_checks.lock().expect("not poisoned").as_mut().map(|it| *it += 1).is_some()
     }
 }
 
