@@ -47,9 +47,8 @@ pub struct Log {
 #[derive(Debug)]
 struct LogSlot {
     entry: Entry,
-    /// A running total of entry sizes, up to and including this entry. So the size of a range is
-    /// the difference of two totals.
-    cumulative_bytes: u64,
+    /// A running total of the sizes of earlier entries. So the size of a range is the difference of two totals.
+    bytes_before: u64,
 }
 
 impl Log {
@@ -183,9 +182,9 @@ impl Log {
             return 0;
         }
         let cumulative_bytes_at = |index: Index| match self.slot(index) {
-            Some(slot) => slot.cumulative_bytes,
+            Some(slot) => slot.bytes_before + slot.entry.size(),
             // `index` is the start of the log, which has no slot.
-            None => self.slots.front().map_or(0, |slot| slot.cumulative_bytes - slot.entry.size()),
+            None => self.slots.front().map_or(0, |slot| slot.bytes_before),
         };
         cumulative_bytes_at(high).saturating_sub(cumulative_bytes_at(low))
     }
@@ -283,9 +282,10 @@ impl Log {
         {
             self.memberships.insert(entry.index(), membership.clone());
         }
-        let bytes_before = self.slots.back().map_or(0, |slot| slot.cumulative_bytes);
+        let bytes_before =
+            self.slots.back().map_or(0, |slot| slot.bytes_before + slot.entry.size());
         self.last = entry.position;
-        self.slots.push_back(LogSlot { cumulative_bytes: bytes_before + entry.size(), entry });
+        self.slots.push_back(LogSlot { bytes_before, entry });
     }
 
     /// Removes every entry from `first` on, with the memberships they contain (pitfalls 3 and 4 in
@@ -360,12 +360,12 @@ impl Log {
     pub(crate) fn discard_before_snapshot(&mut self, retained_bytes: u64) {
         let snapshot_index = self.snapshot.position.index;
         let Some(bytes_through_snapshot) =
-            self.slot(snapshot_index).map(|slot| slot.cumulative_bytes)
+            self.slot(snapshot_index).map(|slot| slot.bytes_before + slot.entry.size())
         else {
             return;
         };
         let is_discarded = |slot: &LogSlot| {
-            let bytes_before = slot.cumulative_bytes - slot.entry.size();
+            let bytes_before = slot.bytes_before;
             slot.entry.index() <= snapshot_index
                 && retained_bytes < bytes_through_snapshot - bytes_before
         };

@@ -106,6 +106,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
         reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, record.value)
     };
     let headers = response.headers_mut();
+    // Growing costs least while there is only one.
+    headers.reserve(9);
     // A browser must never treat a stored value as a page or a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // A cache must not answer a request for JSON with the raw value, or the other way round.

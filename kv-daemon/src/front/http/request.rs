@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use warp::http::header::{
-    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, USER_AGENT,
+    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST,
+    USER_AGENT,
 };
 use warp::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -260,8 +261,16 @@ impl<'a> RequestContext<'a> {
 
 /// Whether every header is one that HTTP clients routinely send, such as `Host` or `User-Agent`.
 pub fn has_only_basic_headers(headers: &HeaderMap) -> bool {
-    const BASIC_HEADERS: [HeaderName; 7] =
-        [AUTHORIZATION, HOST, CONTENT_LENGTH, USER_AGENT, ACCEPT, CONTENT_TYPE, CONNECTION];
+    const BASIC_HEADERS: [HeaderName; 8] = [
+        AUTHORIZATION,
+        HOST,
+        CONTENT_LENGTH,
+        USER_AGENT,
+        ACCEPT,
+        ACCEPT_ENCODING,
+        CONTENT_TYPE,
+        CONNECTION,
+    ];
     headers.keys().all(|name| BASIC_HEADERS.contains(name))
 }
 
