@@ -51,6 +51,8 @@ pub mod recovery {}
 pub mod kubernetes {}
 #[doc = include_str!("backups.md")]
 pub mod backups {}
+#[doc = include_str!("regular-backups.md")]
+pub mod regular_backups {}
 #[doc = include_str!("damage.md")]
 pub mod damage {}
 #[doc = include_str!("problems.md")]

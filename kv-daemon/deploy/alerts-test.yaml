@@ -229,3 +229,45 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvNodeSlow", instance="a", part="answers"}', value: 1}
           - {labels: '{alertname="KvNodeSlow", instance="b", part="disk"}', value: 1}
+
+  - name: backups count for their own cluster, whichever node has sent them, and whatever became of it
+    interval: 30m
+    input_series:
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="other-sender", instance="a"}', values: 60x8}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="other-sender", instance="b"}', values: 0 1800+1800x7}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="other-sender", instance="c"}', values: 0x8}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="restarted", instance="a"}', values: 0x3 7200 0x3}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="replaced", instance="a"}', values: 0x3 7200 stale}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="replaced", instance="b"}', values: _x5 0x3}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="removed", instance="a"}', values: 60 60 stale}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="removed-without-backup", instance="a"}', values: 0 0 stale}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="new", instance="a"}', values: _x4 0x4}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="never", instance="a"}', values: 0x8}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="stopped-and-restarted", instance="a"}', values: 60 60 0x6}
+      - {series: 'kv_backup_last_sent_timestamp_seconds{job="resumed", instance="a"}', values: 60x7 14400}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 2h55m}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 3h40m
+        exp_samples:
+          - {labels: '{alertname="KvNoBackup", job="never"}', value: 1}
+          - {labels: '{alertname="KvBackupsStopped", job="stopped-and-restarted"}', value: 1}
+          - {labels: '{alertname="KvBackupsStopped", job="resumed"}', value: 1}
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 4h1m
+        exp_samples:
+          - {labels: '{alertname="KvNoBackup", job="never"}', value: 1}
+          - {labels: '{alertname="KvBackupsStopped", job="stopped-and-restarted"}', value: 1}
+
+  - name: the service for backups fails, and later succeeds
+    interval: 1m
+    input_series:
+      - {series: 'node_systemd_unit_state{job="node", name="kv-backup.service", state="failed"}', values: 1x5 0x40}
+      - {series: 'node_systemd_unit_state{job="node", name="kv-backup.service", state="inactive"}', values: 0x9 1x36}
+      - {series: 'node_systemd_unit_state{job="node", name="other.service", state="failed"}', values: 1x46}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KvBackupFailed", job="node"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 40m}

@@ -230,3 +230,36 @@ groups:
             Delete keys, or start all nodes with a larger --quota or --disk-quota, one after the other. /health says
             which. The machines need about twice as much memory or disk.
           runbook: docs/limits.md#quotas-and-memory
+
+      # Any node may send the backup, and it forgets that when it restarts. So the next two rules ask what all
+      # nodes have reported in a week. The three hours suit hourly backups; for daily ones, write 26 in both.
+      - alert: KvBackupsStopped
+        expr: |
+          time() - (max by (job) (max_over_time(kv_backup_last_sent_timestamp_seconds[7d])) > 0) > 3 * 3600
+            and on (job) last_over_time(kv_backup_last_sent_timestamp_seconds[1h])
+        labels: {severity: warning}
+        annotations:
+          summary: The last backup of the cluster {{ $labels.job }} was taken {{ $value | humanizeDuration }} ago.
+          action: Check that the job for backups still runs, and read its log, such as `journalctl -u kv-backup`.
+          runbook: docs/regular-backups.md#when-backups-stop
+
+      - alert: KvNoBackup
+        expr: |
+          max by (job) (max_over_time(kv_backup_last_sent_timestamp_seconds[7d])) == 0
+            and on (job) last_over_time(kv_backup_last_sent_timestamp_seconds[1d] offset 3h)
+            and on (job) last_over_time(kv_backup_last_sent_timestamp_seconds[1h])
+        labels: {severity: warning}
+        annotations:
+          summary: No backup of the cluster {{ $labels.job }} is known.
+          action: Set up regular backups. Silence this for a cluster whose keys you can afford to lose.
+          runbook: docs/regular-backups.md#when-backups-stop
+
+      # A node cannot know whether its backup was stored, or has left the machine. This rule needs the node exporter,
+      # with its collector for systemd, on the machine of the timer. A unit is not `failed` while it tries again.
+      - alert: KvBackupFailed
+        expr: max_over_time(node_systemd_unit_state{name="kv-backup.service", state="failed"}[30m]) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: A backup on {{ $labels.instance }} has failed.
+          action: Run `journalctl -u kv-backup` there. After the repair, run `systemctl start kv-backup`.
+          runbook: docs/regular-backups.md#when-backups-stop

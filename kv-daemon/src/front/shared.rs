@@ -4,6 +4,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -19,7 +20,9 @@ use crate::node::admin::backup;
 use crate::node::admin::passwords::Passwords;
 use crate::node::client::Client;
 use crate::node::observe::etcd_calls::EtcdCallMetrics;
+use crate::node::rights::unix_time;
 use crate::spawn;
+use crate::telemetry::prometheus::MetricsWriter;
 use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};
 use kv_service::request::{Failure, ReadLevel, Reason};
 
@@ -48,6 +51,8 @@ pub struct Shared {
     pub etcd_call_metrics: EtcdCallMetrics,
     /// A backup holds one permit while it is being sent.
     backup_permits: Arc<Semaphore>,
+    /// When the last backup was sent to its end, in Unix seconds; 0 before the first.
+    backup_sent_at: Arc<AtomicU64>,
     /// The runtime for slow work. On a connection's thread, such work would delay other clients and
     /// the messages from other nodes.
     background_runtime: Handle,
@@ -79,6 +84,7 @@ impl Shared {
             passwords: Passwords::default(),
             etcd_call_metrics: EtcdCallMetrics::default(),
             backup_permits: Arc::new(Semaphore::new(BACKUPS_MAX)),
+            backup_sent_at: Arc::default(),
             background_runtime: Handle::current(),
         }
     }
@@ -102,14 +108,27 @@ impl Shared {
                 move || first_damaged_key(&view).map_or(Ok(()), |it| Err(Fault::damaged(Some(it))));
             raft.reader.for_sorting().run(check).await?;
         }
-        let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit);
-        let chunks = stream::try_unfold(state, |(encoder, reader, permit)| async move {
+        let sent_at = Arc::clone(&self.backup_sent_at);
+        let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit, sent_at);
+        let chunks = stream::try_unfold(state, |(encoder, reader, permit, sent_at)| async move {
             let read = reader.run_with(encoder, |it| it.with(next_backup_piece).transpose());
             let (encoder, piece) = read.await.map_err(|fault| unreadable("a backup", &fault))?;
             let piece = piece.ok_or_else(|| cancelled("a backup"))?;
-            Ok(piece.map(|piece| (piece, (encoder, reader, permit))))
+            if piece.is_none() {
+                sent_at.store(unix_time(), Ordering::Relaxed);
+            }
+            Ok(piece.map(|piece| (piece, (encoder, reader, permit, sent_at))))
         });
         Ok((store.revision(), store.paused_at(), chunks))
+    }
+
+    pub fn write_metrics(&self, text: &mut MetricsWriter) {
+        self.etcd_call_metrics.write_metrics(text);
+        text.gauge(
+            "kv_backup_last_sent_timestamp_seconds",
+            "When this node last sent a whole backup; 0 if it has sent none since its start.",
+            self.backup_sent_at.load(Ordering::Relaxed),
+        );
     }
 
     /// Runs slow work on a thread that serves no connections.

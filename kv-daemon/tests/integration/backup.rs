@@ -216,7 +216,7 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     assert_eq!(kv(&["-p", &port, "backup", "/dev/null"]).code, Some(0));
     let directory_output = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);
     assert!(
-        directory_output.stderr.contains("specify a file, or add --every"),
+        directory_output.stderr.contains("specify a file, or add --keep N"),
         "{directory_output:?}"
     );
     assert!(!fs::metadata("/dev/null").unwrap().is_file());

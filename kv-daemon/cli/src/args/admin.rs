@@ -17,19 +17,20 @@ use kv_service::units::parse_duration;
     after_help = "\
 Examples:
     kv backup all.backup
-    kv backup backups/ --every 1h --keep 24
+    kv backup backups/ --keep 48
+    kv backup backups/ --every 1h --keep 48
     kv backup verify all.backup
     kv serve --restore all.backup --data-dir data/restored"
 )]
 pub struct BackupArgs {
-    /// The file to write; - writes to standard output. With --every: a directory
+    /// The file to write; - writes to standard output. With --keep or --every: a directory
     pub file: Option<PathBuf>,
     /// Keep running, and write a backup at this interval
     #[arg(long, value_name = "INTERVAL", value_parser = parse_duration)]
     pub every: Option<Duration>,
-    /// With --every: keep only the newest N backups
-    #[arg(long, value_name = "N", default_value_t = 24, requires = "every", value_parser = clap::value_parser!(u16).range(1..))]
-    pub keep: u16,
+    /// Add a backup to the directory, and keep the newest N [with --every: 24]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    pub keep: Option<u16>,
     /// The command.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,

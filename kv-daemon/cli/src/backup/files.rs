@@ -58,13 +58,20 @@ struct ListedFile {
     digest: String,
 }
 
+/// Makes room in `dir`, and checks that it takes data. This comes before a node is asked, because the
+/// node counts a backup that it has sent, whatever becomes of it here.
+pub fn prepare_dir(dir: &Path) -> Result<(), CliError> {
+    remove_abandoned(dir);
+    let written = tempfile::tempfile_in(dir).and_then(|mut file| file.write_all(&[0]));
+    written.map_err(|error| CliError::file(dir, error))
+}
+
 /// Downloads all backups at once, because a node gives up on a client that does not read.
 pub async fn download(
     session: &Session,
     begun: Vec<BegunBackup>,
     dir: &Path,
 ) -> Result<Vec<Download>, CliError> {
-    remove_abandoned(dir);
     let total_bytes = Cell::new(0);
     let receive = async |mut backup: BegunBackup| {
         let mut file = create_unfinished(dir)?;

@@ -27,6 +27,9 @@ const ATTEMPTS_MAX: usize = 3;
 /// The minimum for `--every`. A shorter interval is rejected as a likely mistake.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// How many backups `--every` keeps without `--keep`.
+const KEEP_DEFAULT: u16 = 24;
+
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if let Some(BackupCommand::Verify { file }) = args.command {
         return print_summary(session, &file, &files::verify(&file)?);
@@ -37,18 +40,19 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         return Err(CliError::usage(format!("--every must be at least {INTERVAL_MIN:?}")));
     }
     let metadata = fs::metadata(&destination).ok();
-    if args.every.is_some()
+    let keep_count = args.keep.or(args.every.map(|_| KEEP_DEFAULT));
+    if keep_count.is_some()
         && (destination.as_os_str() == "-" || metadata.as_ref().is_some_and(|it| !it.is_dir()))
     {
-        return Err(CliError::usage("--every needs a directory"));
+        return Err(CliError::usage("--keep and --every need a directory"));
     }
-    if args.every.is_none() && metadata.as_ref().is_some_and(|it| it.is_dir()) {
-        return Err(CliError::usage("the path is a directory: specify a file, or add --every"));
+    if keep_count.is_none() && metadata.as_ref().is_some_and(|it| it.is_dir()) {
+        return Err(CliError::usage("the path is a directory: specify a file, or add --keep N"));
     }
     // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
     let path = fs::canonicalize(&destination).unwrap_or_else(|_| destination.clone());
-    if let Some(interval) = args.every {
-        return periodic::run(session, &path, interval, args.keep.into()).await;
+    if let Some(keep_count) = keep_count {
+        return periodic::run(session, &path, args.every, keep_count.into()).await;
     }
     if destination.as_os_str() == "-" {
         return stream(session, output::stdout()).await;
@@ -59,6 +63,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         return stream(session, out.map_err(|error| CliError::file(&destination, error))?).await;
     }
     let name = path.file_name().ok_or_else(|| CliError::usage("specify a file"))?.to_string_lossy();
+    files::prepare_dir(files::dir_of(&path))?;
     let downloads = download(session, &mut Sources::default(), files::dir_of(&path)).await?;
     let backup = files::store(downloads, &path, |it| format!("{name}.{}", it.cluster))?;
     print_summary(session, &path, &backup)

@@ -1,4 +1,4 @@
-//! `kv backup --every`: adds backups to a directory, and removes old ones.
+//! `kv backup` with `--keep` or `--every`: adds backups to a directory, and removes old ones.
 //!
 //! A name says only that a file may be removed. Whether it counts as a backup, and how old it is,
 //! follows from its contents. Nothing is removed until a new backup is complete.
@@ -26,37 +26,48 @@ struct Archive<'a> {
     examined: BTreeSet<PathBuf>,
 }
 
-/// Keeps going after an error, because the next backup may succeed.
+/// Without an interval, returns the result of one round. With one, keeps going after an error,
+/// because the next backup may succeed.
 pub async fn run(
     session: &Session,
     dir: &Path,
-    interval: Duration,
+    interval: Option<Duration>,
     keep_count: usize,
 ) -> Result<(), CliError> {
     let mut archive = Archive { dir, good: Vec::new(), examined: BTreeSet::new() };
     let mut sources = Sources::default();
     loop {
         let started_at = tokio::time::Instant::now();
-        match archive.add_backup(session, &mut sources).await {
-            Ok(()) => archive.prune(keep_count).unwrap_or_else(|error| error.print()),
-            Err(error) => {
-                error.print();
-                for source in &sources.answering_shards {
-                    save_partial(session, dir, source).await.unwrap_or_else(|error| error.print());
-                }
-            }
-        }
+        let result = archive.round(session, &mut sources, keep_count).await;
+        let Some(interval) = interval else { return result };
+        result.unwrap_or_else(|error| error.print());
         tokio::time::sleep_until(started_at + interval).await;
     }
 }
 
 impl Archive<'_> {
+    async fn round(
+        &mut self,
+        session: &Session,
+        sources: &mut Sources,
+        keep_count: usize,
+    ) -> Result<(), CliError> {
+        files::create_dir(self.dir)?;
+        files::prepare_dir(self.dir)?;
+        if let Err(error) = self.add_backup(session, sources).await {
+            for source in &sources.answering_shards {
+                save_partial(session, self.dir, source).await.unwrap_or_else(|it| it.print());
+            }
+            return Err(error);
+        }
+        self.prune(keep_count)
+    }
+
     async fn add_backup(
         &mut self,
         session: &Session,
         sources: &mut Sources,
     ) -> Result<(), CliError> {
-        files::create_dir(self.dir)?;
         let downloads = download(session, sources, self.dir).await?;
         let stem = |it: &Download| {
             let BackupInfo { created, revision, .. } = it.verified.info;
@@ -78,12 +89,16 @@ impl Archive<'_> {
     /// up. If one of them was emptied or restored, its earlier backups may be all that is left.
     fn prune(&mut self, keep_count: usize) -> Result<(), CliError> {
         self.scan()?;
-        let Some((_, newest)) = self.good.last() else { return Ok(()) };
+        let Some(added) = self.good.last() else { return Ok(()) };
         let clusters_of = |backup: &Backup| {
             BTreeSet::from_iter(backup.files.iter().map(|(_, it)| it.info.cluster.clone()))
         };
-        let clusters = clusters_of(newest);
-        let is_ours = |index: &usize| clusters_of(&self.good[*index].1).is_subset(&clusters);
+        let clusters = clusters_of(&added.1);
+        // A later backup is spared, or two rounds at the same time could remove each other's.
+        let is_ours = |index: &usize| {
+            let other = &self.good[*index];
+            clusters_of(&other.1).is_subset(&clusters) && order(other) <= order(added)
+        };
         for index in Vec::from_iter((0..self.good.len()).rev().filter(is_ours).skip(keep_count)) {
             let (path, backup) = self.good.remove(index);
             // Two sets of the same second share the file of a cluster that has not changed.
@@ -109,13 +124,15 @@ impl Archive<'_> {
                 }
             }
         }
-        // Revisions only rise, whatever the clocks do.
-        found.sort_by_key(|(_, backup)| {
-            backup.files.iter().map(|(_, it)| (it.info.revision, it.info.created)).max()
-        });
+        found.sort_by_key(order);
         self.good.splice(..0, found);
         Ok(())
     }
+}
+
+/// Sorts the oldest backup first. Revisions only rise, whatever the clocks do.
+fn order((path, backup): &(PathBuf, Backup)) -> (Option<(u64, u64)>, PathBuf) {
+    (backup.files.iter().map(|(_, it)| (it.info.revision, it.info.created)).max(), path.clone())
 }
 
 /// While no set can be taken, each cluster that answers still has one recent backup.

@@ -133,7 +133,7 @@ pub async fn metrics(mut context: RequestContext<'_>) -> Result<Response, HttpEr
     metrics::write(context.node, &mut writer);
     super::memory_metrics::write(&context.api.shared, &mut writer);
     context.api.metrics.write(&mut writer);
-    context.api.shared.etcd_call_metrics.write_metrics(&mut writer);
+    context.api.shared.write_metrics(&mut writer);
     Ok(reply::with_content_type(StatusCode::OK, &reply::PROMETHEUS, writer.finish()))
 }
 

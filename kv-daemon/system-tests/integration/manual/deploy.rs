@@ -13,7 +13,8 @@ use std::process::{Command, Output, Stdio};
 use crate::support::cluster::Cluster;
 use crate::support::files::FilePosition;
 use crate::support::http::{Connection, Request, send_once};
-use crate::support::kv::{kv, kv_command, new_token};
+use crate::support::kv::{kv, kv_command, kv_ok, new_token};
+use crate::support::one_node::OneNode;
 use crate::support::paths::{daemon_program, kv_program, workspace_root};
 use crate::support::sandbox::Sandbox;
 use crate::support::{skip, wait_for, wait_until};
@@ -405,18 +406,36 @@ fn the_debian_package_can_be_built_and_its_programs_run() {
     let completions = root.join("usr/share/bash-completion/completions/kv");
     assert!(fs::read_to_string(completions).unwrap().contains("_kv()"));
     assert!(root.join("usr/share/man/man1/kv-put.1.gz").exists());
+    let file_with_token = fs::metadata(root.join("etc/kv-daemon/kv-backup.env")).unwrap();
+    assert_eq!(file_with_token.mode() & 0o777, 0o600);
 
     // `systemd-analyze` checks that the unit's program exists, so point the unit at the directory
     // into which the package was unpacked.
-    let unit = fs::read_to_string(root.join("usr/lib/systemd/system/kv-daemon.service")).unwrap();
-    let unit = unit.replace("/usr/bin", root.join("usr/bin").to_str().unwrap());
-    let file = sandbox.path("kv-daemon.service");
-    fs::write(&file, unit).unwrap();
-    let args = ["verify", "--man=no", file.to_str().unwrap()];
+    let units = ["kv-daemon.service", "kv-backup.service", "kv-backup.timer"].map(|name| {
+        let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(name)).unwrap();
+        let unit = unit.replace("/usr/bin", root.join("usr/bin").to_str().unwrap());
+        fs::write(sandbox.path(name), unit).unwrap();
+        sandbox.path(name).display().to_string()
+    });
+    let args = ["verify", "--man=no", &units[0], &units[1], &units[2]];
     if let Some(output) = run_if_installed("systemd-analyze", &args) {
         // `systemd-analyze` also reports errors in other units of this machine; ignore those
         // errors.
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(!errors.contains("kv-daemon"), "{errors}");
+        assert!(!errors.contains("kv-daemon") && !errors.contains("kv-backup"), "{errors}");
     }
+}
+
+#[test]
+fn the_command_of_the_timer_takes_a_backup() {
+    let (sandbox, node) = (Sandbox::new(), OneNode::start(""));
+    let unit = read_deploy_file("kv-backup.service");
+    let setting = |start: &str| unit.lines().find_map(|line| line.strip_prefix(start)).unwrap();
+    let (name, value) = setting("Environment=").split_once('=').unwrap();
+    let dir = sandbox.path("backups");
+    let line = setting("ExecStart=/usr/bin/kv ")
+        .replace(&format!("${{{name}}}"), value)
+        .replace(&format!("/var/lib/{}", setting("StateDirectory=")), dir.to_str().unwrap());
+    kv_ok(node.port(), &line, "");
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 1);
 }

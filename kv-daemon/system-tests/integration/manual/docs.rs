@@ -21,6 +21,9 @@ fn the_docs_are_correct() {
     assert!(!pages.is_empty(), "there is no such page");
     let can_move = || has_etcd_and_etcdctl() && is_installed("timeout", &["10", "true"]);
     pages.retain(|page| !page.ends_with("move-from-etcd.md") || can_move());
+    pages.retain(|page| {
+        !page.ends_with("regular-backups.md") || is_installed("restic", &["version"])
+    });
     pages.iter().for_each(|page| run_page(page));
 }
 
