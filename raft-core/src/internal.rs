@@ -11,6 +11,7 @@ pub use crate::bootstrap::option_names::FLAGS_WITH_TLS;
 use crate::integrity::Findings;
 pub use crate::node::recover::{form_from_backup, packs_for_backup};
 pub use crate::node::sources::{Exclusion, Sources};
+pub use crate::node::survivors::{Merge, Survivors};
 use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;

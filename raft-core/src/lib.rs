@@ -13,6 +13,7 @@
 //! |---|---|
 //! | what a node is doing | [`Handle::status`], [`Handle::events`], [`Node::standing`] |
 //! | a database as the state | [`StateMachine::applied_position`], [`streams`] |
+//! | a lost majority, and backups | [`Node::recover`], [`Node::restore`] |
 //! | more data than memory | [`values`] |
 //! | encrypted files | [`storage`] |
 //! | another network | [`InMemoryNetwork`], or [your own](transport) |

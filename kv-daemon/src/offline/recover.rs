@@ -2,7 +2,6 @@
 //! that still run, and writes the directory of a new cluster. The command line (`kv_cli::recover`)
 //! calls these steps in order, and explains each step to the user.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,10 +16,10 @@ use kv_service::internal::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
-use raft_core::internal::Sources;
+use raft_core::internal::{Merge, Survivors};
 use raft_core::membership::Member;
 use raft_core::node::{
-    LogSummary, RecoverError, Remains, StoppedNode, create_recovered_node, random_bits,
+    LogSummary, NewClusterError, RecoverError, StoppedNode, create_recovered_node, random_bits,
 };
 use raft_core::storage::StorageOptions;
 use raft_core::storage::error::StorageError;
@@ -29,7 +28,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::cluster::discovery;
-use crate::config::data_dir_opener::{DataDirOpener, load_meta};
+use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::legacy;
 
 pub use crate::sharding::identity::REVISION_BUMP;
@@ -42,17 +41,15 @@ struct StoppedNodes {
     /// The value of `--encryption-key-file`.
     key_file: Option<PathBuf>,
     cluster: ClusterId,
-    nodes: Vec<(StoppedNode, LogSummary)>,
+    survivors: Survivors,
     directories: Vec<DirectorySummary>,
-    /// What is damaged in each directory.
-    damage: Vec<String>,
     merged: Merged,
     revision_bump: u64,
 }
 
 /// What the directories hold together, and what that lacks.
 struct Merged {
-    /// The index in `nodes` of the node with the newest log, a trusted one if possible.
+    /// The index of the node with the newest log, a trusted one if possible.
     newest_node_index: usize,
     distrusted_count: usize,
     store: SharedStore,
@@ -68,70 +65,44 @@ pub fn read_stopped_cluster(
     key_file: Option<&Path>,
 ) -> Result<Box<dyn StoppedCluster>, String> {
     let dir_opener = DataDirOpener::new(key_file)?;
-    let mut opened_nodes: Vec<StoppedNode> = Vec::new();
-    for (index, dir) in dirs.iter().enumerate() {
-        let is_same_dir = |other: &PathBuf| dir.canonicalize().ok() == other.canonicalize().ok();
-        if dir.exists() && dirs[..index].iter().any(is_same_dir) {
-            return Err(format!("{} is named twice", dir.display()));
-        }
-        let disk = dir_opener.open_read_only(dir).map_err(RecoverError::Storage);
-        let node = disk.and_then(StoppedNode::open_damaged);
-        opened_nodes.push(node.map_err(|error| error_message(dir, &error))?);
-    }
-    let cluster = opened_nodes.first().ok_or("name at least one data directory")?.cluster();
-    if let Some(foreign_index) = opened_nodes.iter().position(|node| node.cluster() != cluster) {
-        return Err(format!(
-            "{} belongs to cluster {cluster}, and {} to cluster {}: name only directories of the \
-             cluster that is lost",
-            dirs[0].display(),
-            dirs[foreign_index].display(),
-            opened_nodes[foreign_index].cluster()
-        ));
-    }
-    let (mut nodes, mut directories, mut damage) = (Vec::new(), Vec::new(), Vec::new());
-    for (node, dir) in opened_nodes.into_iter().zip(dirs) {
-        // Load one store at a time, because a single store may fill most of the memory.
-        let (store, log, _) =
-            Remains::of([&node]).and_then(restore).map_err(|error| error_message(dir, &error))?;
-        if !dir_opener
-            .open_read_only(dir)
-            .and_then(|it| load_meta(&*it))
-            .is_ok_and(|it| it.is_some())
-        {
-            damage.push(format!("{} has no readable META", dir.display()));
-        }
-        if let Err(RecoverError::Storage(error)) = node.read_log() {
-            damage.push(error.message_without_advice());
-        }
-        directories.push(describe_directory(dir, &node, &log, &store));
-        nodes.push((node, log));
-    }
-    let merged = merge(&nodes, &mut directories, &damage, false)?;
-    let key_file = key_file.map(Path::to_owned);
+    let open =
+        |dir: &PathBuf| dir_opener.open_read_only(dir).map_err(|it| error_message(dir, &it.into()));
+    let disks = dirs.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let mut directories = Vec::new();
+    // Load one store at a time, because a single store may fill most of the memory.
+    let survivors = Survivors::open(&disks, |node, remains| {
+        let (log, mut store) = (remains.summary(), SharedStore::new());
+        remains.restore(&mut store, SharedStore::continue_after_loss)?;
+        directories.push(describe_directory(&dirs[directories.len()], node, &log, &store));
+        Ok(())
+    });
+    let survivors = survivors.map_err(|error| match error {
+        NewClusterError::Source(dir, error) => error_message(Path::new(&dir), &error),
+        error => error.to_string(),
+    })?;
+    let merged = merge(&survivors, &mut directories, false)?;
     Ok(Box::new(StoppedNodes {
         dir_opener,
-        key_file,
-        cluster,
-        nodes,
+        key_file: key_file.map(Path::to_owned),
+        cluster: survivors.nodes[0].0.cluster(),
+        survivors,
         directories,
-        damage,
         merged,
         revision_bump: 0,
     }))
 }
 
 fn merge(
-    nodes: &[(StoppedNode, LogSummary)],
+    survivors: &Survivors,
     directories: &mut [DirectorySummary],
-    damage: &[String],
     uses_distrusted: bool,
 ) -> Result<Merged, String> {
-    let sources = Sources::of(nodes.iter().map(|it| &it.0)).map_err(|it| it.to_string())?;
-    let (store, log, mut losses) =
-        sources.remains(uses_distrusted).and_then(restore).map_err(|it| it.to_string())?;
-    let (mut findings, exclusions) = (damage.to_vec(), sources.exclusions());
+    let (mut store, mut findings) = (SharedStore::new(), survivors.damage.clone());
+    let Merge { newest: newest_node_index, exclusions, log, mut losses, .. } = survivors
+        .merge(&mut store, uses_distrusted, |_, _| Ok(()), SharedStore::continue_after_loss)
+        .map_err(|it| it.to_string())?;
     let distrusted_count = exclusions.iter().flatten().count();
-    let usage = match uses_distrusted || distrusted_count == nodes.len() {
+    let usage = match uses_distrusted || distrusted_count == directories.len() {
         true => "and is used for what no other directory has: check the data",
         false => "and is not used without --use-distrusted",
     };
@@ -143,32 +114,19 @@ fn merge(
         findings.push(error_message(&directories[0].path, &RecoverError::NoData));
         return Err(findings.join("; "));
     }
-    sources.replace_damaged_values(&store);
     let keys = Vec::from_iter(
         store.view().damaged_keys().iter().map(|key| key.escape_ascii().to_string()),
     );
     if !keys.is_empty() {
         losses.push(format!("the damaged values of these keys: {}", keys.join(", ")));
     }
-    findings.extend(match (losses.is_empty(), damage.is_empty()) {
+    findings.extend(match (losses.is_empty(), survivors.damage.is_empty()) {
         (true, true) => None,
         (true, false) => Some("Everything that is needed has a good copy.".to_owned()),
         (false, _) => Some(format!("No directory has {}.", losses.join("; "))),
     });
-    let rank = |index: &usize| {
-        let DirectorySummary { node, path, .. } = &directories[*index];
-        (exclusions[*index].is_none(), nodes[*index].1.last_entry, Reverse((node, path)))
-    };
-    let newest_node_index = (0..nodes.len()).max_by_key(rank).expect("a directory was named");
     directories[newest_node_index].keys = store.view().key_count();
     Ok(Merged { newest_node_index, distrusted_count, store, log, losses, findings })
-}
-
-/// The newest state in these remains, and what it lacks.
-fn restore(remains: Remains<'_>) -> Result<(SharedStore, LogSummary, Vec<String>), RecoverError> {
-    let (log, mut store) = (remains.summary(), SharedStore::new());
-    let losses = remains.restore(&mut store, SharedStore::continue_after_loss)?;
-    Ok((store, log, losses))
 }
 
 impl StoppedCluster for StoppedNodes {
@@ -190,18 +148,18 @@ impl StoppedCluster for StoppedNodes {
 
     fn allow_distrusted(&mut self, is_allowed: bool) -> Result<(), String> {
         let distrusted_count = self.merged.distrusted_count;
-        if !is_allowed && distrusted_count == self.nodes.len() {
+        if !is_allowed && distrusted_count == self.directories.len() {
             return Err(
                 "every directory is DISTRUSTED: it is an old copy, or differs from the other \
                         replicas. Name those of the other members, or add --use-distrusted"
                     .to_owned(),
             );
         }
-        let has_both = (1..self.nodes.len()).contains(&distrusted_count);
+        let has_both = (1..self.directories.len()).contains(&distrusted_count);
         if is_allowed && has_both && !self.merged.losses.is_empty() {
             // A single store may fill most of the memory.
             self.merged.store = SharedStore::new();
-            self.merged = merge(&self.nodes, &mut self.directories, &self.damage, true)?;
+            self.merged = merge(&self.survivors, &mut self.directories, true)?;
         } else if is_allowed && has_both {
             let finding = "The others have no gap to fill. To get the later entries of a distrusted \
                            directory, name it alone.";
@@ -214,7 +172,7 @@ impl StoppedCluster for StoppedNodes {
         &'a self,
         ignored_addresses: &'a [String],
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>> {
-        let members = self.nodes.iter().flat_map(|(_, log)| &log.known_members);
+        let members = self.survivors.nodes.iter().flat_map(|(_, log)| &log.known_members);
         let mut addresses: BTreeSet<&str> = members.map(|member| member.address.as_str()).collect();
         addresses.retain(|address| ignored_addresses.iter().all(|other| other != address));
         let newest_membership = &self.merged.log.membership;
@@ -258,7 +216,8 @@ impl StoppedCluster for StoppedNodes {
                 existing.display()
             ));
         }
-        let (node, log) = (&self.nodes[self.merged.newest_node_index].0, &self.merged.log);
+        let (node, log) =
+            (&self.survivors.nodes[self.merged.newest_node_index].0, &self.merged.log);
         let mut store = self.merged.store.clone();
         legacy::settle_map(&mut store, log.last_entry)?;
         store.raise_revisions(self.revision_bump.max(REVISION_BUMP));

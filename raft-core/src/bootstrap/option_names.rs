@@ -34,7 +34,7 @@ impl OptionNames {
         peers: "MemberOptions::form",
         join: "MemberOptions::join",
         name: "MemberOptions::name",
-        recover_command: "node::create_recovered_node",
+        recover_command: "Node::recover",
         how_to_add: |_, member| {
             format!(
                 "start it with MemberOptions::join([{member:?}]) instead of MemberOptions::form"

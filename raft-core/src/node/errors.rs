@@ -4,6 +4,7 @@ use std::error::Error;
 use std::{fmt, io};
 
 use super::events::NodeFailure;
+use super::recover::RecoverError;
 use crate::cluster::Standing;
 use crate::consensus::event::{MembershipRefusal, ProposalRefusal, ReadRefusal, TransferFailure};
 use crate::membership::Membership;
@@ -328,3 +329,68 @@ impl Error for MembershipRefusal {}
 impl Error for MembershipFailure {}
 impl Error for TransferFailure {}
 impl Error for SnapshotFailure {}
+
+/// Why [`Node::recover`](super::Node::recover) or [`Node::restore`](super::Node::restore) has failed.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum NewClusterError {
+    /// This new directory is not empty, or lies inside an old one.
+    UsedTarget(String),
+    /// This old directory is in use, is unreadable, or holds no member.
+    Source(String, Box<RecoverError>),
+    /// This old directory is named twice.
+    NamedTwice(String),
+    /// These two directories belong to different clusters.
+    DifferentClusters([(String, ClusterId); 2]),
+    /// No directory has a good copy of this part of the history.
+    Gap(String),
+    /// Every directory is known to be an old copy, or to have wrong data.
+    Distrusted,
+    /// No directory was named, or none has an entry.
+    NoData,
+    /// The state is not empty, does not accept the data, or cannot be saved.
+    State(Malformed),
+    /// A disk has failed, or two directories contradict each other.
+    Storage(StorageError),
+}
+
+impl fmt::Display for NewClusterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const ADVICE: &str = "name the directories of more members, or restore a backup";
+        match self {
+            Self::UsedTarget(dir) => {
+                write!(f, "{dir} must be empty, and outside of old directories")
+            }
+            Self::Source(dir, error) => write!(f, "{dir}: {error}"),
+            Self::NamedTwice(dir) => write!(f, "{dir} is named twice"),
+            Self::DifferentClusters([(dir, cluster), (other_dir, other)]) => write!(
+                f,
+                "{dir} belongs to cluster {cluster}, and {other_dir} to cluster {other}: name only \
+                 directories of the cluster that is lost"
+            ),
+            Self::Gap(what) => write!(f, "no directory has {what}: {ADVICE}"),
+            Self::Distrusted => write!(f, "every directory is DISTRUSTED: {ADVICE}"),
+            Self::NoData => write!(f, "no directory has any data: {ADVICE}"),
+            Self::State(why) => write!(f, "the state machine cannot be used: {why}"),
+            Self::Storage(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+impl Error for NewClusterError {}
+
+impl From<StorageError> for NewClusterError {
+    fn from(error: StorageError) -> NewClusterError {
+        NewClusterError::Storage(error)
+    }
+}
+
+impl From<RecoverError> for NewClusterError {
+    fn from(error: RecoverError) -> NewClusterError {
+        match error {
+            RecoverError::Storage(error) => NewClusterError::Storage(error),
+            RecoverError::NoData => NewClusterError::NoData,
+            RecoverError::Restore(why) => NewClusterError::State(why),
+        }
+    }
+}

@@ -35,6 +35,9 @@ use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
 use crate::values::ValueStore;
 use crate::write::RecoveredState;
 
+/// This placeholder is harmless: the only member of a cluster records its real address when it starts.
+pub(super) const UNKNOWN_ADDRESS: &str = "localhost";
+
 /// The data directory of a stopped node. The directory stays locked while this value exists, and is
 /// never changed.
 pub struct StoppedNode {
@@ -207,7 +210,7 @@ pub(super) fn restore_snapshot(
 /// Durably creates a node with this state in an empty directory. The node is the only member of a
 /// new cluster, and has the name and the address of `old_node`. The state becomes a snapshot,
 /// at the position of the last entry in `old_log`. The ids of the node and of the cluster are
-/// random.
+/// random. [`Node::recover`](super::Node::recover) does a whole recovery in one call.
 ///
 /// The state's [values](crate::values) are copied. A damaged one is logged, and stays unreadable.
 ///
@@ -225,29 +228,31 @@ pub fn create_recovered_node<S: StateMachine>(
     options: &StorageOptions,
 ) -> Result<Meta, RecoverError> {
     assert!(Meta::load(&**disk)?.is_none(), "{} belongs to a node already", disk.display_path(""));
-    let cluster = ClusterId(random_bits());
-    let format = meta::format_of_level(state.cluster_level());
-    let node_id = NodeId(random_bits());
-    let new_meta = Meta { cluster: Some(cluster), node_id, format, ..old_node.meta.clone() };
-    let name = new_meta.name.clone();
-    // A node that was removed from its cluster has no address in the membership. The placeholder
-    // `localhost` is harmless: the only member of a cluster records its real address when it
-    // starts.
+    // A node that was removed from its cluster has no address in the membership.
     let old_member = old_log.membership.member(old_node.meta.node_id);
-    let address =
-        old_member.map_or_else(|| "localhost".to_owned(), |member| member.address.clone());
-    let sole_membership = Membership::of_voters([(new_meta.node_id, Member { name, address })]);
+    let address = old_member.map_or(UNKNOWN_ADDRESS, |member| &member.address);
+    let start = (old_log.last_entry, old_log.term);
+    create_node(disk, Some(&old_node.meta.name), address, start, state, options)
+}
 
-    write_snapshot_and_log(
-        disk,
-        &new_meta,
-        (old_log.last_entry, old_log.term),
-        &sole_membership,
-        state,
-        options,
-    )?;
-    new_meta.store(&**disk)?;
-    Ok(new_meta)
+/// Writes the only member of a new cluster, `META` last. By default, its name is its id.
+pub(super) fn create_node(
+    disk: &Arc<dyn Disk>,
+    name: Option<&str>,
+    address: &str,
+    start: (LogPosition, Term),
+    state: &impl StateMachine,
+    options: &StorageOptions,
+) -> Result<Meta, RecoverError> {
+    let (node_id, cluster) = (NodeId(random_bits()), Some(ClusterId(random_bits())));
+    let name = name.map_or_else(|| node_id.to_string(), str::to_owned);
+    let member = Member { name: name.clone(), address: address.to_owned() };
+    let membership = Membership::of_voters([(node_id, member)]);
+    let meta =
+        Meta { node_id, name, cluster, format: meta::format_of_level(state.cluster_level()) };
+    write_snapshot_and_log(disk, &meta, start, &membership, state, options)?;
+    meta.store(&**disk)?;
+    Ok(meta)
 }
 
 /// Creates a new cluster that begins with this state. The directory `dir` must be fresh (it has

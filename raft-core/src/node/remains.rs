@@ -30,6 +30,7 @@ pub struct Remains<'a> {
     guesses: Vec<LogPosition>,
     is_end_known: bool,
     is_snapshot_trusted: bool,
+    is_snapshot_intact: bool,
 }
 
 struct Candidate {
@@ -60,6 +61,7 @@ impl<'a> Remains<'a> {
             guesses: Vec::new(),
             is_end_known: false,
             is_snapshot_trusted: true,
+            is_snapshot_intact: true,
         };
         let mut whole_logs = Vec::new();
         let trusted_count = nodes.iter().filter(|(_, is_trusted)| *is_trusted).count();
@@ -178,6 +180,7 @@ impl<'a> Remains<'a> {
                     .push(format!("the rest of snapshot {start} ({})", after_loss(state, level))),
                 result => result?,
             }
+            state.set_applied_position(start);
         }
         let mut entries = self.log.entries.iter().peekable();
         for gap in self.gaps.iter().rev().map(Some).chain([None]) {
@@ -208,6 +211,17 @@ impl<'a> Remains<'a> {
         Ok(losses)
     }
 
+    /// The first thing that is missing before the last entry.
+    pub(super) fn first_gap(&self) -> Option<String> {
+        match self.gaps.last() {
+            _ if !self.is_snapshot_intact => {
+                Some(format!("all of snapshot {}", self.log.log_start))
+            }
+            Some((first, _)) => Some(format!("entry {first}")),
+            None => self.guesses.last().map(|it| format!("the records before entry {it}")),
+        }
+    }
+
     /// The newest voters that are readable, and the first and the last position at which they certainly hold.
     pub(super) fn voters(&self) -> Option<(Vec<NodeId>, LogPosition, LogPosition)> {
         let mut entries = self.log.entries.iter().rev();
@@ -225,6 +239,7 @@ impl<'a> Remains<'a> {
     /// Collects the log backwards, down to this snapshot.
     fn begin_at(&mut self, start: Option<&Candidate>, copies: &Copies) {
         self.is_snapshot_trusted = start.is_none_or(|it| it.is_trusted);
+        self.is_snapshot_intact = start.is_none_or(|it| it.is_intact);
         self.snapshots = start.map(|it| it.snapshots.clone());
         self.log.snapshot = start.map(|it| it.meta.clone());
         self.log.log_start = start.map_or(LogPosition::ORIGIN, |it| it.meta.position);

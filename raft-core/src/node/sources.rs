@@ -9,6 +9,7 @@ use crate::integrity::{Acknowledged, SoleVoter, Verdict};
 use crate::state_machine::StateMachine;
 use crate::storage::{salvage, trust};
 use crate::types::{LogPosition, NodeId};
+use crate::values::ValueId;
 
 /// The directories, each with the reason to leave it out.
 pub struct Sources<'a>(Vec<(&'a StoppedNode, Option<Exclusion>)>);
@@ -80,9 +81,9 @@ impl<'a> Sources<'a> {
     }
 
     /// Replaces the damaged values of a restored state from the packs and logs of all directories. A
-    /// value is known by its hash, so it needs no trust.
-    pub fn replace_damaged_values(&self, state: &impl StateMachine) {
-        let Some(store) = state.value_store() else { return };
+    /// value is known by its hash, so it needs no trust. Returns those that have no good copy.
+    pub fn replace_damaged_values(&self, state: &impl StateMachine) -> Vec<ValueId> {
+        let Some(store) = state.value_store() else { return Vec::new() };
         let mut lacking = state.snapshot().value_ids();
         for (node, _) in &self.0 {
             lacking.retain(|id| store.read_once(*id).is_err());
@@ -90,6 +91,8 @@ impl<'a> Sources<'a> {
             store.add(lacking.iter().filter_map(|id| packs.value(*id)));
             salvage::supply_values(&*node.disk, node.owner(), store);
         }
+        lacking.retain(|id| store.read_once(*id).is_err());
+        lacking
     }
 }
 

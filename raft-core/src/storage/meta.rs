@@ -357,7 +357,7 @@ fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX
 }
 
-fn check_name_length(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
+pub(crate) fn check_name_length(disk: &dyn Disk, name: &str) -> Result<(), StorageError> {
     if is_valid_name(name) {
         return Ok(());
     }

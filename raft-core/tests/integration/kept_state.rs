@@ -112,6 +112,29 @@ fn a_recovery_takes_only_an_empty_state() {
 }
 
 #[test]
+fn a_new_cluster_starts_on_the_database_that_it_was_made_from() {
+    let (root, own) = (tempfile::tempdir().unwrap(), Database::default());
+    let path = |dir: &str| root.path().join(dir);
+    let stored = own.run(&path("old"), "a!b");
+    // The log now ends in an entry that is no command.
+    own.run(&path("old"), "");
+    let error = Node::recover([path("old")], path("new"), own.clone()).unwrap_err();
+    assert!(error.to_string().contains("recover into an empty one"), "{error}");
+    assert_eq!(own.stored(), stored);
+
+    let (new, copy) = (Database::default(), Database::with(&stored));
+    let dump = Database::with(&Stored { applied: LogPosition::ORIGIN, ..stored });
+    Node::recover([path("old")], path("new"), new.clone()).unwrap();
+    Node::restore(path("copy"), None, copy.clone()).unwrap();
+    Node::restore(path("dump"), None, dump.clone()).unwrap();
+    for (dir, database) in [("new", new), ("copy", copy), ("dump", dump)] {
+        let (before, after) = (database.stored(), database.run(&path(dir), "c"));
+        assert_eq!((&*after.text, after.restore_count), ("abc", before.restore_count), "{dir}");
+        assert_eq!(Database::default().run(&path(dir), "").text, "abc", "{dir}");
+    }
+}
+
+#[test]
 fn a_state_from_another_log_is_refused_and_left_alone() {
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let stored = Database::default().run(dir.path(), "abc");

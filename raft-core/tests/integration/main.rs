@@ -23,6 +23,7 @@ mod golden;
 mod kept_state;
 mod leader_priority;
 mod levels;
+mod lost_majority;
 mod member_cluster;
 mod meta_crash;
 mod no_inodes;

@@ -15,7 +15,8 @@ use crate::wal_support::{
 use bytes::Bytes;
 use raft_core::membership::Membership;
 use raft_core::node::{
-    LogSummary, RecoverError, StoppedNode, create_recovered_node, form_with_state, join,
+    LogSummary, NewClusterError, Node, RecoverError, RecoveryReport, StoppedNode,
+    create_recovered_node, form_with_state, join,
 };
 use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 use raft_core::storage::Storage;
@@ -229,4 +230,108 @@ fn a_directory_that_is_in_use_or_has_no_data_is_refused() {
     let node = StoppedNode::open(disk).unwrap();
     let result = node.restore(&mut CommandList::default());
     assert!(matches!(result, Err(RecoverError::NoData)), "{result:?}");
+}
+
+/// Calls [`Node::recover_on`], which must leave the old disks alone.
+fn recover_all(
+    old: &[&SimulatedDisk],
+    new: &SimulatedDisk,
+) -> Result<RecoveryReport, NewClusterError> {
+    let op_counts = || Vec::from_iter(old.iter().map(|it| it.op_count()));
+    let (before, disks) = (op_counts(), Vec::from_iter(old.iter().map(|it| it.start_process())));
+    let result = Node::recover_on(&disks, new.start_process(), CommandList::default());
+    assert_eq!(op_counts(), before, "an old directory was changed");
+    result
+}
+
+/// A disk with the entries up to `last`, each in a batch of its own.
+fn disk_up_to(last: u64) -> SimulatedDisk {
+    let writes = (2..=last).map(|it| Step::Write(vec![append_write(it, 1, it, it, 700)]));
+    disk_of_stopped_node(&Vec::from_iter(writes.chain([Step::EmptyBatch])))
+}
+
+/// Flips a bit wherever the disk has these bytes.
+fn damaged(disk: SimulatedDisk, bytes: &[u8]) -> SimulatedDisk {
+    for (path, contents) in all_files(&disk) {
+        if let Some(offset) = contents.windows(bytes.len()).position(|it| it == bytes) {
+            disk.flip_bit(&path, 8 * offset as u64);
+        }
+    }
+    disk
+}
+
+/// Only both old directories together have all entries.
+#[test]
+fn a_crash_at_any_step_of_a_recovery_leaves_the_whole_state_or_no_cluster() {
+    let expected = commands_at(&[(2, 1), (3, 1), (4, 1), (5, 1)]);
+    let (short, long) = (disk_up_to(3), damaged(disk_up_to(5), &expected[1]));
+    let (old, whole) = ([&short, &long], SimulatedDisk::default());
+    let report = recover_all(&old, &whole).unwrap();
+    assert_eq!((report.last_entry, report.name.as_deref()), (at(5, 1), Some("node7")));
+    assert!(report.warnings[0].contains("is damaged"), "{report:?}");
+    assert_eq!(read_stopped_node(&whole.durable_image()).2.0, expected);
+
+    let (mut complete_count, mut refused_count) = (0, 0);
+    for step in 0..whole.op_count() {
+        let new = SimulatedDisk::default();
+        new.stop_after_ops(Some(step));
+        recover_all(&old, &new).unwrap_err();
+        // Every subset of up to four unsynced changes survives once. With more, the pattern repeats.
+        for pattern in 0..1u32 << new.unsynced().len().min(4) {
+            let mut bits = (0..4).cycle();
+            let image = new.crash_image(|_| (pattern >> bits.next().unwrap()) & 1 == 1);
+            let paths = image.paths();
+            match DataDir::open(image.start_process(), None, 1).map(|it| it.meta().cluster) {
+                Ok(None) => assert!(paths.is_empty(), "step {step}: {paths:?} passes for new"),
+                Ok(Some(cluster)) => {
+                    assert_ne!(cluster, CLUSTER);
+                    assert_eq!(read_stopped_node(&image).2.0, expected, "step {step}");
+                    complete_count += 1;
+                }
+                Err(_) => {
+                    assert!(Meta::load(&image).unwrap().is_none(), "step {step}");
+                    refused_count += 1;
+                }
+            }
+        }
+    }
+    assert!(0 < complete_count && 0 < refused_count);
+}
+
+#[test]
+fn a_gap_in_the_log_or_in_the_snapshot_is_refused() {
+    let (commands, compacted) = (commands_at(&[(2, 1), (3, 1)]), SimulatedDisk::default());
+    recover_into(&compacted, &disk_up_to(5)).unwrap();
+    for command in &commands {
+        for old in [disk_up_to(5), compacted.durable_image()] {
+            let new = SimulatedDisk::default();
+            let result = recover_all(&[&damaged(old, command)], &new);
+            assert!(matches!(result, Err(NewClusterError::Gap(_))), "{result:?}");
+            assert_eq!(new.op_count(), 0);
+        }
+    }
+}
+
+#[test]
+fn a_distrusted_directory_is_never_used() {
+    let (distrusted, new) = (disk_up_to(5), SimulatedDisk::default());
+    distrusted.put_file("DISTRUSTED", b"an old copy");
+    assert!(matches!(recover_all(&[&distrusted], &new), Err(NewClusterError::Distrusted)));
+    let report = recover_all(&[&distrusted, &disk_up_to(3)], &new).unwrap();
+    assert_eq!(report.last_entry, at(3, 1));
+    assert!(report.warnings.concat().contains("is not used"), "{report:?}");
+}
+
+#[cfg(feature = "encryption")]
+#[test]
+fn a_recovery_writes_and_reads_encrypted_disks() {
+    let (middle, last) = (SimulatedDisk::default(), SimulatedDisk::default());
+    let encrypted =
+        raft_core::storage::encrypted::EncryptedDisk::open(middle.start_process(), &[7; 32]);
+    let encrypted: Arc<dyn Disk> = Arc::new(encrypted.unwrap());
+    Node::recover_on(&[disk_up_to(2).start_process()], encrypted.clone(), CommandList::default())
+        .unwrap();
+    assert!(matches!(recover_all(&[&middle], &last), Err(NewClusterError::Source(..))));
+    Node::recover_on(&[encrypted], last.start_process(), CommandList::default()).unwrap();
+    assert_eq!(read_stopped_node(&last).2.0, commands_at(&[(2, 1)]));
 }

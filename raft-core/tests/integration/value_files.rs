@@ -626,6 +626,21 @@ fn recovery_carries_all_readable_values_along() {
     assert_eq!((cluster.map(0).references.len(), cluster.map(0).unreadable()), (12, vec![3]));
 }
 
+#[test]
+fn recovery_reports_the_values_that_no_directory_has() {
+    let disk = SimulatedDisk::new(1);
+    form_from_spilled_values(disk.start_process());
+    let (good, bad) = (disk.durable_image(), disk.durable_image());
+    damage(&bad, 3);
+    let old = [bad.start_process(), good.start_process()];
+    for (old, lost) in [(&old[..1], vec![3]), (&old[..], vec![])] {
+        let (new, mut map) = (SimulatedDisk::new(9).start_process(), Map::new());
+        let report = Node::recover_on(old, new.clone(), Map::new()).unwrap();
+        StoppedNode::open(new).unwrap().restore(&mut map).unwrap();
+        assert_eq!((report.lost_values.len(), map.unreadable()), (lost.len(), lost));
+    }
+}
+
 /// Forms a cluster from a state that never is in memory as a whole, and reads it back.
 fn form_from_spilled_values(disk: Arc<dyn Disk>) {
     let mut dir = DataDir::open(disk.clone(), Some("node1"), 1).unwrap();
