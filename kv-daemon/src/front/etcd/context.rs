@@ -219,8 +219,12 @@ impl Context {
     /// Records the end of the call in the metrics. If the method needs the admin role, also writes
     /// a line to the audit log.
     pub fn record_end(&self, code: Code) {
-        let Method { name, required_role, is_stream, .. } = self.method;
-        self.shared.etcd_call_metrics.record_finished(name, *is_stream, code);
+        let Method { name, required_role, .. } = self.method;
+        self.shared.etcd_call_metrics.record_finished(
+            name,
+            self.method.has_several_responses(),
+            code,
+        );
         if *required_role == Some(Role::Admin) {
             let revision = self.shared.node.revision();
             self.client.write_audit_log(format_args!("{name}: {code:?}, revision {revision}"));

@@ -5,7 +5,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::call::Call;
-use super::{auth, health, keys, leases, locks, maintenance, members, range, transaction, watch};
+use super::{
+    auth, health, keys, leases, locks, maintenance, members, range, range_stream, transaction,
+    watch,
+};
 use crate::node::access::Role::{self, Admin, Read, Write};
 use kv_proto::status::{Code, Status};
 
@@ -25,7 +28,7 @@ pub struct Method {
     /// The role that the token must have; `None` if no token is needed. Access to individual keys
     /// is checked by the handler.
     pub required_role: Option<Role>,
-    /// Whether a call can have several responses.
+    /// Whether a call stays open for several responses.
     pub is_stream: bool,
     pub handler: Handler,
 }
@@ -38,6 +41,8 @@ static METHODS: &[Method] = &[
     unary("KV/DeleteRange", "kv/deleterange", Some(Write), |it| {
         it.serve_with_values(keys::delete_range)
     }),
+    // It is one read in several messages, with the errors and the time limits of `Range`.
+    unary("KV/RangeStream", "", Some(Read), |it| range_stream::range_stream(it).boxed()),
     unary("KV/Compact", "kv/compaction", Some(Admin), |it| it.serve_unary(keys::compact)),
     stream("Watch/Watch", "watch", Some(Read), |it| watch::watch(it).boxed()),
     unary("Lease/LeaseGrant", "lease/grant", Some(Write), |it| it.serve_unary(leases::grant)),
@@ -187,6 +192,11 @@ impl Method {
         }
     }
 
+    /// Whether `etcd.proto` declares a stream of responses.
+    pub fn has_several_responses(&self) -> bool {
+        self.is_stream || self.name == "KV/RangeStream"
+    }
+
     /// Whether the method keeps sending responses after the client's last request.
     pub fn is_endless(&self) -> bool {
         matches!(self.json_path, "watch" | "election/observe")
@@ -242,7 +252,10 @@ mod tests {
             proto_methods,
             METHODS
                 .iter()
-                .map(|it| (it.name.rsplit('.').next().unwrap().to_owned(), it.is_stream))
+                .map(|it| (
+                    it.name.rsplit('.').next().unwrap().to_owned(),
+                    it.has_several_responses()
+                ))
                 .collect()
         );
     }

@@ -7,7 +7,7 @@
 //! call             receives the requests of the call and sends the responses
 //! meter            records the call for the metrics, `kv top` and the log
 //! context          checks the client's token, and lets a handler use the node and reserve memory
-//! range, keys, transaction, watch, leases, locks, members, maintenance, auth, health    the handlers
+//! range, range_stream, keys, transaction, watch, leases, locks, members, maintenance, auth, health    the handlers
 //! relay            passes a call on to the leader
 //! convert          converts keys, ranges and records
 //! errors           gives each failure the status code and message that etcd uses for it
@@ -29,6 +29,7 @@ mod members;
 mod meter;
 mod methods;
 mod range;
+mod range_stream;
 mod relay;
 mod retries;
 mod scatter;

@@ -6,6 +6,7 @@ use std::vec;
 
 use bytes::Bytes;
 use futures_util::future::try_join;
+use tokio::sync::SemaphorePermit;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
 use super::context::Context;
@@ -29,15 +30,22 @@ use kv_service::store::pins::Pinned;
 use kv_service::store::query::{Query, SortBy};
 
 /// A part ends with the item that brings it to this size.
-const PART_BYTES: usize = 256 << 10;
+pub const PART_BYTES: usize = 256 << 10;
 
 type Item = (Bytes, Record);
+
+/// Where the keys of a range come from.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+pub enum Source<'a> {
+    /// This node has them, and it is the call's turn to read.
+    View(View, SemaphorePermit<'a>),
+    /// Other nodes have sent them.
+    Answer(RangeResponse, LargeValues),
+}
 
 enum Found {
     Small((RangeResponse, LargeValues)),
     Large(Box<Parts>),
-    /// Another node has to answer.
-    Elsewhere,
 }
 
 struct Parts {
@@ -93,45 +101,66 @@ fn level_of(request: &RangeRequest) -> ReadLevel {
 
 async fn serve_query(mut call: Call<'_>, request: RangeRequest) -> Result<(), Status> {
     let context = Arc::clone(&call.context);
-    let (query, level) = (convert::query(&request)?, level_of(&request));
-    if context.may_scatter {
-        context.await_map().await?;
-        if context.spans_clusters(&query.range) {
-            return call.respond_with_values(scatter::range(&context, query, level).await?).await;
+    let query = convert::query(&request)?;
+    let found = match open(&context, request, &query).await? {
+        Source::Answer(response, large_values) => Found::Small((response, large_values)),
+        Source::View(store, _permit) => {
+            let is_quick = store.is_quick(&query);
+            let finding = find(Arc::clone(&context), store, query);
+            if is_quick {
+                finding.await?
+            } else {
+                context.shared.run_in_background(finding).await?
+            }
         }
-    }
-    let found = if level == ReadLevel::Linearizable && context.shared.node.is_cut_off() {
-        Found::Elsewhere
-    } else {
-        // The view is opened last, since it would keep old values alive while `find` waits for its turn.
-        context.barrier(level).await?;
-        let _permit = context.allowance.slow_call_permits.acquire().await;
-        let store = context.shared.node.local_view_of(&context.client, &query.range);
-        let store = store.map_err(status_from_reason)?;
-        let is_quick = store.is_quick(&query);
-        let finding = find(Arc::clone(&context), store, query);
-        if is_quick { finding.await? } else { context.shared.run_in_background(finding).await? }
     };
     match found {
         Found::Small(response) => call.respond_with_values(response).await,
         Found::Large(parts) => {
             parts.send(&mut call).await.inspect_err(|it| call.give_up_response(it))
         }
-        Found::Elsewhere => {
-            call.respond_with_values(query_as_transaction(context, request).await?).await
+    }
+}
+
+/// Checks that the client may read the range, and that the keys are as fresh as it has asked.
+pub async fn open<'a>(
+    context: &'a Arc<Context>,
+    request: RangeRequest,
+    query: &Query,
+) -> Result<Source<'a>, Status> {
+    let level = level_of(&request);
+    if context.may_scatter {
+        context.await_map().await?;
+        if context.spans_clusters(&query.range) {
+            let (response, large_values) = scatter::range(context, query.clone(), level).await?;
+            return Ok(Source::Answer(response, large_values));
         }
+    }
+    if level != ReadLevel::Linearizable || !context.shared.node.is_cut_off() {
+        // The view is opened last, since it would keep old values alive while the call waits for its turn.
+        context.barrier(level).await?;
+        let permit = context.allowance.slow_call_permits.acquire().await;
+        let store = context.shared.node.local_view_of(&context.client, &query.range);
+        let store = store.map_err(status_from_reason)?;
+        // The token, the leader and the shard map may have changed meanwhile.
+        context.check_token_and_availability()?;
+        context.check_one_cluster(&query.range)?;
+        let is_served_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
+        if !routing_key(&query.range).is_some_and(is_served_elsewhere) {
+            return Ok(Source::View(store, permit.expect("the semaphore is never closed")));
+        }
+    }
+    // Transactions are forwarded to a node that can answer.
+    match execute_as_transaction(Arc::clone(context), Op::RequestRange(request)).await? {
+        (header, Response::ResponseRange(response), large_values) => {
+            Ok(Source::Answer(RangeResponse { header, ..response }, large_values))
+        }
+        _ => Err(unexpected_answer()),
     }
 }
 
 /// Runs a query on a view of the store, so the size limits of a transaction do not apply.
 async fn find(context: Arc<Context>, store: View, query: Query) -> Result<Found, Status> {
-    // The token, the leader and the shard map may have changed while this task waited.
-    context.check_token_and_availability()?;
-    context.check_one_cluster(&query.range)?;
-    let is_served_elsewhere = |key| store.ownership().is_some_and(|it| !it.serves(key));
-    if routing_key(&query.range).is_some_and(is_served_elsewhere) {
-        return Ok(Found::Elsewhere);
-    }
     let reader = &context.require_serving()?.reader;
     let listed = if query.sort_by == SortBy::Value {
         let store = store.clone();
@@ -147,19 +176,6 @@ async fn find(context: Arc<Context>, store: View, query: Query) -> Result<Found,
     let (listed, large_values) = context.load(listed).await.map_err(status_from_failure)?;
     let header = context.response_header_at(listed.revision);
     Ok(Found::Small((convert::range_response(header, listed), large_values)))
-}
-
-/// Transactions are forwarded to a node that can answer.
-async fn query_as_transaction(
-    context: Arc<Context>,
-    request: RangeRequest,
-) -> Result<(RangeResponse, LargeValues), Status> {
-    match execute_as_transaction(context, Op::RequestRange(request)).await? {
-        (header, Response::ResponseRange(response), large_values) => {
-            Ok((RangeResponse { header, ..response }, large_values))
-        }
-        _ => Err(unexpected_answer()),
-    }
 }
 
 impl Parts {
@@ -192,8 +208,7 @@ impl Parts {
                 let count = first_part_len(items.as_slice());
                 Vec::from_iter(items.take(count))
             });
-            let lost = || Status::new(Code::Unavailable, cancelled("a range").to_string());
-            let next = encode_part(Arc::clone(&context), encoder, part.ok_or_else(lost)?);
+            let next = encode_part(Arc::clone(&context), encoder, part.ok_or_else(lost_view)?);
             let next = context.shared.run_in_background(next);
             ((pieces, encoder), ()) = try_join(next, call.send_pieces(current, &memory)).await?;
         }
@@ -219,6 +234,10 @@ async fn encode_part(
     Ok((Some(large_values.insert_into(pairs.into())), encoder))
 }
 
+pub fn lost_view() -> Status {
+    Status::new(Code::Unavailable, cancelled("a range").to_string())
+}
+
 /// How many of these items go into one part.
 fn first_part_len(items: &[Item]) -> usize {
     let mut bytes = 0;
@@ -229,7 +248,7 @@ fn first_part_len(items: &[Item]) -> usize {
     last.map_or(items.len(), |last| last + 1)
 }
 
-fn memory_bytes((key, record): &Item) -> usize {
+pub fn memory_bytes((key, record): &Item) -> usize {
     let value_bytes = if is_large(record) { PIECE_BYTES } else { record.value_length() };
     size_of::<Item>() + key.len() + value_bytes
 }

@@ -219,7 +219,7 @@ const ROUTES: &[(Allowed, &[&str])] = &[
 
 /// A service, its methods, and the numbers of the nested fields that lead to the key of a request.
 const METHODS: &[(Allowed, &str, &str, &[u8])] = &[
-    (Owners, "KV", "Range Put DeleteRange", &[1]),
+    (Owners, "KV", "Range RangeStream Put DeleteRange", &[1]),
     (Owners, "KV", "Txn", &[2, 2, 1]),
     (Root, "KV", "Compact", &[]),
     (Owners, "Watch", "Watch", &[1, 1]),

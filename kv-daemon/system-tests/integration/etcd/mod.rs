@@ -10,4 +10,5 @@ mod etcd_locks;
 mod etcd_logins;
 mod etcd_operations;
 mod etcd_programs;
+mod etcd_range_stream;
 mod etcd_restore;

@@ -1,0 +1,172 @@
+//! Sends a range as a stream of messages, which add up to the response of `Range`. Each part is read
+//! from one view when the part before it is sent, so the memory does not grow with the range.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::call::{Call, no_memory_for_response};
+use super::context::Context;
+use super::convert;
+use super::errors::{status_from_failure, status_from_reason};
+use super::range::{self, PART_BYTES, Source, lost_view, memory_bytes};
+use crate::connection::allowance::Reservation;
+use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
+use crate::node::access::Modes;
+use kv_proto::encoding::Encoding;
+use kv_proto::internal::frame_with_lengths;
+use kv_proto::status::{Code, Status};
+use kv_proto::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
+use kv_service::internal::View;
+use kv_service::key_range::KeyRange;
+use kv_service::store::command::Refusal;
+use kv_service::store::pins::Pinned;
+use kv_service::store::query::{Query, SortBy};
+
+/// For each part, so many keys more are listed than the part before it had.
+const EXTRA_KEYS: u64 = 128;
+/// A part is loaded and encoded while the end of the one before it waits in the connection.
+const PART_COPIES: usize = 3;
+
+/// The unsent keys of a view.
+struct Cursor {
+    view: Pinned<View>,
+    rest: Query,
+    sent_count: u64,
+    last_part_len: u64,
+    /// Kept from part to part, so that other clients cannot take it from a stream that has begun.
+    memory: Arc<Reservation>,
+    part_bytes_max: usize,
+}
+
+/// Whole messages, and the memory for them.
+type Encoded = (Pieces, Arc<Reservation>);
+
+pub async fn range_stream(mut call: Call<'_>) -> Result<(), Status> {
+    let (request, context) = (call.only_request().await?, Arc::clone(&call.context));
+    let query = checked_query(&request)?;
+    let source = range::open(&context, request, &query).await;
+    let mut rest = match source.map_err(|it| explain_if_cut_off(&context, it))? {
+        Source::View(view, _permit) => Some(Cursor::new(&context, view, query)?),
+        Source::Answer(response, large_values) => {
+            let bytes = response.kvs.iter().map(pair_bytes).sum::<usize>();
+            let memory = reserve(&context, bytes + PART_COPIES * PIECE_BYTES)?;
+            let pieces = context.shared.run_in_background(async { encode(response, large_values) });
+            return send(&mut call, (pieces.await, memory)).await;
+        }
+    };
+    while let Some(cursor) = rest {
+        let part;
+        (part, rest) = context.run_in_background(cursor.read_part(Arc::clone(&context))).await?;
+        send(&mut call, part).await?;
+    }
+    Ok(())
+}
+
+/// Refuses what etcd does not stream, in its words.
+fn checked_query(request: &RangeRequest) -> Result<Query, Status> {
+    let query = convert::query(request)?;
+    let refuse = |what| {
+        Err(Status::new(Code::Unimplemented, format!("RangeStream does not support {what}")))
+    };
+    if query.sort_by != SortBy::Key || query.reverse {
+        return refuse("custom sort orders");
+    }
+    if [&query.create_revisions, &query.mod_revisions] != [&(0..=u64::MAX); 2] {
+        return refuse("revision filters");
+    }
+    // Slices would keep the whole request in memory.
+    let [start, end] = [&query.range.start, &query.range.end].map(|it| Bytes::copy_from_slice(it));
+    Ok(Query { range: KeyRange { start, end }, ..query })
+}
+
+/// A node that is cut off gets only small ranges from the others. After this error, a client tries another node.
+fn explain_if_cut_off(context: &Context, status: Status) -> Status {
+    let is_too_large = status == status_from_reason(Refusal::ResultsTooLarge.into());
+    if is_too_large && context.shared.node.is_cut_off() { Status::NO_LEADER } else { status }
+}
+
+impl Cursor {
+    fn new(context: &Context, view: View, rest: Query) -> Result<Cursor, Status> {
+        let is_current = rest.revision.is_none_or(|it| it == view.revision());
+        let view = if is_current { view.without_history() } else { view };
+        let view = view.pin(context.require_serving()?.pins(), |view| view);
+        let memory = Arc::new(context.allowance.empty_reservation());
+        Ok(Cursor { view, rest, sent_count: 0, last_part_len: 0, memory, part_bytes_max: 0 })
+    }
+
+    /// With the last part, no cursor is returned.
+    async fn read_part(
+        mut self,
+        context: Arc<Context>,
+    ) -> Result<(Encoded, Option<Cursor>), Status> {
+        let allowed =
+            context.shared.node.check_range(&context.client, &self.rest.range, Modes::READ);
+        allowed.map_err(status_from_reason)?;
+        let limit = self.rest.limit.min(self.last_part_len + EXTRA_KEYS);
+        let listed = self.view.with(|view| view.query(Query { limit, ..self.rest.clone() }));
+        let mut part = listed.ok_or_else(lost_view)?.map_err(status_from_failure)?;
+        let sizes = part.items.iter().map(|it| size_of_val(it) + it.0.len() + it.1.value_length());
+        let len = first_message_len(sizes);
+        if len < part.items.len() {
+            part.items.truncate(len);
+            part.next = part.items.last().map(|(key, _)| key.clone());
+        }
+        part.count += self.sent_count;
+        self.last_part_len = len as u64;
+        self.sent_count += self.last_part_len;
+        self.rest.limit -= self.last_part_len;
+        let after = part.next.clone().filter(|_| 0 < self.rest.limit);
+
+        let bytes = part.items.iter().map(memory_bytes).sum::<usize>();
+        let bytes = if after.is_some() { bytes.max(PART_BYTES) } else { bytes };
+        if self.part_bytes_max < bytes {
+            (self.memory, self.part_bytes_max) = (reserve(&context, PART_COPIES * bytes)?, bytes);
+        }
+        let (part, large_values) = context.load(part).await.map_err(status_from_failure)?;
+        let mut response = convert::range_response(context.response_header_at(part.revision), part);
+        if let Some(key) = &after {
+            self.rest.range.start = KeyRange::of_key(key).end;
+            response = RangeResponse { kvs: response.kvs, ..RangeResponse::default() };
+        }
+        Ok(((encode(response, large_values), Arc::clone(&self.memory)), after.map(|_| self)))
+    }
+}
+
+/// Splits a response into messages. The last gets the header, `more` and `count`.
+fn encode(mut response: RangeResponse, large_values: LargeValues) -> Pieces {
+    let (mut pairs, mut frames) = (std::mem::take(&mut response.kvs).into_iter(), Vec::new());
+    loop {
+        let len = first_message_len(pairs.as_slice().iter().map(pair_bytes));
+        let is_last = len == pairs.len();
+        let outline = if is_last { response.clone() } else { RangeResponse::default() };
+        let part = RangeResponse { kvs: pairs.by_ref().take(len).collect(), ..outline };
+        let frame = Encoding::Grpc.encode(&RangeStreamResponse { range_response: Some(part) });
+        frames.push(frame_with_lengths(&frame, &large_values.lengths_in(&frame)));
+        if is_last {
+            return large_values.insert_into(frames.concat().into());
+        }
+    }
+}
+
+async fn send(call: &mut Call<'_>, (pieces, memory): Encoded) -> Result<(), Status> {
+    call.send_pieces(pieces, &memory).await.inspect_err(|it| call.give_up_response(it))
+}
+
+/// How many pairs of these sizes go into one message. A large one goes alone, since clients limit each message.
+fn first_message_len(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut bytes = 0;
+    let fitting = sizes.enumerate().take_while(|(index, size)| {
+        bytes += size;
+        bytes <= PART_BYTES || *index == 0
+    });
+    fitting.count()
+}
+
+fn pair_bytes(pair: &KeyValue) -> usize {
+    size_of_val(pair) + pair.key.len() + pair.value.len()
+}
+
+fn reserve(context: &Context, bytes: usize) -> Result<Arc<Reservation>, Status> {
+    context.allowance.reserve(bytes).map(Arc::new).ok_or_else(|| no_memory_for_response(false))
+}
