@@ -281,6 +281,9 @@ pub struct NewArgs {
     /// The name of the shard map
     #[arg(long, default_value = "kv")]
     pub name: String,
+    /// Place the slots by consistent hashing of each host:port, in uneven shares
+    #[arg(long, conflicts_with = "weights")]
+    pub ring: bool,
 }
 
 /// A `--member` argument, such as `a=http://127.0.0.1:8001,http://127.0.0.1:8002`.

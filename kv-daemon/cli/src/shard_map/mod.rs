@@ -10,6 +10,7 @@ mod new;
 mod plan;
 mod preview;
 mod progress;
+mod ring;
 mod route;
 mod show;
 mod stats;

@@ -5,6 +5,7 @@ use std::io::Write;
 
 use carp::{ShardMap, SlotBits};
 
+use super::ring::place_on_ring;
 use crate::args::NewArgs;
 use crate::exit::CliError;
 use crate::output;
@@ -31,6 +32,7 @@ pub fn new(args: NewArgs) -> Result<(), CliError> {
     }
     let map = ShardMap::with_members(&args.name, SlotBits::DEFAULT, 0, members)
         .map_err(|error| CliError::usage(error.to_string()))?;
+    let map = if args.ring { place_on_ring(&map, &args)? } else { map };
     let mut out = output::stdout();
     out.write_all(pretty_json(&map).as_bytes())?;
     out.flush()?;

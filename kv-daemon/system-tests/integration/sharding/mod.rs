@@ -9,6 +9,7 @@ mod carp_kills;
 mod carp_leases;
 mod carp_moves;
 mod carp_restores;
+mod carp_ring;
 mod carp_three_clusters;
 mod cli_moves;
 mod http_forwarded;
