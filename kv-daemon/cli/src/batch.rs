@@ -84,21 +84,44 @@ pub async fn execute(
     operations: Vec<(Bytes, Operation)>,
     mut on_result: impl FnMut(Bytes, OperationResult),
 ) -> Result<(), Error> {
+    let on_answer = |keys: Vec<Bytes>, results: Vec<OperationResult>| {
+        let mut results = results.into_iter();
+        for key in keys {
+            let missing = || Error::InvalidAnswer("a result is missing".to_owned());
+            let result = results.next().ok_or_else(missing)?;
+            if let OperationResult::Transaction { result_count, .. } = result {
+                results.by_ref().take(result_count as usize).for_each(drop);
+            }
+            on_result(key, result);
+        }
+        Ok(())
+    };
+    send(client, map, operations, |then| Command { then, ..Command::default() }, on_answer).await
+}
+
+/// Is refused like [`execute`], but changes no key. A server checks both branches of a transaction, and
+/// never takes the second one if there is no condition.
+pub async fn rehearse(
+    client: &Client,
+    map: &mut Option<ShardMap>,
+    operations: Vec<(Bytes, Operation)>,
+) -> Result<(), Error> {
+    let to_command = |otherwise| Command { otherwise, ..Command::default() };
+    send(client, map, operations, to_command, |_, _| Ok(())).await
+}
+
+async fn send(
+    client: &Client,
+    map: &mut Option<ShardMap>,
+    operations: Vec<(Bytes, Operation)>,
+    to_command: impl Fn(Vec<Operation>) -> Command,
+    mut on_answer: impl FnMut(Vec<Bytes>, Vec<OperationResult>) -> Result<(), Error>,
+) -> Result<(), Error> {
     let mut groups = group_by_owner(map.as_ref(), operations);
     while let Some(mut group) = groups.pop() {
-        let then = group.iter().map(|(_, operation)| operation.clone()).collect();
-        match client.transaction(&Command { then, ..Command::default() }).await {
-            Ok(result) => {
-                let mut results = result.operations.into_iter();
-                for (key, _) in group {
-                    let missing = || Error::InvalidAnswer("a result is missing".to_owned());
-                    let result = results.next().ok_or_else(missing)?;
-                    if let OperationResult::Transaction { result_count, .. } = result {
-                        results.by_ref().take(result_count as usize).for_each(drop);
-                    }
-                    on_result(key, result);
-                }
-            }
+        let command = to_command(group.iter().map(|(_, operation)| operation.clone()).collect());
+        match client.transaction(&command).await {
+            Ok(result) => on_answer(group.into_iter().map(|it| it.0).collect(), result.operations)?,
             Err(Error::InvalidRequest(problem) | Error::TooLarge(problem))
                 if 1 < group.len()
                     && ["invalid", "keys-apart", "too-large"].contains(&&*problem.kind) =>

@@ -1,5 +1,8 @@
 //! `kv export`: prints each key as a line of JSON, or as a row of CSV.
 
+mod from_backup;
+pub mod marks;
+
 use std::io::{self, Write};
 
 use kv_client::internal::format_position;
@@ -19,6 +22,14 @@ use crate::user_keys::KeyCounts;
 
 pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError> {
     let (prefix, position) = (session.bytes(&args.prefix)?, &args.at.position);
+    if let Some(path) = &args.backup {
+        return match args.is_csv {
+            true => Err(CliError::usage(
+                "--backup prints only JSON, since CSV cannot show that an export is whole",
+            )),
+            false => from_backup::export(session, &prefix, path, args.before),
+        };
+    }
     let options = ListOptions { prefix: prefix.clone(), same_revision: true, ..Default::default() };
     let mut listing = session.client.list(options).at(position);
     let (mut out, mut counts) = (output::stdout(), KeyCounts::default());

@@ -141,7 +141,7 @@ fn incomplete(error: Error) -> CliError {
 }
 
 /// The bar vanishes when it is dropped. There is none between the lines of `--verbose`.
-fn progress_bar(session: &Session, size: u64) -> ProgressBar {
+pub fn progress_bar(session: &Session, size: u64) -> ProgressBar {
     let is_verbose = session.client.settings().observer.is_some();
     if size < PROGRESS_BYTES_MIN || !session.shows_progress() || is_verbose {
         return ProgressBar::hidden();

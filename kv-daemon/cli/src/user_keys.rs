@@ -40,6 +40,8 @@ pub async fn list_user_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<
 #[derive(Default)]
 pub struct KeyCounts {
     pub user_keys: u64,
+    /// The keys that were left out because they had a lease or a time to live.
+    pub expiring: u64,
     with_lease: u64,
     locks: u64,
     marks: u64,
@@ -75,6 +77,10 @@ impl KeyCounts {
             if count != 0 {
                 text += &format!("; left out {}", count_with_noun(count, noun));
             }
+        }
+        if self.expiring != 0 {
+            let keys = count_with_noun(self.expiring, "key");
+            text += &format!("; left out {keys} with a lease or a time to live");
         }
         if self.with_lease != 0 {
             let keys = count_with_noun(self.with_lease, "key");

@@ -21,6 +21,7 @@
 //! Numbers are little-endian. Each CRC covers the block's offset, so a reader detects a missing or
 //! misplaced block as well as a damaged one. The last two blocks show that the file is complete.
 
+pub(crate) mod keys;
 #[doc(hidden)]
 pub mod set;
 
@@ -355,13 +356,17 @@ impl<R: Read> BlockReader<R> {
             ([header[0], header[1], header[2], header[3]], &header[4..]);
         let content_bytes = u32::from_le_bytes(length) as usize;
         if BLOCK_BYTES_MAX < content_bytes {
-            let reason = format!("a block of {content_bytes} bytes is too large");
+            let reason =
+                format!("a block of {content_bytes} bytes is too large, so the file is damaged");
             return Err(BackupError { offset, reason });
         }
         let content =
             self.read_bytes(content_bytes).map_err(|error| BackupError { offset, ..error })?;
         if block_checksum(offset, length, &content).to_le_bytes() != *stored_checksum {
-            return Err(BackupError { offset, reason: "the checksum is wrong".to_owned() });
+            return Err(BackupError {
+                offset,
+                reason: "the checksum is wrong, so the file is damaged".to_owned(),
+            });
         }
         Ok((offset, content.into()))
     }
@@ -369,7 +374,9 @@ impl<R: Read> BlockReader<R> {
     fn read_bytes(&mut self, length: usize) -> Result<Vec<u8>, BackupError> {
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes).map_err(|error| match error.kind() {
-            ErrorKind::UnexpectedEof => self.error_at_offset("the file ends too early"),
+            ErrorKind::UnexpectedEof => {
+                self.error_at_offset("the file ends too early, as if it was cut short")
+            }
             _ => self.error_at_offset(&error.to_string()),
         })?;
         self.offset += length as u64;

@@ -9,6 +9,7 @@ use raft_core::types::NodeId;
 use crate::admin::members::will_become_voter;
 pub use crate::admin::roster::Roster;
 pub use crate::admin::token_gate::TokenGate;
+pub use crate::backup::keys::{BackupKey, BackupKeys, read_backup_info};
 use crate::backup::set::MANIFEST_START;
 use crate::backup::{BackupEncoder, BackupInfo, FORMAT_VERSION, MAGIC};
 pub use crate::call::admission::Admission;
@@ -63,6 +64,11 @@ pub fn is_backup(head: &[u8]) -> bool {
 /// The level of the store in a verified backup.
 pub fn level_of_backup(info: &BackupInfo) -> u32 {
     info.format - FORMAT_VERSION
+}
+
+/// What a key counts towards quotas: in all, in memory, and in files.
+pub fn quota_charges(key: &[u8], value_length: usize) -> [u64; 3] {
+    crate::quota::charges(key, value_length)
 }
 
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.

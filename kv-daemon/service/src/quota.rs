@@ -330,6 +330,12 @@ impl Store {
     }
 }
 
+/// What a key counts by each [`Measure`].
+pub(crate) fn charges(key: &[u8], value_length: usize) -> [u64; 3] {
+    [Measure::All, Measure::Memory, Measure::Files]
+        .map(|it| it.of_key(key) + it.of_value(value_length, Some(Layout::STANDARD)))
+}
+
 /// An upper bound for the size of the values that a request writes.
 pub fn written_bytes_max(request: &Request) -> u64 {
     match request {

@@ -82,6 +82,7 @@ impl Fixture {
         self.sandbox.ports.reserve_fixed(&ports);
         if let Some(backup) = self.file("backup") {
             self.run_kv(&["backup", "verify", &backup]);
+            self.check_export(&backup);
         }
         self.start();
         if let Some(export) = self.file("import") {
@@ -109,6 +110,16 @@ impl Fixture {
         self.check_lists("after a snapshot and a second start");
         self.check_requests("requests");
         self.check_requests("last_requests");
+    }
+
+    /// A backup gives all its permanent keys without a server.
+    fn check_export(&self, backup: &str) {
+        let export = kv(&["export", "--backup", backup]);
+        let lines = export.text().lines().map(|it| serde_json::from_str::<Value>(it).unwrap());
+        let found = lines.filter(|it| it["kv_export"].is_null()).map(|it| key_state(&it));
+        let mut expected = self.keys.clone();
+        expected.retain(|key, state| state.lease.is_none() && key != b"features/ttl");
+        assert_eq!(BTreeMap::from_iter(found), expected, "{}", export.stderr);
     }
 
     fn start(&mut self) {

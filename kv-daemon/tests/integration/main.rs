@@ -8,6 +8,7 @@
 #[path = "releases.rs"]
 mod all_releases;
 mod backup;
+mod backup_keys;
 mod cli_commands;
 mod cli_expiry;
 mod cli_given_store;

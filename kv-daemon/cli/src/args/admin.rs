@@ -36,7 +36,7 @@ pub struct BackupArgs {
     pub command: Option<BackupCommand>,
 }
 
-/// `kv backup verify`.
+/// `kv backup verify` and `list`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Check a backup; needs no server
@@ -44,19 +44,33 @@ pub enum BackupCommand {
         /// The file
         file: PathBuf,
     },
+    /// List the backups in a directory, with their times, revisions and sizes; needs no server
+    List {
+        /// The directory
+        dir: PathBuf,
+    },
 }
 
 /// `kv export`.
 #[derive(Debug, Parser)]
-#[command(
-    after_help = "Examples:\n    kv export app/ > keys.ndjson\n    kv export --format csv > keys.csv"
-)]
+#[command(after_help = "\
+Examples:
+    kv export app/ > keys.ndjson
+    kv export --format csv > keys.csv
+    kv export app/ --backup backups/ --before 26h | kv import - --missing --dry-run")]
 pub struct ExportArgs {
     /// Only keys that start with this prefix
     #[arg(default_value = "")]
     pub prefix: OsString,
     #[command(flatten)]
     pub at: super::At,
+    /// Read a backup, the manifest of a set, or a directory of backups, and no server. Keys that had a
+    /// lease or a time to live are left out
+    #[arg(long, value_name = "PATH", conflicts_with = "position")]
+    pub backup: Option<PathBuf>,
+    /// Take the directory's newest backup before this time: '2027-01-01 14:05', RFC 3339, or an age like 26h
+    #[arg(long, value_name = "TIME", requires = "backup", conflicts_with = "position", value_parser = crate::backup::time::parse)]
+    pub before: Option<jiff::Timestamp>,
     #[arg(skip)]
     pub is_csv: bool,
 }
@@ -83,6 +97,9 @@ pub struct ImportArgs {
     /// Print what would be created, changed and deleted, and write nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Write only the keys that do not exist
+    #[arg(long, conflicts_with = "replace")]
+    pub missing: bool,
     /// After the import, delete all keys that start with PREFIX and are not in the file
     #[arg(long, value_name = "PREFIX")]
     pub replace: Option<OsString>,

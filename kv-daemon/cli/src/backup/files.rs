@@ -9,6 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use indicatif::ProgressBar;
 use kv_service::backup::set::check_slots;
 use kv_service::backup::{self, VerifiedBackup, read_ownership};
 use kv_service::text;
@@ -40,6 +41,13 @@ pub struct Download {
     pub verified: VerifiedBackup,
     pause_ms: Option<u64>,
     file: NamedTempFile,
+}
+
+/// The file of one cluster, which may be missing or damaged.
+pub struct Part {
+    /// Only a manifest has the name.
+    pub cluster: Option<String>,
+    pub path: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -152,34 +160,81 @@ fn keep_previous_set(path: &Path, next: &Manifest) -> Option<PathBuf> {
 
 /// Checks a single backup, or a manifest and all its files.
 pub fn verify(path: &Path) -> Result<Backup, CliError> {
+    verify_with_progress(path, &ProgressBar::hidden())
+}
+
+pub fn verify_with_progress(path: &Path, bar: &ProgressBar) -> Result<Backup, CliError> {
     let error = |why: String| CliError::file(path, why);
     let mut file = open(path)?;
-    if !file.fill_buf().is_ok_and(begins_like_json) {
-        let verified = backup::verify(file).map_err(|why| error(why.to_string()))?;
+    let Some(manifest) = Manifest::read(&mut file).map_err(error)? else {
+        let verified = backup::verify(bar.wrap_read(file)).map_err(|why| error(why.to_string()))?;
         return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms: None });
-    }
-    let json = text::json::read(file.take(MANIFEST_BYTES_MAX));
-    let manifest: Manifest = json
-        .and_then(|json| Ok(serde_json::from_str(&json)?))
-        .map_err(|why| error(format!("this is not a kv backup, nor a manifest of one: {why}")))?;
-    if manifest.kv_backup_set != MANIFEST_FORMAT {
-        return Err(error("a newer program wrote this manifest: use that one".to_owned()));
-    }
+    };
     let (mut files, mut ownerships) = (Vec::new(), Vec::new());
-    for ListedFile { file, digest, .. } in manifest.files {
-        if !file.components().all(|it| matches!(it, Component::Normal(_))) {
-            return Err(error(format!("{} is not below this file's directory", file.display())));
+    for listed in &manifest.files {
+        let part = listed.beside(path);
+        let verified = backup::verify(bar.wrap_read(part.open()?));
+        let verified = verified.map_err(|why| CliError::file(&part.path, why))?;
+        if format!("{:016x}", verified.digest) != listed.digest {
+            return Err(error(format!("{} belongs to another backup", part.path.display())));
         }
-        let file = path.with_file_name(file);
-        let verified = verify_file(&file)?;
-        if format!("{:016x}", verified.digest) != digest {
-            return Err(error(format!("{} belongs to another backup", file.display())));
-        }
-        ownerships.push(read_ownership(open(&file)?).map_err(|why| CliError::file(&file, why))?);
-        files.push((file, verified));
+        ownerships
+            .push(read_ownership(part.open()?).map_err(|why| CliError::file(&part.path, why))?);
+        files.push((part.path, verified));
     }
     check_slots(&ownerships).map_err(|why| error(format!("the set is not whole: {why}")))?;
     Ok(Backup { files, pause_ms: manifest.pause_ms })
+}
+
+/// The files that a manifest lists, or the single backup itself.
+pub fn parts(path: &Path) -> Result<Vec<Part>, CliError> {
+    Ok(match Manifest::read(&mut open(path)?).map_err(|why| CliError::file(path, why))? {
+        Some(manifest) => manifest.files.iter().map(|it| it.beside(path)).collect(),
+        None => vec![Part { cluster: None, path: path.to_owned() }],
+    })
+}
+
+impl Manifest {
+    /// `None` for another kind of file, of which nothing is consumed.
+    fn read(file: &mut impl BufRead) -> Result<Option<Manifest>, String> {
+        if !file.fill_buf().is_ok_and(begins_like_json) {
+            return Ok(None);
+        }
+        let json = text::json::read(file.take(MANIFEST_BYTES_MAX));
+        let manifest: Manifest = json
+            .and_then(|json| Ok(serde_json::from_str(&json)?))
+            .map_err(|why| format!("this is not a kv backup, or it is a manifest that is damaged or cut short: {why}"))?;
+        if manifest.kv_backup_set != MANIFEST_FORMAT {
+            return Err("a newer program wrote this manifest: use that one".to_owned());
+        }
+        for ListedFile { file, .. } in &manifest.files {
+            if !file.components().all(|it| matches!(it, Component::Normal(_))) {
+                return Err(format!("{} is not below this file's directory", file.display()));
+            }
+        }
+        Ok(Some(manifest))
+    }
+}
+
+impl ListedFile {
+    fn beside(&self, manifest: &Path) -> Part {
+        Part { cluster: Some(self.cluster.clone()), path: manifest.with_file_name(&self.file) }
+    }
+}
+
+impl Part {
+    pub fn open(&self) -> Result<BufReader<File>, CliError> {
+        match (&self.cluster, self.path.try_exists()) {
+            (Some(name), Ok(false)) => {
+                Err(CliError::file(&self.path, format!("the set lacks the file of cluster {name}")))
+            }
+            _ => open(&self.path),
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.path.metadata().map_or(0, |it| it.len())
+    }
 }
 
 pub fn create_dir(dir: &Path) -> Result<(), CliError> {

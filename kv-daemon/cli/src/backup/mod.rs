@@ -1,10 +1,13 @@
 //! `kv backup`: writes backups and checks them. `source` chooses a node of each cluster, `moment`
 //! begins their backups together, `files` stores and verifies them, and `periodic` repeats that.
+//! `catalog` finds them again, by their `time`.
 
+pub mod catalog;
 pub mod files;
 mod moment;
 mod periodic;
 mod source;
+pub mod time;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -31,8 +34,12 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const KEEP_DEFAULT: u16 = 24;
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
-    if let Some(BackupCommand::Verify { file }) = args.command {
-        return print_summary(session, &file, &files::verify(&file)?);
+    match args.command {
+        Some(BackupCommand::Verify { file }) => {
+            return print_summary(session, &file, &files::verify(&file)?);
+        }
+        Some(BackupCommand::List { dir }) => return catalog::list(session, &dir),
+        None => {}
     }
     let destination =
         args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;

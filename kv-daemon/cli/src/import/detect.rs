@@ -7,6 +7,7 @@ use kv_service::text::{self, Encoding, env};
 use super::remarks::Remarks;
 use super::{json, lines, table};
 use crate::args::ImportFormat;
+use crate::export::marks::Mark;
 
 /// Refuses a binary file that has no keys for us, by its first bytes as they are stored.
 pub fn refuse_binary(head: &[u8]) -> Result<(), String> {
@@ -16,7 +17,11 @@ pub fn refuse_binary(head: &[u8]) -> Result<(), String> {
         [b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..] => {
             "this is a workbook or an archive; save the sheet as CSV, or unpack it".to_owned()
         }
-        _ if is_backup(head) => format!("this is a backup; {restore}"),
+        _ if is_backup(head) => {
+            "this is a backup; kv export PREFIX --backup FILE prints its keys, and kv-daemon \
+             --restore FILE starts a new cluster from it (docs/backups.md)"
+                .to_owned()
+        }
         _ if is_snapshot(head) => format!("this is a snapshot of etcd; {restore}"),
         _ if head.starts_with(b"SQLite format 3\0") => unread("a database of SQLite"),
         [b'R', b'E', b'D', b'I', b'S', b'0', b'0', ..] if head.contains(&0xfa) => {
@@ -70,7 +75,9 @@ pub fn format(
     let head = String::from_utf8_lossy(head);
     text::refuse_code_fence(&head)?;
     let mut rows = head.split(['\n', '\r']).filter(|it| !lines::is_comment(it.as_bytes()));
-    let Some(first) = rows.next() else { return Ok(ImportFormat::Lines) };
+    let Some(first) = rows.next().filter(|it| Mark::parse(it.as_bytes()).is_none()) else {
+        return Ok(ImportFormat::Lines);
+    };
     let extension = name.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase();
     let before_tab = first.split_once('\t').map(|it| it.0);
     let is_assignment = env::split_assignment(first).is_some();

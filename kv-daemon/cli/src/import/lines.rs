@@ -9,6 +9,7 @@ use kv_service::text::{self, at_line, env};
 use super::input::Entry;
 use super::remarks::Remarks;
 use super::{json, table};
+use crate::export::marks::Mark;
 use crate::unescape::unescape;
 
 /// In JSON, a byte takes up to six.
@@ -20,15 +21,23 @@ pub fn entries(
     has_escapes: bool,
     remarks: &Remarks,
 ) -> impl Iterator<Item = Result<Entry, String>> {
-    text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
-        let entry = match if has_escapes { bytes } else { bytes.map(text::without_bom) } {
+    let entries = text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
+        let bytes = if has_escapes { bytes } else { bytes.map(text::without_bom) };
+        if let Some(mark) = bytes.as_deref().ok().and_then(Mark::parse) {
+            let why = remarks.marked.borrow_mut().on_mark(mark).err()?;
+            return Some(Err(at_line(line, why)));
+        }
+        let entry = match bytes {
             Ok(bytes) if is_comment(&bytes) => return None,
             Ok(bytes) if !has_escapes && is_json(&bytes) => parse_json(line, &bytes, remarks),
             Ok(bytes) => parse_pair(line, &bytes, has_escapes, remarks),
             Err(error) => Err(error.to_string()),
         };
+        remarks.marked.borrow_mut().on_key();
         Some(entry.map_err(|why| at_line(line, why)))
-    })
+    });
+    let end = std::iter::once_with(move || remarks.marked.borrow().check_ended().err());
+    entries.chain(end.flatten().map(|why| Err(why.to_owned())))
 }
 
 /// Whether the line is blank or a comment. With a tab in it, `#` begins a key.

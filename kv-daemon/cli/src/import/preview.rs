@@ -1,21 +1,21 @@
-//! `kv import --dry-run`: compares changes with the store, and prints those that would have an effect.
+//! `kv import --dry-run`: prints the changes that would have an effect.
 
-use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
-use kv_client::KeyRange;
+use kv_client::Expiry;
 use kv_client::json::insert_bytes;
 use serde_json::{Map, Value};
 
-use crate::args::Format;
-use crate::delete::require_right_to_write;
+use super::present::Present;
+use crate::args::{ExpiryArgs, Format};
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
-const CONCURRENT_READS: usize = 8;
+/// A key, its new value, and what it has now.
+pub type Change = (Bytes, Option<Bytes>, Option<Present>);
 
 #[derive(Default)]
 pub struct Preview {
@@ -26,26 +26,25 @@ pub struct Preview {
 }
 
 impl Preview {
-    pub async fn show(
+    pub fn show(
         &mut self,
         session: &Session,
-        changes: BTreeMap<Bytes, Option<Bytes>>,
+        expiry: &ExpiryArgs,
+        changes: Vec<Change>,
     ) -> Result<(), CliError> {
-        require_right_to_write(session, "write", changes.keys().map(|it| KeyRange::of_key(it)))
-            .await?;
-        let reads = stream::iter(changes).map(|(key, value)| async move {
-            (session.client.get(&key, session.read_level).await, key, value)
-        });
-        let (mut reads, mut out) = (reads.buffered(CONCURRENT_READS), output::stdout());
-        while let Some((record, key, value)) = reads.next().await {
-            let (action, count) = match (record?.map(|it| it.value), &value) {
-                (old, new) if old == *new => {
+        let mut out = output::stdout();
+        for (key, value, present) in changes {
+            let expiry = value.as_ref().and_then(|_| new_expiry(expiry, present.as_ref()));
+            let (action, count) = match (&present, &value) {
+                (Some(_), None) => ("delete", &mut self.deleted),
+                (None, Some(_)) => ("create", &mut self.created),
+                (Some(it), _) if !it.has_new_value || expiry.is_some() => {
+                    ("change", &mut self.changed)
+                }
+                _ => {
                     self.unchanged += 1;
                     continue;
                 }
-                (_, None) => ("delete", &mut self.deleted),
-                (None, _) => ("create", &mut self.created),
-                _ => ("change", &mut self.changed),
             };
             *count += 1;
             if session.format == Format::Json {
@@ -54,14 +53,12 @@ impl Preview {
                 if let Some(value) = value {
                     insert_bytes(&mut fields, "value", &value);
                 }
+                fields.extend(expiry.map(|it| ("expiry".to_owned(), Value::from(it))));
                 writeln!(out, "{}", Value::Object(fields))?;
             } else {
-                writeln!(
-                    out,
-                    "{action}\t{}\t{}",
-                    escaped(&key),
-                    escaped(&value.unwrap_or_default())
-                )?;
+                let (key, value) = (escaped(&key), escaped(&value.unwrap_or_default()));
+                let expiry = expiry.map_or(String::new(), |it| format!("\t{it}"));
+                writeln!(out, "{action}\t{key}\t{value}{expiry}")?;
             }
         }
         Ok(out.flush()?)
@@ -73,5 +70,18 @@ impl Preview {
         format!(
             "would create {created}, change {changed}, delete {deleted} and leave {unchanged} unchanged"
         )
+    }
+}
+
+/// How a write changes the life of a key. A time to live begins anew, even if it is the same.
+fn new_expiry(args: &ExpiryArgs, present: Option<&Present>) -> Option<String> {
+    match (args.expiry(), present) {
+        (_, Some(_)) if args.keep_ttl => None,
+        (Expiry::Never, _) => present?.expires.then(|| "becomes permanent".to_owned()),
+        (Expiry::After { ttl_ms }, _) => {
+            Some(format!("expires in {:?}", Duration::from_millis(ttl_ms)))
+        }
+        (Expiry::WithLease { id }, Some(it)) if it.lease == id => None,
+        (Expiry::WithLease { id }, _) => Some(format!("expires with lease {id}")),
     }
 }

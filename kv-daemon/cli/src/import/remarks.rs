@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use super::marked::Marked;
 use crate::output::count_with_noun;
 
 pub struct Remarks {
@@ -10,6 +11,7 @@ pub struct Remarks {
     pub is_format_named: bool,
     /// How many lines had a key, a tab and a value.
     pub tab_lines: Cell<u64>,
+    pub marked: RefCell<Marked>,
     by_text: RefCell<BTreeMap<String, Remark>>,
 }
 
@@ -22,7 +24,12 @@ struct Remark {
 
 impl Remarks {
     pub fn new(is_format_named: bool) -> Remarks {
-        Remarks { is_format_named, tab_lines: Cell::new(0), by_text: RefCell::default() }
+        Remarks {
+            is_format_named,
+            tab_lines: Cell::new(0),
+            marked: RefCell::default(),
+            by_text: RefCell::default(),
+        }
     }
 
     /// Something was left out or converted, by a rule.

@@ -68,7 +68,7 @@ use raft_core::values::{ValueId, ValueStore};
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
-pub(crate) use self::decoder::SnapshotDecoder;
+pub(crate) use self::decoder::{Preamble, SnapshotDecoder, read_record_head};
 use crate::request::{EventId, Reason};
 use crate::store::answers::AnswerList;
 use crate::store::control::CONTROL_LEVEL;
@@ -86,7 +86,7 @@ const VERSION_WITH_LEVEL: u8 = 6;
 /// The length of the header after the version and the level.
 const HEADER_BYTES: usize = 40;
 /// The *head* of a record or a change is its part of fixed size, before the key and the value.
-pub(super) const RECORD_HEAD_BYTES: usize = 38;
+pub(crate) const RECORD_HEAD_BYTES: usize = 38;
 pub(super) const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 
 /// The `EventId::number` that marks a dummy change. A dummy change holds the "after" record of the

@@ -3,6 +3,7 @@
 mod backup_periodic;
 mod backup_sets;
 mod import_export;
+mod keys_back;
 mod mirror;
 mod recover;
 mod restore_peers;

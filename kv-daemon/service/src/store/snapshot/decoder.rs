@@ -98,6 +98,13 @@ enum Field {
     Invalid,
 }
 
+/// What it takes to read the records of a snapshot without a store.
+pub(crate) struct Preamble {
+    pub ownership: Option<Arc<Ownership>>,
+    pub leases: Leases,
+    pub record_count: u64,
+}
+
 struct ChangeHead {
     id: EventId,
     /// The lease after the change.
@@ -202,6 +209,17 @@ impl SnapshotDecoder {
                 | Invalid
         );
         (!is_unread).then_some(&self.store)
+    }
+
+    /// How long the next piece may be without reaching into the records; `None` once they come next.
+    pub fn wanted_preamble_bytes(&self) -> Option<usize> {
+        (self.head().is_none() || matches!(self.next_field, Field::Extras))
+            .then(|| self.next_field_length - self.partial_field.len())
+    }
+
+    pub fn into_preamble(self) -> Preamble {
+        let Store { ownership, leases, .. } = self.store;
+        Preamble { ownership, leases, record_count: self.record_count }
     }
 
     /// The records that have been read so far, without history.
@@ -540,7 +558,7 @@ impl SnapshotDecoder {
 /// Reads the head of a record: the record without its value, the length of the value, and the
 /// length of the key.
 #[inline]
-fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
+pub(crate) fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
     let stored = StoredRecord {
         value: Bytes::new(),
         create_revision: field.get_u64_le(),

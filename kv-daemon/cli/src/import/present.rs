@@ -1,0 +1,69 @@
+//! What the store has now under the keys of an import. Only the read of a single key shows a time to live.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_client::{Client, Error, ReadLevel};
+
+const CONCURRENT_READS: usize = 16;
+
+/// The new value of each key, or `None` to delete it.
+pub type Changes = BTreeMap<Bytes, Option<Bytes>>;
+
+/// Which existing keys an import leaves alone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Spared {
+    None,
+    Expiring,
+    All,
+}
+
+pub struct Present {
+    pub revision: u64,
+    pub lease: u64,
+    /// Whether the key has a lease or a time to live.
+    pub expires: bool,
+    pub value_bytes: u64,
+    pub has_new_value: bool,
+}
+
+impl Spared {
+    pub fn includes(self, present: &Present) -> bool {
+        self == Spared::All || (self == Spared::Expiring && present.expires)
+    }
+}
+
+/// One result for each change. The client must use HTTP.
+pub async fn read(
+    client: &Client,
+    changes: &Changes,
+    level: ReadLevel,
+) -> Result<Vec<Option<Present>>, Error> {
+    let reads =
+        stream::iter(changes).map(|(key, new)| read_one(client, key, new.as_deref(), level));
+    reads.buffered(CONCURRENT_READS).try_collect().await
+}
+
+async fn read_one(
+    client: &Client,
+    key: &[u8],
+    new: Option<&[u8]>,
+    level: ReadLevel,
+) -> Result<Option<Present>, Error> {
+    let Some(mut value) = client.get_stream(key, level).await? else { return Ok(None) };
+    let mut uncompared = new.filter(|it| it.len() as u64 == value.size());
+    while let Some(rest) = uncompared
+        && let Some(chunk) = value.next_chunk().await?
+    {
+        uncompared = rest.strip_prefix(&chunk[..]);
+    }
+    let record = value.record();
+    Ok(Some(Present {
+        revision: record.mod_revision,
+        lease: record.lease,
+        expires: record.lease != 0 || value.time_to_live().is_some(),
+        value_bytes: value.size(),
+        has_new_value: uncompared.is_some(),
+    }))
+}

@@ -1,0 +1,220 @@
+//! Writes and deletes the keys of an import in batches, and counts them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use carp::ShardMap;
+use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
+use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
+
+use super::present::{self, Changes, Spared};
+use super::preview::{Change, Preview};
+use super::room::Room;
+use crate::args::{ExpiryArgs, ImportArgs};
+use crate::batch::{self, Batch, compare, put_operations, write_if};
+use crate::delete::require_right_to_write;
+use crate::exit::CliError;
+use crate::output::count_with_noun;
+use crate::session::Session;
+
+/// The maximum number of attempts for a write whose outcome is unknown.
+const ATTEMPTS_MAX: u32 = 10;
+/// A key that keeps changing counts as permanent once it was so in this many rounds.
+const ROUNDS_MAX: u32 = 10;
+
+/// What a write assumes about the revision of its key. It fails if that is wrong.
+type Guess = (Relation, u64);
+const IS_MISSING: Guess = (Relation::Equal, 0);
+const EXISTS: Guess = (Relation::Greater, 0);
+
+pub struct Writer<'a> {
+    session: &'a Session,
+    client: Client,
+    map: Option<ShardMap>,
+    /// In a dry run, this gets the batches.
+    pub preview: Option<Preview>,
+    room: Room,
+    expiry: &'a ExpiryArgs,
+    spared: Spared,
+    batch: Batch<Option<Bytes>>,
+    pub written: u64,
+    pub deleted: u64,
+    spared_count: u64,
+}
+
+impl<'a> Writer<'a> {
+    pub async fn new(
+        session: &'a Session,
+        args: &'a ImportArgs,
+        spared: Spared,
+    ) -> Result<Writer<'a>, Error> {
+        // The saved answers of a large import would take all room for idempotency keys, and writing a
+        // value twice is harmless.
+        let settings = session.client.settings().clone();
+        let client = Client::new(Settings {
+            idempotent_writes: false,
+            protocol: Protocol::Http,
+            ..settings
+        });
+        let map = client.shard_map().await?;
+        let (preview, expiry, batch) =
+            (args.dry_run.then(Preview::default), &args.expiry, Batch::default());
+        Ok(Writer {
+            session,
+            client,
+            map,
+            preview,
+            expiry,
+            spared,
+            batch,
+            room: Room::default(),
+            written: 0,
+            deleted: 0,
+            spared_count: 0,
+        })
+    }
+
+    pub async fn add(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), CliError> {
+        self.batch.add(key, value.as_ref().map_or(0, Bytes::len), value);
+        if self.batch.is_full() { self.flush().await } else { Ok(()) }
+    }
+
+    pub async fn flush(&mut self) -> Result<(), CliError> {
+        let changes = self.batch.take();
+        let result = match self.preview.is_some() {
+            true => self.rehearse(changes).await,
+            false => self.write(changes).await,
+        };
+        result.map_err(|error| self.with_count(error))
+    }
+
+    pub fn report_spared(&self) {
+        let verb = if self.preview.is_some() { "would spare" } else { "spared" };
+        let keys = |noun: &str| format!("{verb} {}", count_with_noun(self.spared_count, noun));
+        match self.spared {
+            _ if self.spared_count == 0 => {}
+            Spared::All => self.session.print_note(keys("existing key")),
+            _ => self.session.print_warning(keys("key") + " with a lease or a time to live"),
+        }
+    }
+
+    pub fn with_count(&self, CliError { code, message }: CliError) -> CliError {
+        let outcome = match self.preview {
+            Some(_) => "the import would stop here".to_owned(),
+            None => format!("{} keys were written before the error", self.written),
+        };
+        CliError::new(code, format!("{message}; {outcome}"))
+    }
+
+    async fn write(&mut self, mut unwritten: Changes) -> Result<(), CliError> {
+        let (mut guesses, mut attempt, mut round) = (BTreeMap::new(), 1, 0);
+        while !unwritten.is_empty() {
+            let (writes, mut failed) = (self.operations(&unwritten, &guesses), Changes::new());
+            let count = |key: Bytes, result| match (result, unwritten.remove(&key).flatten()) {
+                (OperationResult::Transaction { succeeded: false, .. }, value) => {
+                    _ = failed.insert(key, value)
+                }
+                (_, Some(_)) => self.written += 1,
+                (_, None) => self.deleted += 1,
+            };
+            match batch::execute(&self.client, &mut self.map, writes, count).await {
+                Ok(()) => round += 1,
+                Err(Error::OutcomeUnknown(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
+                Err(error) => return Err(error.into()),
+            }
+            match self.spared {
+                Spared::All => self.spared_count += failed.len() as u64,
+                // With `--keep-ttl`, a new key needs another write than an existing one.
+                Spared::None => {
+                    for (key, value) in failed {
+                        if guesses.remove(&key).is_none() {
+                            guesses.insert(key.clone(), IS_MISSING);
+                        }
+                        unwritten.insert(key, value);
+                    }
+                }
+                Spared::Expiring => {
+                    for (key, value, present) in
+                        self.without_spared(failed, ReadLevel::Linearizable).await?
+                    {
+                        let guess = match present {
+                            Some(it) if round < ROUNDS_MAX => (Relation::Equal, it.revision),
+                            Some(_) => EXISTS,
+                            None => IS_MISSING,
+                        };
+                        guesses.insert(key.clone(), guess);
+                        unwritten.insert(key, value);
+                    }
+                }
+            }
+        }
+        self.session
+            .show_progress(&format!("{} keys", self.written + self.deleted + self.spared_count));
+        Ok(())
+    }
+
+    /// Shows a batch only if nothing speaks against it.
+    async fn rehearse(&mut self, changes: Changes) -> Result<(), CliError> {
+        let session = self.session;
+        require_right_to_write(session, "write", changes.keys().map(|it| KeyRange::of_key(it)))
+            .await?;
+        let mut puts = self.operations(&changes, &BTreeMap::new());
+        puts.retain(|(key, _)| changes[key].is_some());
+        let changes = self.without_spared(changes, session.read_level).await?;
+        // This comes first, because a cluster that refuses a write for its quota raises an alarm.
+        self.room.take(session, self.map.as_ref(), &changes).await?;
+        batch::rehearse(&session.client, &mut self.map, puts).await?;
+        let preview = self.preview.as_mut().expect("this is a dry run");
+        preview.show(session, self.expiry, changes)
+    }
+
+    async fn without_spared(
+        &mut self,
+        changes: Changes,
+        level: ReadLevel,
+    ) -> Result<Vec<Change>, Error> {
+        let (found, mut kept) = (present::read(&self.client, &changes, level).await?, Vec::new());
+        for ((key, value), present) in changes.into_iter().zip(found) {
+            match present.as_ref().is_some_and(|it| self.spared.includes(it)) {
+                true => self.spared_count += 1,
+                false => kept.push((key, value, present)),
+            }
+        }
+        Ok(kept)
+    }
+
+    fn operations(
+        &self,
+        changes: &Changes,
+        guesses: &BTreeMap<Bytes, Guess>,
+    ) -> Vec<(Bytes, Operation)> {
+        Vec::from_iter(changes.iter().map(|(key, value)| {
+            let first_guess = match self.spared {
+                Spared::None => (self.expiry.keep_ttl && value.is_some()).then_some(EXISTS),
+                Spared::Expiring | Spared::All => Some(IS_MISSING),
+            };
+            (
+                key.clone(),
+                self.operation(key, value.clone(), guesses.get(key).copied().or(first_guess)),
+            )
+        }))
+    }
+
+    fn operation(&self, key: &Bytes, value: Option<Bytes>, guess: Option<Guess>) -> Operation {
+        let (expiry, keeps, is_new) =
+            (self.expiry.expiry(), self.expiry.keep_ttl, guess == Some(IS_MISSING));
+        let mut compares =
+            Vec::from_iter(guess.map(|it| compare(key, RecordField::ModRevision, it.0, it.1)));
+        // A key can get a lease without a new revision.
+        if self.spared == Spared::Expiring && !is_new {
+            compares.push(compare(key, RecordField::Lease, Relation::Equal, 0));
+        }
+        match value {
+            Some(value) if keeps || expiry != Expiry::Never => {
+                let then = put_operations(key, value, (is_new || !keeps).then_some(expiry));
+                Operation::Transaction(Box::new(Command { compares, then, otherwise: Vec::new() }))
+            }
+            value => write_if(compares, key.clone(), value),
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! `kv export --backup`, `kv backup list`, and what `kv import` makes of such an export.
+
+use std::fs;
+
+use kv_client::json::parse_item;
+use kv_service::backup::{BackupEncoder, BackupInfo};
+use kv_service::store::Store;
+use raft_core::types::{Index, LogPosition, Term};
+
+use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
+use crate::support::one_node::OneNode;
+use crate::support::sandbox::Sandbox;
+
+/// 2026-01-01 13:00 UTC.
+const TIME: u64 = 1_767_272_400;
+
+/// Runs `kv` in the sandbox, in the zone of Berlin. In `line`, `_` is a space within an argument.
+fn offline(dir: &Sandbox, line: &str) -> KvOutput {
+    let mut command = kv_command(&[]);
+    command.args(line.split(' ').map(|it| it.replace('_', " ")));
+    kv_output(
+        command.current_dir(dir.root()).env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3").output().unwrap(),
+    )
+}
+
+fn empty_backup(created: u64) -> Vec<u8> {
+    let store = Store::default();
+    let info =
+        BackupInfo::new(&store, "c".to_owned(), created, LogPosition::new(Index(1), Term(1)));
+    let mut encoder = BackupEncoder::new(&store, info);
+    std::iter::from_fn(|| encoder.next_piece()).flatten().collect()
+}
+
+fn export_of(node: &OneNode, dir: &Sandbox) -> KvOutput {
+    fs::write(dir.path("b"), node.get("/backup").body).unwrap();
+    offline(dir, "export app/ --backup b")
+}
+
+#[track_caller]
+fn assert_refused(output: KvOutput, cause: &str) {
+    assert!(
+        output.code != Some(0) && output.stdout.is_empty() && output.stderr.contains(cause),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_backup_gives_the_same_lines_as_its_server() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    for (key, value) in [
+        ("a", &[1; 600_000][..]),
+        ("app/%ff", b"\xfe"),
+        ("app/e", b""),
+        ("app/q", b"\"\n"),
+        ("app0", b"1"),
+    ] {
+        node.put(&format!("/kv/{key}"), value);
+    }
+    let live = kv_ok(node.port(), "export app/", "");
+    let large = "0123456789".repeat(1_700_000);
+    node.put("/kv/app/big", large.as_bytes());
+    let export = export_of(&node, &dir);
+    let lines = Vec::from_iter(export.text().lines());
+    assert_eq!(lines[2..lines.len() - 1], Vec::from_iter(live.text().lines()));
+    assert!(parse_item(lines[1]).unwrap().1 == large);
+}
+
+#[test]
+fn a_time_chooses_the_newest_backup_before_it() {
+    let dir = Sandbox::new();
+    let names = [TIME - 3600, TIME, TIME + 3600].map(|time| {
+        fs::write(dir.path(&format!("{time}-1.backup")), empty_backup(time)).unwrap();
+        format!("./{time}-1.backup")
+    });
+    fs::write(dir.path("notes.json"), "{}").unwrap();
+    let rows = (13..)
+        .zip(&names)
+        .map(|(hour, name)| format!("2026-01-01 {hour}:00:00 +01:00\t1\t544\t{name}\n"));
+    assert_eq!(offline(&dir, "backup list .").text(), String::from_iter(rows));
+
+    let before = |time: &str| offline(&dir, &format!("export --backup . --before {time}"));
+    for (time, repeated, index) in [
+        ("2026-01-01_14:05", "2026-01-01 14:05:00 +01:00", 1),
+        ("2026-01-01T13:05:00Z", "14:05:00 +01:00", 1),
+        ("2026-01-01_13:05_UTC", "14:05:00 +01:00", 1),
+        ("2026-01-01_8:05_-05:00", "14:05:00 +01:00", 1),
+        ("2026-01-01_14:00:00_+01:00", "14:00:00 +01:00", 0),
+        ("2026-07-01", "2026-07-01 00:00:00 +02:00", 2),
+        ("2026-10-25_02:30", "02:30:00 +02:00", 2),
+        ("yesterday_at_14:05", "", 2),
+        ("26h", "", 2),
+        ("2_days_ago", "", 2),
+    ] {
+        let (output, expected) = (before(time), format!("{repeated} is {}", names[index]));
+        assert!(output.code == Some(0) && output.stderr.contains(&expected), "{time}: {output:?}");
+    }
+    assert_refused(before("2026-01-01"), "the oldest is from 2026-01-01 13:00:00 +01:00");
+    for time in ["26", "01/02/2026", "2026-02-30", "2026-01-01_2:05_pm"] {
+        assert_refused(before(time), "write a time like");
+    }
+    assert_refused(offline(&dir, "export --backup ."), "needs a time");
+
+    // An older backup never stands in for a bad one.
+    let good = empty_backup(TIME);
+    for (content, cause) in [
+        (&[&good[..543], &b"x"[..]].concat()[..], "damaged"),
+        (&good[..543], "cut short"),
+        (b"", "cut short"),
+        (b"{\n  \"kv_backup_set\": 1,", "cut short"),
+        (b"\x1f\x8b\x08\0\0\0\0\0\0\x03", "compressed with gzip"),
+    ] {
+        fs::write(dir.path(&names[1]), content).unwrap();
+        assert_refused(before("2026-01-01_14:05"), cause);
+    }
+    let list = offline(&dir, "backup list .");
+    assert!(
+        list.code == Some(1) && list.text().lines().count() == 2 && list.stderr.contains("gzip"),
+        "{list:?}"
+    );
+}
+
+#[test]
+fn only_a_whole_export_deletes_and_never_an_expiring_key() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    let put = |keys: &[&str], value: &[u8]| {
+        keys.iter().for_each(|it| _ = node.put(&format!("/kv/{it}"), value))
+    };
+    put(&["app/a", "app/b", "app/c?ttl=1h"], b"old");
+    let export = export_of(&node, &dir);
+    put(&["app/a", "app/b?ttl=1h", "app/c", "app/d?ttl=1h", "app/e", "apple"], b"new");
+    let (port, file) = (node.port().to_string(), dir.path("f").display().to_string());
+    let refuse = |text: &str, prefix: &str, cause: &str| {
+        fs::write(&file, text).unwrap();
+        assert_refused(kv_at(node.port(), &format!("import {file} --replace {prefix}")), cause);
+        assert_refused(
+            kv_with_stdin(&["-p", &port, "import", "-", "--replace", prefix], text.as_bytes()),
+            cause,
+        );
+    };
+    let dry_run = kv_ok(node.port(), "import - --replace app/ --dry-run", export.text());
+    assert_eq!(dry_run.text(), "change\tapp/a\told\ndelete\tapp/e\t\n");
+    let lines = Vec::from_iter(export.text().split_inclusive('\n'));
+    for index in 0..lines.len() {
+        refuse(&lines[..index].concat(), "app/", if index == 0 { "delete" } else { "cut short" });
+        refuse(&(lines[..index].concat() + &lines[index + 1..].concat()), "app/", "export");
+    }
+    refuse(export.text(), "app", "only the keys under `app/`");
+    assert_refused(kv_at(node.port(), "import - --missing"), "no keys");
+    assert_eq!(node.get("/kv?count").json()["count"], 6);
+
+    let import = kv_ok(node.port(), "--protocol grpc import - --replace app/", export.text());
+    assert!(import.stderr.contains("spared 2 keys"), "{import:?}");
+    let expected = "app/a\told\napp/b\tnew\napp/c\tnew\napp/d\tnew\napple\tnew\n";
+    assert_eq!(kv_ok(node.port(), "list", "").text(), expected);
+}
+
+#[test]
+fn a_dry_run_of_an_import_names_each_change_of_a_time_to_live() {
+    let node = OneNode::start("");
+    node.request("POST", "/leases", &[], br#"{"ttl":"1h","id":7}"#);
+    ["l?lease=7", "p", "t?ttl=1h"].iter().for_each(|it| _ = node.put(&format!("/kv/{it}"), b"1"));
+    let before = node.get("/kv").body;
+    for (flags, keys, change) in [
+        ("", "lt", "becomes permanent"),
+        (" --ttl 1h", "lpt", "expires in 3600s"),
+        (" --lease 7", "pt", "expires with lease 7"),
+        (" --keep-ttl", "", ""),
+    ] {
+        let output =
+            kv_ok(node.port(), &format!("import - --dry-run{flags}"), "l\t1\np\t1\nt\t1\n");
+        assert_eq!(
+            output.text(),
+            String::from_iter(keys.chars().map(|it| format!("change\t{it}\t1\t{change}\n")))
+        );
+    }
+    assert_eq!(node.get("/kv").body, before);
+}
+
+#[test]
+fn a_dry_run_of_an_import_stops_where_the_real_one_does() {
+    let (node, dir) = (OneNode::start("--max-value-size 1KiB"), Sandbox::new());
+    let check = |text: &str, flags: &str| {
+        fs::write(dir.path("f"), text).unwrap();
+        let line = format!("import {}{flags}", dir.path("f").display());
+        let (dry, real) =
+            (kv_at(node.port(), &format!("{line} --dry-run")), kv_at(node.port(), &line));
+        assert_eq!((dry.code, dry.text().lines().count()), (real.code, 0), "{}", dry.stderr);
+        assert!(real.stderr.contains("; 0 keys were written"), "{real:?}");
+    };
+    check(&format!("a\t{:02000}\n", 1), "");
+    check("a\t1\n", " --ttl 1ms");
+    check("a\t1\n", " --lease 9");
+}
+
+/// Each of the two batches would fit alone.
+#[test]
+fn a_dry_run_of_an_import_adds_up_what_it_takes_of_the_quotas() {
+    let (node, dir) = (OneNode::start("--quota 6MiB"), Sandbox::new());
+    kv_ok(node.port(), "quota set q/ 5MiB", "");
+    for (prefix, quota) in [("q/", "the quota of `q/`"), ("r/", "--quota")] {
+        let lines = (0..7).map(|it| format!("{prefix}{it}\t{}\n", "v".repeat(1 << 20)));
+        fs::write(dir.path("f"), String::from_iter(lines)).unwrap();
+        let dry = kv_at(
+            node.port(),
+            &format!("import {} --from lines --dry-run", dir.path("f").display()),
+        );
+        assert_eq!((dry.code, dry.text().lines().count()), (Some(1), 4), "{}", dry.stderr);
+        assert!(dry.stderr.contains(quota), "{}", dry.stderr);
+    }
+}
