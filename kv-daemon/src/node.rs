@@ -19,6 +19,7 @@ mod other_clusters;
 pub mod quota;
 mod readiness;
 mod recent;
+mod revision_times;
 pub mod rights;
 mod room;
 pub mod scatter;
@@ -62,6 +63,7 @@ use kv_client::reloadable::Reloadable;
 use kv_client::tls::ClientTls;
 use kv_service::internal::Turns;
 use kv_service::internal::Watches;
+use kv_service::internal::history::RevisionTimes;
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::files::Layout;
@@ -179,6 +181,7 @@ pub struct RunningRaft {
     /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
     /// learned the commit index after its start.
     commit_samples: Mutex<VecDeque<(Instant, Index)>>,
+    revision_times: Mutex<RevisionTimes>,
 }
 
 impl KvNode {
@@ -308,6 +311,7 @@ impl KvNode {
             "tell whether it is behind",
             apply_lag::sample_commit_index(Arc::clone(self)),
         );
+        self.spawn_watched("note the times of changes", revision_times::run(Arc::clone(self)));
         self.spawn_watched("wake watches", waking);
     }
 
@@ -384,6 +388,7 @@ impl RunningRaft {
             last_leader_contact_ns: AtomicU64::new(0),
             last_failed_relay: AtomicU64::new(0),
             commit_samples: Mutex::default(),
+            revision_times: Mutex::default(),
         }
     }
 

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use jiff::Timestamp;
 use kv_client::internal::format_position;
 use kv_client::internal::history::{RevisionSummary, clusters_of, page, resolve};
 use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;
 
-use crate::args::HistoryArgs;
+use crate::args::{Format, HistoryArgs};
+use crate::backup::time;
 use crate::exit::{CliError, UNHEALTHY};
 use crate::hints::for_missing_key;
 use crate::output::{self, Table, count_with_noun, escaped};
@@ -41,7 +43,11 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
             );
         }
     }
-    let mut table = Table::new(&[">revision", "change", "key", "value"]);
+    // Scripts read the plain lines by their four fields.
+    let has_times = session.format == Format::Table;
+    let mut headings = vec![">revision", "about when", "change", "key", "value"];
+    headings.retain(|it| has_times || *it != "about when");
+    let mut table = Table::new(&headings);
     let (mut items, mut next, mut failures, mut moves) = (vec![], vec![], vec![], vec![]);
     let mut read_count = 0;
     while let Some(start) = &starts.get(read_count).cloned() {
@@ -59,8 +65,15 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
             }
         };
         for summary in part.summaries {
-            let [change, key, value] = describe(&summary);
-            table.add_row([name(summary.revision).to_string(), change, key, value]);
+            let made_at =
+                summary.made_at.and_then(|it| Timestamp::from_second(it.try_into().ok()?).ok());
+            let when = has_times.then(|| made_at.map(time::format).unwrap_or_default());
+            table.add_row(
+                [name(summary.revision).to_string()]
+                    .into_iter()
+                    .chain(when)
+                    .chain(describe(&summary)),
+            );
             let mut item = json!(summary);
             start.cluster.iter().for_each(|it| item["cluster"] = json!(it));
             items.push(item);

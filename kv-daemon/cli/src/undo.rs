@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
+use bytes::Bytes;
 use carp::ClusterName;
 use kv_client::internal::history::{
     self, UndoAction, UndoItem, UndoReport, UndoScope, clusters_of, resolve,
@@ -26,10 +27,11 @@ struct Part {
     range: KeyRange,
 }
 
-pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
+pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError> {
+    let prefix = take_prefix(session, &mut args)?;
     let parts = match args.to.is_empty() {
-        true => parts_of_revisions(session, &args).await?,
-        false => parts_of_position(session, &args).await?,
+        true => parts_of_revisions(session, &args, &prefix).await?,
+        false => parts_of_position(session, &args, &prefix).await?,
     };
     let parts = split_for_old_servers(session, parts).await;
     if 1 < parts.len() {
@@ -39,7 +41,7 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
     for part in &parts {
         match part.run(session, args.dry_run).await {
             Ok(report) => {
-                let keys = if args.prefix.is_empty() { "key" } else { "key with this prefix" };
+                let keys = if prefix.is_empty() { "key" } else { "key with this prefix" };
                 let is_empty = key_count(&report) == 0 && args.to.is_empty();
                 let empty =
                     if is_empty { part.name() } else { part.name_of(&report.empty_revisions) };
@@ -47,6 +49,12 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
                     failures
                         .push(CliError::other(format!("revision {empty} has changed no {keys}")));
                 }
+                failures.extend(report.refusal.iter().map(|why| {
+                    CliError::other(format!(
+                        "revision {}: the other keys would be refused: {why}",
+                        part.name()
+                    ))
+                }));
                 has_report |= !is_empty;
                 add(&mut total, report);
             }
@@ -77,8 +85,24 @@ pub async fn undo(session: &Session, args: UndoArgs) -> Result<(), CliError> {
     if is_whole || args.dry_run { Ok(()) } else { Err(CliError::new(UNHEALTHY, "")) }
 }
 
-async fn parts_of_revisions(session: &Session, args: &UndoArgs) -> Result<Vec<Part>, CliError> {
-    let range = KeyRange::with_prefix(&session.bytes(&args.prefix)?);
+/// The value of `--prefix`. Without one, the option is about the last argument, as with `kv delete`.
+fn take_prefix(session: &Session, args: &mut UndoArgs) -> Result<Bytes, CliError> {
+    let prefix = args.prefix.take().unwrap_or(Some(Default::default())).or_else(|| {
+        let last = args.operands.pop().filter(|it| !it.is_empty())?;
+        let is_revision = args.to.is_empty()
+            && (args.operands.is_empty() || parse_position(&last.to_string_lossy()).is_ok());
+        (!is_revision).then_some(last)
+    });
+    let why = "give a revision and a prefix, as in 7 --prefix app/";
+    session.bytes(&prefix.ok_or_else(|| CliError::usage(why))?)
+}
+
+async fn parts_of_revisions(
+    session: &Session,
+    args: &UndoArgs,
+    prefix: &Bytes,
+) -> Result<Vec<Part>, CliError> {
+    let range = KeyRange::with_prefix(prefix);
     let list = args.operands.join(std::ffi::OsStr::new(","));
     let mut by_cluster = BTreeMap::<_, BTreeSet<u64>>::new();
     for revision in parse_position(&list.to_string_lossy()).map_err(CliError::usage)? {
@@ -94,17 +118,21 @@ async fn parts_of_revisions(session: &Session, args: &UndoArgs) -> Result<Vec<Pa
     Ok(by_cluster.into_iter().map(part).collect())
 }
 
-async fn parts_of_position(session: &Session, args: &UndoArgs) -> Result<Vec<Part>, CliError> {
-    let range = match (&args.operands[..], args.prefix.is_empty()) {
+async fn parts_of_position(
+    session: &Session,
+    args: &UndoArgs,
+    prefix: &Bytes,
+) -> Result<Vec<Part>, CliError> {
+    let range = match (&args.operands[..], prefix.is_empty()) {
         ([key], true) if !key.is_empty() => KeyRange::of_key(&session.bytes(key)?),
-        ([], false) => KeyRange::with_prefix(&session.bytes(&args.prefix)?),
+        ([], false) => KeyRange::with_prefix(prefix),
         _ => {
             return Err(CliError::usage(
                 "--to needs either one key, or a --prefix that is not empty",
             ));
         }
     };
-    note_longer_names(session, &session.bytes(&args.prefix)?).await;
+    note_longer_names(session, prefix).await;
     let position = resolve(&session.client, &args.to, &range).await?;
     let part = |cluster: Option<ClusterName>| match position.iter().find(|it| it.cluster == cluster)
     {
@@ -213,6 +241,7 @@ fn add(total: &mut UndoReport, report: UndoReport) {
     total.hidden += report.hidden;
     total.may_lack_ttl |= report.may_lack_ttl;
     total.first_changed.extend(report.first_changed);
+    total.refusal = report.refusal.or(total.refusal.take());
     total.items.extend(report.items);
 }
 
@@ -244,6 +273,9 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         summary += &format!("; already as before: {}", keys(report.unchanged));
     }
     session.print_note(summary);
+    for item in report.items.iter().filter(|it| it.loses_ttl) {
+        session.print_warning(format!("`{}` would lose its time to live", key_of(item)));
+    }
     let mut reasons = BTreeMap::new();
     report.items.iter().filter_map(why_left).for_each(|why| *reasons.entry(why).or_default() += 1);
     for (why, count) in reasons {
@@ -254,7 +286,7 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
     }
     if report.may_lack_ttl {
         session.print_warning(
-            "the history has no times to live, so a key that had --ttl comes back permanent",
+            "changes from below level 9 have no times to live, so a key that had --ttl comes back permanent",
         );
     }
     Ok(())
@@ -269,6 +301,9 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
         UndoAction::ChangedSince => Some(
             "changed since; kv history KEY shows how, and kv undo --to REV KEY takes that back too",
         ),
+        UndoAction::LeaseEnded if item.had_ttl => {
+            Some("had a time to live; kv get --at reads the value")
+        }
         UndoAction::LeaseEnded => Some("the lease has ended; kv get --at reads the value"),
         UndoAction::Denied => Some("not yours to write"),
     }

@@ -117,9 +117,10 @@ pub mod rights {
 
 /// What recent revisions have changed, and how to take one back.
 pub mod history {
+    pub use crate::revision_times::{LeaderContact, RevisionTimes};
     pub use crate::store::revisions::{Summary, summarize};
     pub use crate::store::undo::{
-        DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys,
+        DepartedKey, Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys, batch_request,
     };
 }
 

@@ -55,6 +55,7 @@ pub mod reference;
 pub mod request;
 #[doc(hidden)]
 pub mod retention;
+mod revision_times;
 mod rights;
 mod shard_messages;
 #[doc(hidden)]

@@ -214,6 +214,36 @@ impl Meter {
         Ok(Some(Arc::new(reservation)))
     }
 
+    /// A meter with the same limits, whose use changes nothing in this one.
+    pub(crate) fn for_rehearsal(&self) -> Meter {
+        let disk = self.disk().map(|it| Box::new(it.for_rehearsal()));
+        Meter {
+            measure: self.measure,
+            disk,
+            reserve: self.reserve.copy(),
+            ..Meter::new(self.limit())
+        }
+    }
+
+    /// Whether `reserve` would admit a request that puts values of these lengths, each by a nested transaction.
+    pub(crate) fn would_admit(
+        &self,
+        puts: &[(&[u8], usize)],
+        request_bytes: u64,
+        who: &Principal,
+        store: &Store,
+    ) -> bool {
+        let growths = puts.iter().filter_map(|&(key, length)| {
+            let put = Operation::Put { key: Bytes::copy_from_slice(key), value: Bytes::new() };
+            store.growth(&[put], length, self.measure)
+        });
+        let added_bytes: u64 = growths.sum();
+        let fits = added_bytes == 0
+            || self.measure.of_store(store) + request_bytes.min(added_bytes) < self.limit()
+            || self.draw_on_reserve(added_bytes, who, store).is_ok();
+        fits && self.disk().is_none_or(|it| it.would_admit(puts, request_bytes, who, store))
+    }
+
     /// Whether an upload may stage `bytes` more. The one that has staged most always may, so uploads
     /// never wait for each other in a circle.
     fn has_turn(&self, upload: u64, bytes: u64, store: &SharedStore) -> bool {

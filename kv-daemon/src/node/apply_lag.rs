@@ -66,7 +66,7 @@ pub(super) async fn sample_commit_index(node: Arc<KvNode>) {
 
 /// The commit index of the cluster, or `None` if it is unknown. This node knows the index when it
 /// has a leader and has itself committed an entry of the current term (Raft thesis, section 6.4).
-fn known_commit_index(status: &Status) -> Option<Index> {
+pub(super) fn known_commit_index(status: &Status) -> Option<Index> {
     let is_known = status.leader.is_some() && status.committed_term == status.term;
     is_known.then_some(status.leader_commit)
 }

@@ -8,11 +8,10 @@ use kv_client::HttpRequest;
 use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys};
+use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys, batch_request};
 use kv_service::internal::rights::Principal;
 use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
-use kv_service::store::command::{Command, Operation};
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
 use raft_core::node::random_bits;
@@ -37,12 +36,28 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// A failure after the first write has an unknown outcome.
-    pub async fn run(self, changes: Changes, scope: UndoScope) -> Result<UndoReport, Fault> {
-        let (plan, withheld) = changes.plan_undo(&scope)?;
+    /// A failure after the first write has an unknown outcome. A dry run returns such a refusal beside its report.
+    pub async fn run(
+        self,
+        changes: Changes,
+        scope: UndoScope,
+    ) -> Result<(UndoReport, Option<Reason>), Fault> {
+        let (mut plan, withheld) = changes.plan_undo(&scope)?;
+        let (node, who) = (&self.node, self.origin.client.principal());
+        let foresee = || changes.first_refusal(&plan, who, &node.quota.meter, node.value_bytes_max);
+        let refusal = match self.is_dry_run.then(foresee).flatten() {
+            Some((0, reason)) => {
+                return Err(Fault::from(reason).with_outcome(Some(Outcome::NotApplied)));
+            }
+            Some((batch_count, reason)) => {
+                plan.batches.truncate(batch_count);
+                Some(reason)
+            }
+            None => None,
+        };
         let mut untouched = UntouchedKeys::of(&plan);
         let mut report = UndoReport { hidden: withheld.has_hidden.into(), ..UndoReport::default() };
-        withheld.denied.iter().for_each(|key| self.note(&mut report, key, UndoAction::Denied));
+        report.items.extend(withheld.denied.iter().map(|key| item_of(key, UndoAction::Denied)));
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
         report.empty_revisions = Vec::from_iter(plan.empty_revisions);
         report.items.extend(plan.left.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
@@ -51,7 +66,7 @@ impl Undo {
         let failure = loop {
             let mut batch = match batches.with(Iterator::next) {
                 Some(Some(batch)) => self.clear_with_owner(batch, &mut report).await,
-                Some(None) => return Ok(report),
+                Some(None) => return Ok((report, refusal)),
                 None => break Reason::Busy.into(),
             };
             let overtaken = untouched.take_overtaken(&mut batch, &store.view());
@@ -63,7 +78,7 @@ impl Undo {
             match actions {
                 Ok(actions) => {
                     batch.iter().zip(actions).for_each(|(it, action)| {
-                        self.note(&mut report, &it.key, action);
+                        self.note(&mut report, it, action);
                     });
                 }
                 Err(fault) => break fault,
@@ -73,10 +88,11 @@ impl Undo {
         Err(if has_written { failure.with_outcome(Some(Outcome::Unknown)) } else { failure })
     }
 
-    fn note(&self, report: &mut UndoReport, key: &[u8], action: UndoAction) {
+    fn note(&self, report: &mut UndoReport, reversal: &Reversal, action: UndoAction) {
         report.restored += u64::from(action == UndoAction::Restore);
         report.removed += u64::from(action == UndoAction::Remove);
-        let item = || UndoItem { key: KeyJson::new(key), action, has_moved: false };
+        let loses_ttl = reversal.loses_ttl && action == UndoAction::Restore;
+        let item = || UndoItem { loses_ttl, ..item_of(&reversal.key, action) };
         let count = match action {
             UndoAction::Restore => report.restored,
             UndoAction::Remove => report.removed,
@@ -129,12 +145,12 @@ impl Undo {
                     && PART_BYTES < record.value_length()
                     && self.node.can_stream(key, record.value_length() as u64) =>
             {
-                Box::pin(self.stream(transaction([only.command(Bytes::new())]), record)).await
+                Box::pin(self.stream(batch_request([only.command(Bytes::new())]), record)).await
             }
             _ => {
                 let records = Vec::from_iter(batch.iter().filter_map(|it| it.before.clone()));
                 let mut values = raft.reader.load(records).await?.into_iter().map(|it| it.value);
-                let request = transaction(batch.iter().map(|it| {
+                let request = batch_request(batch.iter().map(|it| {
                     it.command(it.before.as_ref().and_then(|_| values.next()).unwrap_or_default())
                 }));
                 self.node.serve_request(request, self.step_deadline(), self.origin.clone()).await
@@ -183,16 +199,16 @@ impl Undo {
 fn left_item(key: &[u8], obstacle: Obstacle) -> UndoItem {
     let action = match obstacle {
         Obstacle::Changed | Obstacle::Moved => UndoAction::ChangedSince,
-        Obstacle::LeaseEnded => UndoAction::LeaseEnded,
+        Obstacle::LeaseEnded | Obstacle::HadTtl => UndoAction::LeaseEnded,
     };
-    UndoItem { key: KeyJson::new(key), action, has_moved: obstacle == Obstacle::Moved }
+    let (has_moved, had_ttl) = (obstacle == Obstacle::Moved, obstacle == Obstacle::HadTtl);
+    UndoItem { has_moved, had_ttl, ..item_of(key, action) }
+}
+
+fn item_of(key: &[u8], action: UndoAction) -> UndoItem {
+    UndoItem { key: KeyJson::new(key), action, has_moved: false, had_ttl: false, loses_ttl: false }
 }
 
 fn action_of(reversal: &Reversal) -> UndoAction {
     if reversal.before.is_some() { UndoAction::Restore } else { UndoAction::Remove }
-}
-
-fn transaction(commands: impl IntoIterator<Item = Command>) -> Request {
-    let then = commands.into_iter().map(|it| Operation::Transaction(Box::new(it))).collect();
-    Command { then, ..Command::default() }.into_request()
 }

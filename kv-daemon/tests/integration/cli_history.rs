@@ -1,10 +1,13 @@
 //! `kv history`, `undo`, `du`, `--at` and `delete --dry-run`.
 
+use std::time::UNIX_EPOCH;
+
 use serde_json::json;
 
 use crate::support::kv::{kv_at, kv_ok, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
+use crate::support::wait_until;
 
 fn run(port: u16, line: &str) -> String {
     kv_ok(port, line, "").text().to_owned()
@@ -77,6 +80,28 @@ fn a_deleted_prefix_is_found_read_and_brought_back_without_what_has_changed_sinc
         let refused = kv_at(port, line);
         assert!(refused.code == Some(1) && refused.stderr.contains(why), "{refused:?}");
     }
+}
+
+#[test]
+fn a_change_has_a_time_until_its_node_restarts() {
+    let mut node = OneNode::start("");
+    let now = || UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let time_of = |node: &OneNode, key: &str| {
+        kv_ok(node.port(), &format!("history {key} --format json"), "").json()["items"][0]["made_at"].as_u64()
+    };
+    let write_with_time = |node: &OneNode, key: &str| {
+        wait_until("the node knows that it is up to date", || {
+            run(node.port(), &format!("put {key} v"));
+            time_of(node, key).is_some()
+        });
+    };
+    let shows_time = |node: &OneNode| run(node.port(), "history old --format table").contains(':');
+    let start = now();
+    write_with_time(&node, "old");
+    assert!((start..=now()).contains(&time_of(&node, "old").unwrap()) && shows_time(&node));
+    node.restart();
+    write_with_time(&node, "new");
+    assert_eq!((time_of(&node, "old"), shows_time(&node)), (None, false));
 }
 
 #[test]

@@ -39,9 +39,9 @@ pub struct UndoArgs {
     /// Take a key or a prefix back to how it was at this revision; with several clusters, as in a=12,b=7
     #[arg(long, value_name = "REV", value_delimiter = ',')]
     pub to: Vec<Revision>,
-    /// Only the keys that start with this prefix
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pub prefix: OsString,
+    /// Only the keys that start with this prefix, or else with the last argument
+    #[arg(long)]
+    pub prefix: Option<Option<OsString>>,
     /// Print what would become of each key, and change nothing
     #[arg(long)]
     pub dry_run: bool,

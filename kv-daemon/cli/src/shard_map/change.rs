@@ -6,6 +6,7 @@
 
 use carp::{Member, MemberState, ShardMap};
 use kv_client::internal::plan_with_map;
+use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::json::shard_map::PlannedChange;
 use kv_client::{Error, InstalledMap, MapChange};
 use kv_service::units::format_size;
@@ -191,6 +192,9 @@ async fn confirm(
     if options.dry_run {
         if is_json {
             output::print_json(&json!({ "plan": plan, "moving": moving, "changed": false }))?;
+        }
+        if read::<AuthStatus>(&session.client, "/auth").await.is_ok_and(|it| !it.root) {
+            session.print_warning("this change would be refused: it needs an administrator");
         }
         session.print_note("nothing was changed");
         return Ok(None);

@@ -31,6 +31,9 @@ pub struct HistoryPage {
 pub struct RevisionSummary {
     /// The revision of the store after these changes.
     pub revision: u64,
+    /// About when they were made, in seconds since 1970. Missing if the node has not seen that, as before its start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub made_at: Option<u64>,
     /// How many keys were new.
     pub created: u64,
     /// How many existing keys were written.
@@ -59,7 +62,7 @@ pub struct UndoReport {
     pub unchanged: u64,
     /// Above 0 if keys are left alone that the caller may not read. They are neither named nor counted.
     pub hidden: u64,
-    /// Whether a restored key may have had a time to live. The history does not record those.
+    /// Whether a restored key may have had a time to live. Changes from below level 9 do not record that.
     pub may_lack_ttl: bool,
     /// The keys that are left alone. In a dry run, also those to restore and remove.
     pub items: Vec<UndoItem>,
@@ -69,6 +72,9 @@ pub struct UndoReport {
     /// Those of the revisions that had changed no key in the range.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub empty_revisions: Vec<u64>,
+    /// In a dry run: why the undo would be refused after the keys in `items`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
 }
 
 /// What an undo does with one key.
@@ -82,6 +88,12 @@ pub struct UndoItem {
     /// With `changed-since`: the key has moved between clusters, so that its later changes cannot be known.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_moved: bool,
+    /// With `lease-ended`: the key had a time to live of its own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_ttl: bool,
+    /// With `restore`: the key has a lease or a time to live, and becomes permanent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub loses_ttl: bool,
 }
 
 /// The last three say why a key is left alone.

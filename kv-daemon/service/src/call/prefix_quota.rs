@@ -16,7 +16,7 @@ use raft_core::types::Time;
 use super::Call;
 use super::admission::{Admission, Checked, Halt, ROOM_POLL_INTERVAL};
 use crate::request::{Reason, Request};
-use crate::rights::{QUOTAS_LEVEL, Refusal};
+use crate::rights::QUOTAS_LEVEL;
 use crate::store::Store;
 use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::files::FileCommand;
@@ -118,13 +118,8 @@ impl Check<'_> {
             *worse = Growth { gross: worse.gross.max(other.gross), net: worse.net.max(other.net) };
         }
         for (number, Growth { gross, net }) in growths {
-            let (quota, used) = (&self.usage.quotas[number], self.usage.used_bytes[number]);
-            let (limit, needed) = (quota.limit, net.max(0).unsigned_abs());
-            let free = limit.saturating_sub(used);
-            if free < needed {
-                let prefix = quota.prefix.escape_ascii().to_string();
-                return Err(call.refuse_write(Refusal::OverQuota { prefix, used, limit, needed }));
-            }
+            let (quota, needed) = (&self.usage.quotas[number], net.max(0).unsigned_abs());
+            let free = self.usage.room_for(number, needed).map_err(|it| call.refuse_write(it))?;
             // A write that needs the room of its own deletes runs alone, since another might count on the same.
             if gross != 0 && !room.hold(quota, gross, free.max(gross)) {
                 return Err(Halt::Poll(call.deadline.min(now + ROOM_POLL_INTERVAL), Reason::Busy));

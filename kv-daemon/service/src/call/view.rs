@@ -11,6 +11,7 @@ use carp::Ownership;
 use super::readiness::{Purpose, Readiness};
 use crate::fault::Fault;
 use crate::key_range::KeyRange;
+use crate::quota::Meter;
 use crate::request::{ListQuery, ListResult, ReadLevel, Reason, Request};
 use crate::rights::{Access, Modes, Principal, Role};
 use crate::store::Store;
@@ -204,6 +205,17 @@ impl Changes {
             false
         })?;
         Ok((plan, withheld))
+    }
+
+    /// See [`UndoPlan::first_refusal`].
+    pub fn first_refusal(
+        &self,
+        plan: &UndoPlan,
+        who: &Principal,
+        quota: &Meter,
+        value_bytes_max: u64,
+    ) -> Option<(usize, Reason)> {
+        plan.first_refusal(&self.view.store, who, quota, value_bytes_max)
     }
 
     /// Counts `held`, which has old values of these changes, among the readers in `pins`.

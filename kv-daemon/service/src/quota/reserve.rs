@@ -28,7 +28,7 @@ pub(super) struct Reserve {
 }
 
 /// What the store and each user held when they first needed the reserve.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Start {
     used_bytes: Option<u64>,
     held_bytes: BTreeMap<String, u64>,
@@ -38,6 +38,11 @@ impl Reserve {
     /// Call this when the store is below its quota.
     pub fn reset(&self) {
         *self.start() = Start::default();
+    }
+
+    /// The same without its reservations.
+    pub fn copy(&self) -> Reserve {
+        Reserve { start: Mutex::new(self.start().clone()), ..Reserve::default() }
     }
 
     fn start(&self) -> MutexGuard<'_, Start> {

@@ -17,12 +17,13 @@ pub(super) use self::index::Run;
 use super::Store;
 use super::command::routing_key;
 use super::files::Filed;
+use super::level::TTL_HISTORY_LEVEL;
 use super::ordered_map::{Builder, OrderedMap};
 use super::record::{Key, StoredRecord};
 use crate::key_range::KeyRange;
 use crate::request::{Event, EventId};
 
-/// The memory overhead of a change: 168 bytes in the map, plus the overhead of the old value's
+/// The memory overhead of a change: 176 bytes in the map, plus the overhead of the old value's
 /// buffer. The bytes of the key and of the old value are counted separately.
 const CHANGE_OVERHEAD_BYTES: u64 = 196;
 
@@ -65,6 +66,8 @@ pub(crate) struct Change {
     pub after: Option<StoredRecord>,
     /// The record before the change; `None` if the key did not exist.
     pub before: Option<StoredRecord>,
+    /// Whether the key had a time to live of its own; `None` if the change was made below [`TTL_HISTORY_LEVEL`].
+    pub had_ttl: Option<bool>,
 }
 
 /// An error: the history no longer reaches back to the requested revision.
@@ -259,6 +262,11 @@ impl Store {
     /// The oldest revision that can be read.
     pub fn oldest_revision(&self) -> u64 {
         self.history.oldest_revision()
+    }
+
+    /// Whether a new change gets [`Change::had_ttl`].
+    pub(super) fn records_ttls(&self) -> bool {
+        TTL_HISTORY_LEVEL <= self.level
     }
 
     /// The number of changes in the history, and about how much memory they take.

@@ -67,7 +67,8 @@ impl StoreBuilder {
         after: Option<Record>,
     ) -> Result<(), String> {
         let [before, after] = [before, after].map(|it| it.map(|it| self.stored(it)).transpose());
-        let change = Change { key: Key::new(key), before: before?, after: after? };
+        let had_ttl = self.store.records_ttls().then_some(false);
+        let change = Change { key: Key::new(key), before: before?, after: after?, had_ttl };
         self.store.history.push(self.store.revision, change);
         Ok(())
     }

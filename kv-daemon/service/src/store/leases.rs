@@ -290,6 +290,11 @@ impl Leases {
         self.by_number.get(self.number_by_key.get(key)?)
     }
 
+    /// Whether a key has a time to live of its own.
+    pub fn has_ttl(&self, key: &[u8]) -> bool {
+        self.of_key(key).is_some_and(|it| it.id == 0)
+    }
+
     /// The leases that clients have requested, each with its internal number. Private leases are
     /// left out.
     pub fn client_leases(&self) -> impl Iterator<Item = (u64, &Lease)> {
@@ -341,19 +346,17 @@ impl Leases {
     }
 
     /// Detaches a key from its lease, because the key was written or deleted, or gets another
-    /// lease. A private lease is removed when its key is detached.
-    pub fn detach(&mut self, key: &[u8]) {
+    /// lease. A private lease is removed when its key is detached. Returns whether it was one.
+    pub fn detach(&mut self, key: &[u8]) -> bool {
         if self.number_by_key.len() == 0 {
-            return;
+            return false;
         }
-        let Some(number) = self.number_by_key.remove(key) else { return };
+        let Some(number) = self.number_by_key.remove(key) else { return false };
         self.attached_keys.remove(&(number, Key::new(key)));
         self.key_bytes -= key.len() as u64;
         let lease = self.by_number.get_mut(&number).expect("the lease of a key is missing");
         lease.key_count -= 1;
-        if lease.id == 0 {
-            self.by_number.remove(&number);
-        }
+        lease.id == 0 && self.by_number.remove(&number).is_some()
     }
 
     /// Attaches `key` to the lease with this internal number. The key must not have a lease yet.
@@ -385,7 +388,7 @@ impl Leases {
     /// Removes a lease. Its keys are detached, but not deleted.
     pub fn remove(&mut self, number: u64) {
         let keys: Vec<Key> = self.keys(number).cloned().collect();
-        keys.iter().for_each(|key| self.detach(key.as_bytes()));
+        keys.iter().for_each(|key| _ = self.detach(key.as_bytes()));
         if let Some(lease) = self.by_number.remove(&number) {
             self.number_by_id.remove(&lease.id);
             self.holders.remove(&number);

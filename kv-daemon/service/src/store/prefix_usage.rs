@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::Store;
 use super::shared::SharedStore;
 use crate::key_range::KeyRange;
-use crate::rights::QUOTAS_LEVEL;
+use crate::rights::{QUOTAS_LEVEL, Refusal};
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;
@@ -52,6 +52,17 @@ impl PrefixUsage {
     pub fn number_of(&self, key: &[u8]) -> Option<usize> {
         let number = self.quotas.partition_point(|it| it.prefix[..] <= *key).checked_sub(1)?;
         key.starts_with(&self.quotas[number].prefix).then_some(number)
+    }
+
+    /// The free bytes of a quota, unless they are fewer than `needed`.
+    pub fn room_for(&self, number: usize, needed: u64) -> Result<u64, Refusal> {
+        let (limit, used) = (self.quotas[number].limit, self.used_bytes[number]);
+        let free = limit.saturating_sub(used);
+        if free < needed {
+            let prefix = self.quotas[number].prefix.escape_ascii().to_string();
+            return Err(Refusal::OverQuota { prefix, used, limit, needed });
+        }
+        Ok(free)
     }
 
     /// The count that a key belongs to.

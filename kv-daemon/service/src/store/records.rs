@@ -4,7 +4,7 @@
 use std::iter;
 use std::ops::Bound;
 
-use super::history::Run;
+use super::history::{Change, Run};
 use super::record::{Key, StoredRecord};
 use super::{Compacted, Store};
 use crate::key_range::KeyRange;
@@ -101,6 +101,11 @@ impl<'a> RangeAt<'a> {
         self,
         reverse: bool,
     ) -> impl Iterator<Item = (&'a Key, Option<&'a StoredRecord>)> {
+        self.first_changes(reverse).map(|change| (&change.key, change.before.as_ref()))
+    }
+
+    /// The first change of each of these keys.
+    pub fn first_changes(self, reverse: bool) -> impl Iterator<Item = &'a Change> {
         let mut cursors = Vec::from_iter(self.runs.into_iter().map(|run| (run.keys, 0)));
         iter::from_fn(move || {
             let at = |len: usize, taken: usize| if reverse { len - 1 - taken } else { taken };
@@ -113,7 +118,7 @@ impl<'a> RangeAt<'a> {
                 *taken += usize::from(keys[at(keys.len(), *taken)].key == change.key);
                 *taken < keys.len()
             });
-            Some((&change.key, change.before.as_ref()))
+            Some(change)
         })
     }
 

@@ -44,6 +44,9 @@
 //! | 8 | the key's lease after the change; stored because the key can later get another lease without a new change in the history |
 //! | | the record of the key before the change; its numeric fields, except the key length, are 0 if the key did not exist |
 //!
+//! From level 9 on, the two highest bits of a change's key length say whether the key had a time to live of
+//! its own: 0 if that is not known, 1 if it had none, and 2 if it had one.
+//!
 //! In memory, a change has a "before" record and an "after" record. The snapshot stores only the
 //! "before" record, so that no value is written twice. The decoder derives the "after" record. For
 //! example, if a key was set to A and then to B, the snapshot stores A as the "before" record of
@@ -92,6 +95,9 @@ pub(super) const CHANGE_HEAD_BYTES: usize = 20 + RECORD_HEAD_BYTES;
 /// The `EventId::number` that marks a dummy change. A dummy change holds the "after" record of the
 /// change that follows it.
 const DUMMY_CHANGE_NUMBER: u32 = u32::MAX;
+
+/// Where `Change::had_ttl` begins in the key length of a change.
+const HAD_TTL_SHIFT: u32 = 14;
 
 /// The size of the pieces that the encoder writes; the decoder also accepts larger pieces. Larger
 /// pieces keep a CPU busy for longer while clients wait (1 MiB takes 2 ms). Smaller pieces mean
@@ -296,6 +302,8 @@ impl SnapshotEncoder {
             head[8..12].copy_from_slice(&number.to_le_bytes());
             head[12..20].copy_from_slice(&lease.to_le_bytes());
             head[20..].copy_from_slice(&encode_record_head(&change.key, record));
+            let had_ttl = change.had_ttl.map_or(0, |it| 1 + u8::from(it));
+            head[CHANGE_HEAD_BYTES - 1] |= had_ttl << (HAD_TTL_SHIFT - 8);
             piece.extend_from_slice(&head);
             piece.extend_from_slice(change.key.as_bytes());
             let Some(StoredRecord { value, .. }) = record else { continue };

@@ -102,7 +102,14 @@ impl Store {
 
     /// Writes a key, and stores `lease` (0 for none) in its record. The caller must keep
     /// `self.leases` consistent with the record, by attaching or detaching the key there.
-    fn put(&mut self, key: &[u8], value: NewValue, lease: u64, revision: u64) -> OperationResult {
+    fn put(
+        &mut self,
+        key: &[u8],
+        value: NewValue,
+        lease: u64,
+        had_ttl: bool,
+        revision: u64,
+    ) -> OperationResult {
         self.revision = revision;
         let mut after = StoredRecord {
             value: value.bytes,
@@ -130,7 +137,8 @@ impl Store {
             }
         };
         let result = OperationResult::Put { created: before.is_none(), version: after.version() };
-        self.history.push(revision, Change { key, after: Some(after), before });
+        let had_ttl = self.records_ttls().then_some(had_ttl);
+        self.history.push(revision, Change { key, after: Some(after), before, had_ttl });
         result
     }
 
@@ -151,11 +159,12 @@ impl Store {
         self.with_export_tracking(key, |store| {
             // Detach the key from its lease even if the key does not exist: after a restore from a
             // damaged snapshot, a lease might still list such a key.
-            store.leases.detach(key);
+            let had_ttl = store.leases.detach(key);
             let Some(before) = store.map.remove(key) else { return 0 };
             store.revision = revision;
             store.count_out(key, &before);
-            let change = Change { key: Key::new(key), after: None, before: Some(before) };
+            let had_ttl = store.records_ttls().then_some(had_ttl);
+            let change = Change { key: Key::new(key), after: None, before: Some(before), had_ttl };
             store.history.push(revision, change);
             1
         })
@@ -248,8 +257,8 @@ impl Execution<'_> {
             Operation::Put { key, value } => {
                 let value = self.new_value(value);
                 self.store.with_export_tracking(&key, |store| {
-                    store.leases.detach(&key);
-                    store.put(&key, value, 0, self.revision)
+                    let had_ttl = store.leases.detach(&key);
+                    store.put(&key, value, 0, had_ttl, self.revision)
                 })
             }
             Operation::PutKeepingExpiry { key, value } => {
@@ -258,9 +267,9 @@ impl Execution<'_> {
                     || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
                     |it| self.new_value(it),
                 );
-                let lease = old.lease;
+                let (lease, had_ttl) = (old.lease, self.store.leases.has_ttl(&key));
                 self.store.with_export_tracking(&key, |store| {
-                    store.put(&key, value, lease, self.revision)
+                    store.put(&key, value, lease, had_ttl, self.revision)
                 })
             }
             Operation::Query(query) => {

@@ -1,6 +1,8 @@
 //! Takes revisions back, with ordinary transactions. Each write has the condition that its key is still as
 //! the plan has found it, so an undo never overwrites later work, and can be repeated after a failure.
 
+mod rehearsal;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -8,10 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Store;
 use super::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
+use super::history::Change;
 use super::record::{Key, StoredRecord};
 use super::records::RangeAt;
 use crate::key_range::KeyRange;
-use crate::request::{EventId, Expiry, Reason, Record};
+use crate::request::{EventId, Expiry, Reason, Record, Request};
 
 const BATCH_KEYS_MAX: usize = 1000;
 /// A larger value has a batch of its own.
@@ -33,6 +36,8 @@ pub struct Reversal {
     pub key: Bytes,
     /// The record to put back, which may be a reference. Without one, the key is deleted.
     pub before: Option<Record>,
+    /// Whether the key has a lease or a time to live in this cluster, and becomes permanent.
+    pub loses_ttl: bool,
     /// The `mod_revision` that the key must still have; 0 if it must not exist.
     expected_revision: u64,
     /// The last revision of its owner at which the key was seen unchanged.
@@ -52,7 +57,8 @@ pub struct DepartedKey {
 /// What the history says about one key.
 struct Trace<'a> {
     first_revision: u64,
-    before: Option<&'a StoredRecord>,
+    /// The first change that is taken back.
+    first: &'a Change,
     expected_revision: u64,
     /// Whether it has a later change that is not taken back.
     has_other_change: bool,
@@ -69,6 +75,8 @@ pub enum Obstacle {
     LeaseEnded,
     /// Its slot has moved, and its changes since then cannot be known.
     Moved,
+    /// It had a time to live of its own, and nobody knows how much of that was left.
+    HadTtl,
 }
 
 /// What it takes to undo revisions.
@@ -83,7 +91,7 @@ pub struct UndoPlan {
     pub left: Vec<(Bytes, Obstacle)>,
     /// The number of keys that later changes have already taken back.
     pub unchanged_count: u64,
-    /// Whether a key may have had a time to live, which the history does not record.
+    /// Whether a key may have had a time to live, which changes from below level 9 do not record.
     pub may_lack_ttl: bool,
     /// Those of the revisions that have changed no key in the range.
     pub empty_revisions: BTreeSet<u64>,
@@ -104,13 +112,14 @@ impl UndoPlan {
             UndoScope::After(revision) => trace_after(store, *revision, range)?,
         };
         for (key, trace) in traces.into_iter().filter(|(key, _)| is_selected(key.as_bytes())) {
-            let Trace { first_revision, before, expected_revision, has_other_change } = trace;
+            let Trace { first_revision, first, expected_revision, has_other_change } = trace;
+            let (before, had_ttl) = (first.before.as_ref(), first.had_ttl == Some(true));
             let (bytes, lease) = (key.as_bytes(), before.map_or(0, |it| it.lease));
             let (is_here, boundary) = (store.serves(bytes), store.boundary_of(bytes));
             // A revision may have added only a time to live, which the same value takes away.
             let is_named = matches!(scope, UndoScope::Revisions(_)) && !has_other_change;
             let has_ttl = lease == 0 && store.leases.of_key(bytes).is_some();
-            let is_rewritten = before.is_some() && (is_named || has_ttl);
+            let is_rewritten = before.is_some() && (is_named || has_ttl || had_ttl);
             if is_here && !is_rewritten && content(store.map.get(key)) == content(before) {
                 plan.unchanged_count += 1;
             } else if has_other_change {
@@ -121,12 +130,16 @@ impl UndoPlan {
                 plan.unchanged_count += 1;
             } else if is_here && has_ended(store, lease) {
                 plan.left.push((key.to_bytes(), Obstacle::LeaseEnded));
+            } else if had_ttl {
+                plan.left.push((key.to_bytes(), Obstacle::HadTtl));
             } else {
-                plan.may_lack_ttl |= before.is_some() && lease == 0 && store.leases.has_had_any();
+                let is_unknown = first.had_ttl.is_none() && before.is_some() && lease == 0;
+                plan.may_lack_ttl |= is_unknown && store.leases.has_had_any();
                 let owner = store.ownership().map(|it| &it.owner(it.shard_map().slot(bytes)).0.id);
                 groups.entry((is_here, owner, lease)).or_default().push(Reversal {
                     key: key.to_bytes(),
                     before: before.map(StoredRecord::to_record),
+                    loses_ttl: is_here && has_ttl && before.is_some(),
                     expected_revision,
                     checked_at: store.revision,
                     left_at: (!is_here).then_some(boundary.left_at),
@@ -155,9 +168,7 @@ impl UndoPlan {
                 && !store.history.is_of_step(*id, change)
             {
                 self.empty_revisions.remove(&id.revision);
-                let trace = traces
-                    .entry(&change.key)
-                    .or_insert(Trace::new(id.revision, change.before.as_ref()));
+                let trace = traces.entry(&change.key).or_insert(Trace::new(id.revision, change));
                 trace.expected_revision = change.after.as_ref().map_or(0, |_| id.revision);
             }
         }
@@ -193,8 +204,8 @@ impl UndoPlan {
 }
 
 impl<'a> Trace<'a> {
-    fn new(first_revision: u64, before: Option<&'a StoredRecord>) -> Trace<'a> {
-        Trace { first_revision, before, expected_revision: 0, has_other_change: false }
+    fn new(first_revision: u64, first: &'a Change) -> Trace<'a> {
+        Trace { first_revision, first, expected_revision: 0, has_other_change: false }
     }
 }
 
@@ -211,9 +222,9 @@ fn trace_after<'a>(
             it.oldest_revision
         ))
     })?;
-    Ok(Traces::from_iter(then.old_records(false).map(|(key, before)| {
-        let expected_revision = store.map.get(key).map_or(0, |it| it.mod_revision);
-        (key, Trace { expected_revision, ..Trace::new(revision, before) })
+    Ok(Traces::from_iter(then.first_changes(false).map(|first| {
+        let expected_revision = store.map.get(&first.key).map_or(0, |it| it.mod_revision);
+        (&first.key, Trace { expected_revision, ..Trace::new(revision, first) })
     })))
 }
 
@@ -335,6 +346,12 @@ impl Reversal {
             .map(|predicate| Compare { keys: one_key(), predicate });
         Command { compares: compares.collect(), then, otherwise: vec![] }
     }
+}
+
+/// The request for the [commands](Reversal::command) of a batch.
+pub fn batch_request(commands: impl IntoIterator<Item = Command>) -> Request {
+    let then = commands.into_iter().map(|it| Operation::Transaction(Box::new(it))).collect();
+    Command { then, ..Command::default() }.into_request()
 }
 
 /// Equal values have equal references.

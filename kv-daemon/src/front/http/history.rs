@@ -49,7 +49,10 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
             oldest_revision: changes.oldest_revision(),
         }
     });
-    let page = page.await;
+    let mut page = page.await;
+    let times = context.require_serving()?.revision_times();
+    page.items.iter_mut().for_each(|it| it.made_at = times.time_of(it.revision));
+    drop(times);
     Ok(partial.mark(context.json_with_values(&page, LargeValues::default())?))
 }
 
@@ -79,9 +82,10 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
         let _permit = permit;
         undo.run(changes, scope).await
     }));
-    let report = task
+    let (mut report, refusal) = task
         .await
         .map_err(|_| Failure { reason: Reason::ShuttingDown, outcome: Some(Outcome::Unknown) })??;
+    report.refusal = refusal.map(|it| Box::<Problem>::from(Failure::from_reason(it)).detail);
     let body = JsonBody::new(&shared.response_budget, context.client.principal(), !is_dry_run);
     body.respond(StatusCode::OK, &report, LargeValues::default(), context.pretty)
 }
@@ -147,6 +151,7 @@ fn to_json(summary: Summary) -> RevisionSummary {
     let value = short.and_then(|it| String::from_utf8(it.value.into()).ok());
     RevisionSummary {
         revision,
+        made_at: None,
         created,
         replaced,
         deleted,

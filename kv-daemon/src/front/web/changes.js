@@ -10,6 +10,8 @@ const [PAGE_REVISIONS, REFRESH_MS, NAMED_KEYS_MAX, ACTIONS_MAX] = [10, 2000, 200
 const REASONS = { "changed-since": "changed since", "lease-ended": "its lease has ended",
   denied: "not yours to write" };
 const MOVED = "it has moved, and its changes since are not known";
+const whyLeft = it => (it.has_moved ? MOVED : it.had_ttl ? "it had a time to live" : REASONS[it.action]);
+const when = seconds => new Date(1000 * seconds).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
 const content = el("div");
 export const element = el("details.card.changes", { ontoggle: update },
@@ -66,7 +68,8 @@ function draw() {
     const isOne = item.created + item.replaced + item.deleted === 1;
     return [cluster ? `${cluster}=${item.revision}` : item.revision,
       [`${describe(item, isOne)} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
-        item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes))],
+        item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes)),
+        item.made_at != null && el("div.dim", `about ${when(item.made_at)}`)],
       button("Undo", () => confirmUndo(actionOf(cluster, item.revision), query))];
   }));
   const older = new Map(pages?.filter(it => it.next).map(it => [it.cluster ?? null, it.next]));
@@ -82,7 +85,8 @@ function draw() {
 /** Shows what taking back these pairs of a cluster and a revision would do, and then does it. */
 export async function confirmUndo(revisions, query = "") {
   async function undo(more) {
-    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [], first_changed: [] };
+    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [], first_changed: [],
+      refusal: [] };
     for (const [cluster, revision] of revisions) {
       const path = `undo?rev=${revision}${query}${inCluster(cluster)}${more}`;
       const report = await request("POST", path).then(it => it.json(), problem => {
@@ -118,16 +122,20 @@ function whatRemains(revisions) {
     others.map(({ cluster, items: [item] }) => `${cluster}=${item.revision} ${describe(item, false)}`).join("; "), ".");
 }
 
-function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed }) {
+function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed, refusal }) {
+  const permanent = items.filter(it => it.loses_ttl);
   const left = items.filter(it => it.action in REASONS);
   return el("div",
     first_changed.map(it => el("div", `${it.action} `, el("code", keyText(keyOfItem(it))))),
     first_changed.length < restored + removed && el("div", "\u2026"),
     0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),
     0 < may_lack_ttl && el("p.warn", "A key that had a time to live of its own comes back permanent."),
+    0 < permanent.length && el("p.warn", `This ends the time to live of ${count(permanent.length, "key")}: `,
+      permanent.slice(0, NAMED_KEYS_MAX).map(it => keyText(keyOfItem(it))).join(", ")),
+    refusal.map(why => el("p.warn", `The other keys would be refused: ${why}`)),
     0 < hidden && el("p.warn", "Keys that you may not read are left alone."),
     0 < left.length && el("p.warn", `Left alone: ${count(left.length, "key")}.`,
       NAMED_KEYS_MAX < left.length && ` These are the first ${NAMED_KEYS_MAX}; kv undo names all.`),
     el("div.left", left.slice(0, NAMED_KEYS_MAX).map(it =>
-      el("div", el("code", keyText(keyOfItem(it))), `: ${it.has_moved ? MOVED : REASONS[it.action]}`))));
+      el("div", el("code", keyText(keyOfItem(it))), `: ${whyLeft(it)}`))));
 }

@@ -6,6 +6,7 @@ use crate::support::kv::{kv_at, kv_ok};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
+use crate::support::wait_until;
 
 fn run(port: u16, line: &str) -> String {
     kv_ok(port, line, "").text().to_owned()
@@ -75,6 +76,82 @@ fn a_key_or_a_prefix_goes_back_to_a_revision() {
     for _ in 0..2 {
         run(port, "undo --to 2 --prefix app/");
         assert_eq!(run(port, "list"), "app/a\t1\napp/b\t2\nother\t5\n");
+    }
+}
+
+#[test]
+fn the_prefix_may_come_before_its_option() {
+    let node = OneNode::start("");
+    let port = node.port();
+    kv_ok(port, "import -", "app/a\t1\nother\t2\n");
+    for line in
+        ["--to 1 app/ --prefix", "--prefix --to 1 app/", "2 app/ --prefix", "--prefix app/ 2"]
+    {
+        assert_eq!(run(port, &format!("undo {line} --dry-run")), "remove\tapp/a\n", "{line}");
+    }
+    for line in ["2", "2 3", "app/", "--to 1", "--to 1 app/ other"] {
+        assert_eq!(kv_at(port, &format!("undo {line} --prefix")).code, Some(2), "{line}");
+    }
+}
+
+#[test]
+fn an_expired_lock_stays_free() {
+    let node = OneNode::start("");
+    let port = node.port();
+    wait_until("the level has risen", || 9 <= node.get("/metrics").metric("kv_cluster_level"));
+    run(port, "put app/a 1");
+    node.put("/kv/app/lock?cas=0&ttl=1s", b"me");
+    run(port, "put app/a 1 --ttl 1h");
+    wait_until("the lock has expired", || node.get("/kv/app/lock").status == 404);
+    let plan = kv_ok(port, "undo --to 3 --prefix app/ --dry-run", "");
+    assert_eq!(plan.text(), "lease-ended\tapp/lock\nrestore\tapp/a\n");
+    assert!(plan.stderr.contains("`app/a` would lose its time to live"), "{plan:?}");
+    let undone = kv_at(port, "undo --to 3 --prefix app/");
+    assert_eq!((undone.code, undone.text()), (Some(8), "lease-ended\tapp/lock\n"));
+    assert!(undone.stderr.contains("had a time to live") && !undone.stderr.contains("permanent"));
+    assert_eq!(run(port, "list"), "app/a\t1\n");
+}
+
+#[test]
+fn a_dry_run_promises_no_key_beyond_a_quota() {
+    let node = OneNode::start("");
+    let port = node.port();
+    wait_until("the level has risen", || 9 <= node.get("/metrics").metric("kv_cluster_level"));
+    for key in ["a", "b"] {
+        node.put(&format!("/kv/app/{key}"), &vec![0; 600_000]);
+    }
+    let revision = write(port, "delete app/ --prefix");
+    let undo = format!("POST /undo?rev={revision}");
+    run(port, "quota set app/ 100KiB");
+    for line in [&format!("{undo}&dry_run"), &undo] {
+        Caller::nobody(port).expect(507, line);
+    }
+    run(port, "quota set app/ 1MiB");
+    let plan = kv_at(port, &format!("undo {revision} --dry-run"));
+    assert_eq!((plan.code, plan.text()), (Some(1), "restore\tapp/a\n"));
+    assert!(plan.stderr.contains("of its quota"), "{plan:?}");
+    Caller::nobody(port).expect(507, &undo);
+    assert_eq!(run(port, "list --keys"), "app/a\n");
+}
+
+#[test]
+fn a_dry_run_promises_nothing_that_needs_the_rights_of_another() {
+    let node = OneNode::start("");
+    let (port, root) = (node.port(), Caller::nobody(node.port()).enable());
+    let [as_root, as_team] =
+        [&root, &root.add_team("pay")].map(|it| format!("--token {}", it.token));
+    let lease = run(port, &format!("{as_root} lease grant 1h"));
+    for key in ["pay/a", "secret/b"] {
+        run(port, &format!("{as_root} put {key} 1 --lease {}", lease.trim()));
+    }
+    let undo = format!("{as_team} undo {}", write(port, &format!("{as_team} delete pay/a")));
+    for line in [format!("{undo} --dry-run"), undo] {
+        assert_eq!(kv_at(port, &line).code, Some(7), "{line}");
+    }
+    let map = run(port, &format!("carp new --member a=http://127.0.0.1:{port}"));
+    for (who, is_refused) in [(as_root, false), (as_team, true)] {
+        let plan = kv_ok(port, &format!("{who} carp apply - --dry-run"), &map);
+        assert_eq!(plan.stderr.contains("would be refused"), is_refused, "{plan:?}");
     }
 }
 

@@ -266,6 +266,7 @@ fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_co
     tab.click("dialog .primary", "Undo");
     tab.wait_text("dialog", "Restored 1 key.");
     wait_for_editor_value(&tab, "blue");
+    tab.wait_text(".changes td", "about ");
     assert_eq!(
         (run("get app/flags/beta"), tab.evaluate("document.images.length")),
         ("off".into(), json!(0))

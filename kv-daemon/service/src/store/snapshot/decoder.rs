@@ -18,7 +18,7 @@ use raft_core::yielding::yield_if_due;
 
 use super::rewind::Rewind;
 use super::{
-    CHANGE_HEAD_BYTES, DUMMY_CHANGE_NUMBER, Extras, HEADER_BYTES, RECORD_HEAD_BYTES,
+    CHANGE_HEAD_BYTES, DUMMY_CHANGE_NUMBER, Extras, HAD_TTL_SHIFT, HEADER_BYTES, RECORD_HEAD_BYTES,
     VERSION_WITH_LEVEL, VERSION_WITHOUT_LEVEL,
 };
 use crate::reference::Records;
@@ -109,6 +109,7 @@ struct ChangeHead {
     id: EventId,
     /// The lease after the change.
     lease_after: u64,
+    had_ttl: Option<bool>,
 }
 
 impl SnapshotDecoder {
@@ -421,6 +422,12 @@ impl SnapshotDecoder {
                 let (revision, number) = (fields.get_u64_le(), fields.get_u32_le());
                 let (id, lease_after) = (EventId { revision, number }, fields.get_u64_le());
                 let (before, value_length, key_length) = read_record_head(fields);
+                let (had_ttl, key_length) = match key_length >> HAD_TTL_SHIFT {
+                    bits @ (1 | 2) if self.store.records_ttls() => {
+                        (Some(bits == 2), key_length - (bits << HAD_TTL_SHIFT))
+                    }
+                    _ => (None, key_length),
+                };
                 // Version 0 means that the key did not exist before the change. The other numbers
                 // of the record must then be 0 too.
                 if before.marked_version != 0 {
@@ -439,7 +446,7 @@ impl SnapshotDecoder {
                     return Err(malformed(format_args!("an invalid change {id}")));
                 }
                 self.expect_field(
-                    Field::ChangeKey(ChangeHead { id, lease_after }, before, value_length),
+                    Field::ChangeKey(ChangeHead { id, lease_after, had_ttl }, before, value_length),
                     key_length,
                 );
             }
@@ -506,7 +513,7 @@ impl SnapshotDecoder {
     /// A dummy change is not added. It only supplies the "after" record for the change read next.
     fn add_change(
         &mut self,
-        ChangeHead { id, lease_after }: ChangeHead,
+        ChangeHead { id, lease_after, had_ttl }: ChangeHead,
         key: Key,
         before: Option<StoredRecord>,
     ) -> Result<(), Malformed> {
@@ -521,7 +528,7 @@ impl SnapshotDecoder {
         if after.as_ref().map_or(lease_after != 0, |after| after.mod_revision != id.revision) {
             return Err(malformed(format_args!("change {id} does not lead to the next state")));
         }
-        self.changes.push_back((id, Change { key, after, before }));
+        self.changes.push_back((id, Change { key, after, before, had_ttl }));
         Ok(())
     }
 

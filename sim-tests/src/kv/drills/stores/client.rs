@@ -20,6 +20,9 @@ use crate::observers::marks::AddedMark;
 pub(super) const KEY_COUNT: u64 = 40;
 const LEASE_COUNT: usize = 4;
 
+/// A key has a time to live of its own if its value begins like this.
+pub(super) const EXPIRING: &str = "expiring-";
+
 pub(super) fn key(number: u64) -> Bytes {
     format!("key-{number}").into()
 }
@@ -64,7 +67,8 @@ impl Client {
         let Some((key, via)) = self.any_key().zip(self.store.any_entry()) else { return Ok(()) };
         let request = match world.below(8) {
             0 => Request::Delete { key, condition },
-            1..4 => Request::Put { key, value: world.below(1 << 30).to_string().into(), condition },
+            1 => expiring_put(key, world.below(1 << 30)),
+            2..4 => Request::Put { key, value: world.below(1 << 30).to_string().into(), condition },
             _ => get(key),
         };
         self.store.compare(&via, request).await.map(drop)
@@ -228,6 +232,13 @@ pub(super) fn put(key: Bytes, value: Bytes) -> Request {
     Request::Put { key, value, condition: Condition::default() }
 }
 
+/// A put with a time to live, which outlasts the drill.
+pub(super) fn expiring_put(key: Bytes, number: u64) -> Request {
+    let put = Operation::Put { key: key.clone(), value: format!("{EXPIRING}{number}").into() };
+    let then = vec![put, Operation::Expire { key, expiry: Expiry::After { ttl_ms: 36_000_000 } }];
+    Command { then, ..Command::default() }.into_request()
+}
+
 pub(super) fn get(key: Bytes) -> Request {
     Request::Get { key, revision: None, level: ReadLevel::Linearizable }
 }
@@ -242,6 +253,7 @@ fn essence(result: &Result<Answer, Reason>) -> String {
         Ok(Answer::Deleted { deleted, .. } | Answer::LeaseRevoked { deleted, .. }) => {
             format!("{deleted} deleted")
         }
+        Ok(Answer::Transaction(result)) => format!("{:?}", result.operations),
         Ok(Answer::Lease(lease)) => format!("{:?}", (lease.id, lease.ttl_ms, &lease.keys)),
         other => format!("{other:?}"),
     }

@@ -159,7 +159,7 @@ async fn check_write(via: &Cluster, key: Bytes, (request, length): Write) -> Che
 }
 
 /// The next leader has its state from a snapshot, and knows of no write that is under way.
-fn restart(cluster: &Cluster) -> Checked {
+pub(super) fn restart(cluster: &Cluster) -> Checked {
     let (mut store, mut source) = (cluster.store.clone(), cluster.store.snapshot());
     let pieces = std::iter::from_fn(|| source.next_piece()).map(RestoreStep::Piece);
     let mut steps = [RestoreStep::Begin].into_iter().chain(pieces).chain([RestoreStep::End]);

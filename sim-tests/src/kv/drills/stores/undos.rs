@@ -11,7 +11,7 @@ use kv_service::store::Store as State;
 use kv_service::store::command::Command;
 
 use super::Store;
-use super::client::put;
+use super::client::{EXPIRING, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use crate::observers::marks::AddedMark;
@@ -30,7 +30,9 @@ impl Store {
         };
         let range = KeyRange::with_prefix(b"key-");
         let Ok(plan) = UndoPlan::new(&state, &scope, &range, |_| true) else { return Ok(()) };
+        check_expiring_keys(&state, &scope, &plan)?;
         let mut reversals = plan.batches.concat();
+        reversals.retain(|it| !is_expiring(&it.before));
         reversals.retain_mut(|it| self.passes_at_owner(it));
         reversals.iter().try_for_each(|it| self.check_reversal(&state, &scope, it))?;
 
@@ -94,11 +96,7 @@ impl Store {
 
     /// The changes that are taken back are the last ones of their key, in any cluster.
     fn check_reversal(&self, state: &State, scope: &UndoScope, reversal: &Reversal) -> Checked {
-        let mut undone = events_of(state, &reversal.key);
-        undone.retain(|it| match scope {
-            UndoScope::Revisions(revisions) => revisions.contains(&it.id.revision),
-            UndoScope::After(revision) => *revision < it.id.revision,
-        });
+        let undone = undone_events(state, scope, &reversal.key);
         let all = events_of(&self.oracle.store.view(), &reversal.key);
         let values = |events: &[Event]| {
             Vec::from_iter(events.iter().map(|it| [&it.previous, &it.record].map(value_of)))
@@ -113,6 +111,31 @@ impl Store {
         );
         Ok(())
     }
+}
+
+/// No key becomes permanent without a warning, and no permanent key is left alone for a time to live.
+fn check_expiring_keys(state: &State, scope: &UndoScope, plan: &UndoPlan) -> Checked {
+    for it in plan.batches.iter().flatten() {
+        ensure!(plan.may_lack_ttl || !is_expiring(&it.before), "{it:?} becomes permanent");
+    }
+    for (key, _) in plan.left.iter().filter(|it| it.1 == Obstacle::HadTtl) {
+        let undone = undone_events(state, scope, key);
+        ensure!(is_expiring(&undone[0].previous), "{key:?} had no time to live: {undone:?}");
+    }
+    Ok(())
+}
+
+fn is_expiring(record: &Option<Record>) -> bool {
+    record.as_ref().is_some_and(|it| it.value.starts_with(EXPIRING.as_bytes()))
+}
+
+fn undone_events(state: &State, scope: &UndoScope, key: &[u8]) -> Vec<Event> {
+    let mut undone = events_of(state, key);
+    undone.retain(|it| match scope {
+        UndoScope::Revisions(revisions) => revisions.contains(&it.id.revision),
+        UndoScope::After(revision) => *revision < it.id.revision,
+    });
+    undone
 }
 
 fn events_of(state: &State, key: &[u8]) -> Vec<Event> {

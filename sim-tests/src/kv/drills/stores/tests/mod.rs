@@ -17,6 +17,7 @@ mod credentials;
 mod edges;
 mod failed_changes;
 mod first_move;
+mod history;
 mod late_move;
 mod lone;
 mod ranges;
