@@ -99,6 +99,7 @@ const LAYERS: [Layers; 4] = [
             ("store", 2),
             ("rights", 2),
             ("retention", 2),
+            ("revision_times", 2),
             ("upkeep", 2),
             ("call::contention", 2),
             ("call::own_writes", 2),

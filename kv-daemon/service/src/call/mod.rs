@@ -53,6 +53,7 @@ pub(crate) mod own_writes;
 mod prefix_quota;
 pub(crate) mod read;
 pub(crate) mod readiness;
+mod rehearsal;
 mod relay;
 pub(crate) mod rights;
 pub(crate) mod view;

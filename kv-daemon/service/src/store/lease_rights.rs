@@ -69,7 +69,7 @@ impl Store {
     }
 
     /// Whoever may renew a lease may attach a key, or a session would live on without being of any use.
-    pub(super) fn check_attachment(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_attachment(&self, access: &Access, id: u64) -> Result<(), Refusal> {
         match LEASE_HOLDER_LEVEL <= self.level {
             true => self.check_renewal(access, id),
             false => self.check_lease(access, id),

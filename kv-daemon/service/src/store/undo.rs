@@ -1,8 +1,6 @@
 //! Takes revisions back, with ordinary transactions. Each write has the condition that its key is still as
 //! the plan has found it, so an undo never overwrites later work, and can be repeated after a failure.
 
-mod rehearsal;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -316,6 +314,24 @@ impl DepartedKey {
 impl Reversal {
     fn is_deleted_here(&self) -> bool {
         self.expected_revision == 0 && self.left_at.is_none()
+    }
+
+    /// Changes in a copy of the store what quotas count, without reading the value.
+    pub(crate) fn rehearse_on(&self, store: &mut Store) {
+        let key = &self.key[..];
+        store.leases.detach(key);
+        if let Some(replaced) = store.map.remove(key) {
+            store.count_out(key, &replaced);
+        }
+        let Some(record) = self.before.clone() else { return };
+        let Record { value, create_revision, mod_revision, version: marked_version, lease } =
+            record;
+        let stored = StoredRecord { value, create_revision, mod_revision, marked_version, lease };
+        store.count_in(key, &stored);
+        store.map.insert(Key::new(key), stored);
+        if let Some(number) = store.leases.number_of(lease) {
+            store.leases.attach(key, number);
+        }
     }
 
     /// What to ask the key's owner, if that is another cluster by now.

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Reversal, UndoPlan, batch_request};
 use crate::quota::{Meter, written_bytes_max};
-use crate::request::{Reason, Record};
+use crate::request::Reason;
 use crate::rights::{Principal, QUOTAS_LEVEL};
 use crate::store::Store;
 use crate::store::prefix_usage::charge;
-use crate::store::record::{Key, StoredRecord};
+use crate::store::undo::{Reversal, UndoPlan, batch_request};
 
 impl UndoPlan {
     /// The number of batches that would be written before one is refused, and the reason.
@@ -31,7 +30,7 @@ impl UndoPlan {
             if puts.iter().any(|(_, length)| value_bytes_max < *length as u64) {
                 return Err(Reason::TooLarge { bytes_max: value_bytes_max });
             }
-            if batch.iter().any(|it| it.left_at.is_some()) {
+            if batch.iter().any(|it| it.departure().is_some()) {
                 return Ok(());
             }
             check_prefixes(&store, &puts)?;
@@ -39,7 +38,7 @@ impl UndoPlan {
                 return Err(Reason::Quota);
             }
             check_lease(&store, who, batch)?;
-            batch.iter().for_each(|it| carry_out(&mut store, it));
+            batch.iter().for_each(|it| it.rehearse_on(&mut store));
             Ok(())
         };
         self.batches.iter().enumerate().find_map(|(number, it)| Some((number, rehearse(it).err()?)))
@@ -82,21 +81,4 @@ fn request_bytes(batch: &[Reversal]) -> u64 {
     // A length takes another byte for each seven bits.
     written_bytes_max(&without_values)
         + lengths.map(|it| it + u64::from(it.max(1).ilog2() / 7)).sum::<u64>()
-}
-
-/// Changes only what the checks read.
-fn carry_out(store: &mut Store, reversal: &Reversal) {
-    let key = &reversal.key[..];
-    store.leases.detach(key);
-    if let Some(replaced) = store.map.remove(key) {
-        store.count_out(key, &replaced);
-    }
-    let Some(record) = reversal.before.clone() else { return };
-    let Record { value, create_revision, mod_revision, version: marked_version, lease } = record;
-    let stored = StoredRecord { value, create_revision, mod_revision, marked_version, lease };
-    store.count_in(key, &stored);
-    store.map.insert(Key::new(key), stored);
-    if let Some(number) = store.leases.number_of(lease) {
-        store.leases.attach(key, number);
-    }
 }
