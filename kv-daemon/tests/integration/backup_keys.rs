@@ -1,4 +1,4 @@
-//! `kv export --backup`, `kv backup list`, and what `kv import` makes of such an export.
+//! `kv export --backup`, `kv backup --list`, and what `kv import` makes of such an export.
 
 use std::fs;
 
@@ -76,7 +76,7 @@ fn a_time_chooses_the_newest_backup_before_it() {
     let rows = (13..)
         .zip(&names)
         .map(|(hour, name)| format!("2026-01-01 {hour}:00:00 +01:00\t1\t544\t{name}\n"));
-    assert_eq!(offline(&dir, "backup list .").text(), String::from_iter(rows));
+    assert_eq!(offline(&dir, "backup --list .").text(), String::from_iter(rows));
 
     let before = |time: &str| offline(&dir, &format!("export --backup . --before {time}"));
     for (time, repeated, index) in [
@@ -112,7 +112,7 @@ fn a_time_chooses_the_newest_backup_before_it() {
         fs::write(dir.path(&names[1]), content).unwrap();
         assert_refused(before("2026-01-01_14:05"), cause);
     }
-    let list = offline(&dir, "backup list .");
+    let list = offline(&dir, "backup --list .");
     assert!(
         list.code == Some(1) && list.text().lines().count() == 2 && list.stderr.contains("gzip"),
         "{list:?}"

@@ -19,6 +19,7 @@ Examples:
     kv backup all.backup
     kv backup backups/ --keep 48
     kv backup backups/ --every 1h --keep 48
+    kv backup --list backups/
     kv backup verify all.backup
     kv serve --restore all.backup --data-dir data/restored"
 )]
@@ -31,23 +32,21 @@ pub struct BackupArgs {
     /// Add a backup to the directory, and keep the newest N [with --every: 24]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub keep: Option<u16>,
+    /// List the backups in a directory, with their times, revisions and sizes; needs no server
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "every", "keep"])]
+    pub list: Option<PathBuf>,
     /// The command.
     #[command(subcommand)]
     pub command: Option<BackupCommand>,
 }
 
-/// `kv backup verify` and `list`.
+/// `kv backup verify`.
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Check a backup; needs no server
     Verify {
         /// The file
         file: PathBuf,
-    },
-    /// List the backups in a directory, with their times, revisions and sizes; needs no server
-    List {
-        /// The directory
-        dir: PathBuf,
     },
 }
 

@@ -47,7 +47,6 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("lease show", "kv lease show 7"),
     ("lease revoke", "kv lease revoke 7\n    kv lease revoke --user pay-api"),
     ("lease list", "kv lease list"),
-    ("backup list", "kv backup list backups/"),
     ("backup verify", "kv backup verify all.backup"),
     ("carp show", "kv carp show --svg slots.svg"),
     ("carp route", "kv carp route color"),

@@ -1,4 +1,4 @@
-//! The backups in a directory: `kv backup list`, and the choice of one by its time. Only the beginning
+//! The backups in a directory: `kv backup --list`, and the choice of one by its time. Only the beginning
 //! of each file is read.
 
 use std::collections::BTreeSet;

@@ -34,12 +34,11 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const KEEP_DEFAULT: u16 = 24;
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
-    match args.command {
-        Some(BackupCommand::Verify { file }) => {
-            return print_summary(session, &file, &files::verify(&file)?);
-        }
-        Some(BackupCommand::List { dir }) => return catalog::list(session, &dir),
-        None => {}
+    if let Some(BackupCommand::Verify { file }) = args.command {
+        return print_summary(session, &file, &files::verify(&file)?);
+    }
+    if let Some(dir) = args.list {
+        return catalog::list(session, &dir);
     }
     let destination =
         args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;

@@ -110,7 +110,7 @@ fn a_deleted_prefix_comes_back_from_a_set_that_was_taken_during_a_move() {
     let expiring = (0..100).map(|it| format!("app/ttl{it}")).find(|it| !is_of_b(it)).unwrap();
     text(team, &format!("put {expiring} 1 --ttl 1h"));
 
-    let listed = text("", "backup list backups");
+    let listed = text("", "backup --list backups");
     assert!(
         listed.lines().count() == 1 && listed.contains(",b=") && listed.ends_with(".set"),
         "{listed}"
