@@ -31,7 +31,7 @@ use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
 
 use super::data_dir::parent_of;
-use super::exit::{Exit, storage_error_exit};
+use super::exit::{Exit, ExitCause, storage_error_exit};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::node::legacy::ORIGIN_FILE;
 use crate::node::rights::{ON_FILE, UNKNOWN_FILE};
@@ -50,6 +50,7 @@ const SERVER_FILES: [&str; 6] =
 pub struct DamagedDir {
     path: PathBuf,
     dir_opener: DataDirOpener,
+    damage: String,
     /// The error to exit with if no cluster can supply the data again.
     damage_error: Exit,
     /// The device and the inode of the file that is locked.
@@ -59,15 +60,15 @@ pub struct DamagedDir {
 
 impl DamagedDir {
     /// Locks the damaged directory at `path`, and creates the directory of the new node.
-    /// `damage_error` describes the damage. If `path` cannot be replaced, returns `damage_error`
-    /// with the reason added.
+    /// If `path` cannot be replaced, returns `damage_error` with the reason added.
     pub fn lock(
         path: &Path,
         dir_opener: DataDirOpener,
+        damage: String,
         damage_error: Exit,
     ) -> Result<DamagedDir, Exit> {
         let lock =
-            meta::lock(&FileDisk::read_only(path)).map_err(|error| storage_error_exit(&error))?;
+            meta::lock(&FileDisk::read_only(path)).map_err(|it| storage_error_exit(&it).exit)?;
         if let Err(reason) = FileDisk::open(replacement_path_of(path)) {
             let message = format!(
                 "{}. {} cannot be replaced automatically ({reason}): if the cluster has \
@@ -78,7 +79,14 @@ impl DamagedDir {
             return Err(Exit { message, ..damage_error });
         }
         let lock_file = FileDisk::read_only(path).identity(LOCK_FILE);
-        Ok(DamagedDir { path: path.to_owned(), dir_opener, damage_error, lock_file, _lock: lock })
+        Ok(DamagedDir {
+            path: path.to_owned(),
+            dir_opener,
+            damage,
+            damage_error,
+            lock_file,
+            _lock: lock,
+        })
     }
 
     /// The directory of the new node.
@@ -93,8 +101,7 @@ impl DamagedDir {
 
     /// The damage, without the advice.
     pub fn damage(&self) -> &str {
-        let message = &self.damage_error.message;
-        message.split_once(". Nothing was changed").map_or(message, |(damage, _)| damage)
+        &self.damage
     }
 
     /// The damaged files, for peers that lack what is still readable in them.
@@ -132,7 +139,7 @@ impl DamagedDir {
 
     /// Called when the cluster has admitted the new node. Sets the damaged directory aside, and
     /// moves the new node's directory, `new_dir`, into its place.
-    pub fn replace(self, new_dir: DataDir) -> Result<DataDir, Exit> {
+    pub fn replace(self, new_dir: DataDir) -> Result<DataDir, ExitCause> {
         let lock_file = FileDisk::read_only(&self.path).identity(LOCK_FILE);
         if lock_file.is_some() && lock_file != self.lock_file {
             let (path, new_path) = (self.path.display(), self.replacement_path());
@@ -141,7 +148,7 @@ impl DamagedDir {
                  is in {}: move that elsewhere, and name it with --data-dir",
                 new_path.display()
             );
-            return Err(Exit { code: 15, message });
+            return Err(Exit { code: 15, message }.into());
         }
         let name = new_dir.meta().name.clone();
         // Release the lock on `new_dir`. The lock is taken again under the new path.
@@ -159,10 +166,10 @@ impl DamagedDir {
 /// Completes a replacement that a crash interrupted between the admission and the renaming. After
 /// such a crash, the node in the `.replacement` directory already belongs to a cluster. Does
 /// nothing if there is no such node.
-pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(), Exit> {
+pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(), ExitCause> {
     let lock_old = || meta::lock(&FileDisk::read_only(path)).map_err(|it| storage_error_exit(&it));
     if path.join(ADMITTED).exists() {
-        return lock_old().and_then(|_lock| move_admitted_up(path));
+        return lock_old().and_then(|_lock| Ok(move_admitted_up(path)?));
     }
     let new_disk = dir_opener
         .open_read_only(&replacement_path_of(path))
@@ -176,7 +183,7 @@ pub fn finish_replacement(path: &Path, dir_opener: &DataDirOpener) -> Result<(),
         return Ok(());
     }
     let _lock = meta::lock(&*new_disk).map_err(|error| storage_error_exit(&error))?;
-    lock_old().and_then(|_lock| swap_in_replacement(path))
+    lock_old().and_then(|_lock| Ok(swap_in_replacement(path)?))
 }
 
 /// The directory that was last set aside because of damage, if it is still there.

@@ -8,14 +8,14 @@ use raft_core::storage::Founding;
 use raft_core::storage::meta::{DataDir, Meta};
 use raft_core::types::ClusterId;
 
-use super::exit::{Exit, storage_error_exit};
+use super::exit::{ExitCause, storage_error_exit};
 use super::{DamagedDir, StartupFiles, damaged_dir, moved_dir};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::config::{Config, default_name};
 use crate::node::KvNode;
 
 /// Tells the node the cluster of its directory, which it needs to answer while it reads the log.
-pub fn load_cluster(node: &KvNode, dir: &DataDir) -> Result<(), Exit> {
+pub fn load_cluster(node: &KvNode, dir: &DataDir) -> Result<(), ExitCause> {
     if let Some(cluster) = dir.meta().cluster.filter(|_| node.cluster().is_none()) {
         let founding = Founding::load(&**dir.disk()).map_err(|it| storage_error_exit(&it))?;
         node.set_cluster(cluster, founding);
@@ -30,7 +30,7 @@ pub fn open_dir(
     data_dir_opener: &DataDirOpener,
     damaged: Option<&DamagedDir>,
     port: u16,
-) -> Result<DataDir, Exit> {
+) -> Result<DataDir, ExitCause> {
     let dir = match damaged {
         Some(damaged) => damaged.replacement_path(),
         None => {

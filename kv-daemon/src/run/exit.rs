@@ -34,18 +34,31 @@ impl Exit {
     }
 }
 
+/// An [`Exit`], with what a replacement of the node needs to know about it.
+pub struct ExitCause {
+    pub exit: Exit,
+    /// The damage that the storage has found, without advice.
+    pub damage: Option<String>,
+}
+
+impl From<Exit> for ExitCause {
+    fn from(exit: Exit) -> ExitCause {
+        ExitCause { exit, damage: None }
+    }
+}
+
 /// The exit code for a node that could not start.
-pub(super) fn open_error_exit(error: &OpenError) -> Exit {
+pub(super) fn open_error_exit(error: &OpenError) -> ExitCause {
     match error {
         OpenError::Storage(error) => storage_error_exit(error),
         OpenError::Failed(failure) => node_failure_exit(failure),
-        OpenError::Config(_) => Exit::usage(error.to_string()),
-        _ => Exit::other(error.to_string()),
+        OpenError::Config(_) => Exit::usage(error.to_string()).into(),
+        _ => Exit::other(error.to_string()).into(),
     }
 }
 
 /// The exit code for a storage error while the node starts.
-pub(super) fn storage_error_exit(error: &StorageError) -> Exit {
+pub(super) fn storage_error_exit(error: &StorageError) -> ExitCause {
     let code = match error {
         StorageError::Locked { .. } => 11,
         StorageError::WrongName { .. }
@@ -61,11 +74,12 @@ pub(super) fn storage_error_exit(error: &StorageError) -> Exit {
         StorageError::Io { .. } if is_wrong_place(error) => 15,
         StorageError::NoSpace { .. } | StorageError::Io { .. } | StorageError::Poisoned => 1,
     };
-    Exit { code, message: error.to_string() }
+    let exit = Exit { code, message: error.to_string() };
+    ExitCause { damage: exit.is_damage().then(|| error.message_without_advice()), exit }
 }
 
 /// The exit code for a node that failed while it was running.
-pub(super) fn node_failure_exit(failure: &NodeFailure) -> Exit {
+pub(super) fn node_failure_exit(failure: &NodeFailure) -> ExitCause {
     let code = match failure {
         NodeFailure::Storage(error) if error.is_damage() => return storage_error_exit(error),
         NodeFailure::Storage(_) => 15,
@@ -74,7 +88,7 @@ pub(super) fn node_failure_exit(failure: &NodeFailure) -> Exit {
         NodeFailure::Restore(_) | NodeFailure::StateMachine(_) => 14,
         NodeFailure::Panicked { .. } => 101,
     };
-    Exit { code, message: failure.to_string() }
+    Exit { code, message: failure.to_string() }.into()
 }
 
 #[cfg(test)]
@@ -98,10 +112,10 @@ mod tests {
             (StorageError::NoSpace { file: file() }, 1),
         ];
         for (error, code) in cases {
-            assert_eq!(storage_error_exit(&error).code, code, "{error}");
+            assert_eq!(storage_error_exit(&error).exit.code, code, "{error}");
         }
-        assert_eq!(node_failure_exit(&NodeFailure::Storage(StorageError::Poisoned)).code, 15);
-        assert_eq!(node_failure_exit(&NodeFailure::Restore("a newer key".into())).code, 14);
-        assert_eq!(node_failure_exit(&NodeFailure::Panicked { thread: "raft" }).code, 101);
+        assert_eq!(node_failure_exit(&NodeFailure::Storage(StorageError::Poisoned)).exit.code, 15);
+        assert_eq!(node_failure_exit(&NodeFailure::Restore("a newer key".into())).exit.code, 14);
+        assert_eq!(node_failure_exit(&NodeFailure::Panicked { thread: "raft" }).exit.code, 101);
     }
 }

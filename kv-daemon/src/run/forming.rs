@@ -11,7 +11,7 @@ use raft_core::storage::LevelMark;
 use raft_core::storage::meta::DataDir;
 
 use super::data_dir::{missing_id_advice, other_nodes_hint};
-use super::exit::{Exit, open_error_exit, storage_error_exit};
+use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
 use super::node_task::NodeTask;
 use super::restore::{prepare, restore};
 use super::run_blocking;
@@ -42,7 +42,7 @@ impl NodeTask {
         &self,
         mut dir: DataDir,
         decision: BootstrapDecision,
-    ) -> Result<DataDir, Exit> {
+    ) -> Result<DataDir, ExitCause> {
         let (founding, disk) = (self.node.driver().founding(), Arc::clone(dir.disk()));
         run_blocking(move || founding.store(&*disk))
             .await?
@@ -78,7 +78,10 @@ impl NodeTask {
     }
 
     /// Finds the cluster for a new data directory, and tells the operator what is happening.
-    pub(super) async fn find_cluster(&self, data_dir: &DataDir) -> Result<BootstrapDecision, Exit> {
+    pub(super) async fn find_cluster(
+        &self,
+        data_dir: &DataDir,
+    ) -> Result<BootstrapDecision, ExitCause> {
         let disk = data_dir.disk();
         let (node, dir) = (&*self.node, self.config.data_dir.display());
         let was_alone = node.driver().is_alone();
@@ -89,14 +92,14 @@ impl NodeTask {
         let caller = self.peer_server.contacts().borrow().as_ref().map(|it| it.cluster);
         let advice = missing_id_advice(&self.config, caller);
         match &self.damaged_dir {
-            Some(damaged) if is_alone => return Err(damaged.give_up()),
+            Some(damaged) if is_alone => return Err(damaged.give_up().into()),
             Some(damaged) => damaged.log_replacement(),
             // Joining would remove that node from its cluster.
             None if was_alone && !is_alone && !advice.is_empty() => {
                 return Err(Exit::usage(format!(
                     "a cluster expects a member at this address, but {advice}start with --id {} to replace that member",
                     node.me.name
-                )));
+                )).into());
             }
             None if was_alone && !is_alone => log::warn!(
                 "{dir} is new, but another node expects a member of its cluster here: this node joins \
@@ -131,7 +134,7 @@ impl NodeTask {
     }
 
     /// Reads the backup once the driver needs it. Returns only if that fails.
-    async fn offer_backup(&self, mark: LevelMark) -> Result<Infallible, Exit> {
+    async fn offer_backup(&self, mark: LevelMark) -> Result<Infallible, ExitCause> {
         if let Some(backup) = self.config.flags.restore.clone() {
             while !self.node.driver().needs_backup(self.node.now()) {
                 tokio::time::sleep(BACKUP_CHECK_INTERVAL).await;

@@ -13,7 +13,7 @@ use raft_core::storage::{StorageOptions, trust};
 
 use super::damaged_dir::open_kept_dir;
 use super::data_dir::load_cluster;
-use super::exit::{Exit, node_failure_exit, open_error_exit, storage_error_exit};
+use super::exit::{Exit, ExitCause, node_failure_exit, open_error_exit, storage_error_exit};
 use super::{DamagedDir, SharedRaftNode, moved_dir, repair, run_blocking};
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
@@ -47,7 +47,7 @@ impl NodeTask {
     /// Forms a cluster if the data directory is new, starts the Raft node, and returns when that
     /// node fails. The result is `Ok` for a failure of the running node, and `Err` for any other
     /// error. The caller stops the server in both cases.
-    pub async fn run(mut self, mut dir: DataDir) -> Result<Exit, Exit> {
+    pub async fn run(mut self, mut dir: DataDir) -> Result<ExitCause, ExitCause> {
         if let Some(damaged) = &self.damaged_dir {
             self.node.integrity().replaced = Some(damaged.damage().to_owned());
             damaged.disk().into_iter().for_each(|disk| self.offer_copies(disk));
@@ -168,7 +168,10 @@ impl NodeTask {
             std::future::pending().await
         };
         tokio::select! {
-            exit = failure => moved_dir::leave_note(&self.node, &self.config).await.map(|()| exit),
+            exit = failure => {
+                moved_dir::leave_note(&self.node, &self.config).await?;
+                Ok(exit)
+            }
             why = compare::until_outvoted(&self.node, &self.peer_server, self.added.compare_interval()) => {
                 let exit = storage_error_exit(&trust::error(&*disk, &why));
                 self.node.refuse_new_requests();
@@ -188,7 +191,7 @@ impl NodeTask {
     }
 
     /// Reads the log, and warns if the log's membership disagrees with the flags.
-    async fn read_log(&self, dir: DataDir) -> Result<OpenedNode, Exit> {
+    async fn read_log(&self, dir: DataDir) -> Result<OpenedNode, ExitCause> {
         let (options, disk) = (self.node_options(), Arc::clone(dir.disk()));
         let (node, peer_server, waiter) =
             (Arc::clone(&self.node), self.peer_server.clone(), Arc::new(()));
@@ -201,7 +204,8 @@ impl NodeTask {
             run_blocking(move || (legacy::map_state(&opened), opened)).await?;
         match map_state.map_err(|error| storage_error_exit(&error))? {
             MapState::SlotsArriving(count) => {
-                return Err(Exit { code: 14, message: legacy::slots_arriving_message(count) });
+                let message = legacy::slots_arriving_message(count);
+                return Err(Exit { code: 14, message }.into());
             }
             MapState::Unconfirmed => self.node.set_holds_requests(true),
             MapState::Settled | MapState::Dropped => {}

@@ -28,7 +28,7 @@ use twox_hash::XxHash64;
 
 use self::etcd::EtcdSnapshot;
 use super::StartupFiles;
-use super::exit::{Exit, open_error_exit, storage_error_exit};
+use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::node::quota::Quota;
@@ -78,11 +78,12 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
     let dir = opener
         .open(scratch.path())
         .and_then(|disk| DataDir::open_up_to_level(disk, Some("check"), random_bits(), LEVEL_MAX));
-    let dir = dir.map_err(|error| storage_error_exit(&error))?;
+    let dir = dir.map_err(|error| storage_error_exit(&error).exit)?;
     let address = config.advertised_address(config.flags.port);
     let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
     let (formation, options) = (cluster_formed_by(&[me]), StorageOptions::new(random_bits()));
-    let restored = restore(dir, &formation, backup, (config, flags), &options)?;
+    let restored =
+        restore(dir, &formation, backup, (config, flags), &options).map_err(|it| it.exit)?;
     match restored.shortage {
         Some(why) => Err(refuse(backup, why)),
         None => Ok(vec![format!("to restore: {}", restored.summary)]),
@@ -95,7 +96,7 @@ pub fn prepare(
     mark: &LevelMark,
     backup: &Path,
     (config, flags): (&Config, &AddedFlags),
-) -> Result<u64, Exit> {
+) -> Result<u64, ExitCause> {
     let read = || -> Result<_, String> {
         if !backup.metadata().map_err(|it| it.to_string())?.is_file() {
             return Err("with --peers it is read twice, so it has to be a regular file".to_owned());
@@ -116,7 +117,7 @@ pub fn prepare(
     };
     let (description, level) = read().map_err(|why| refuse(backup, why))?;
     if mark.prepare(level).map_err(|it| storage_error_exit(&it))?.prepared() < level {
-        return Err(refuse(backup, format!("it is at level {level}: raise --max-level")));
+        return Err(refuse(backup, format!("it is at level {level}: raise --max-level")).into());
     }
     Ok(XxHash64::oneshot(0, description.as_bytes()))
 }
@@ -127,7 +128,7 @@ pub fn restore(
     backup: &Path,
     (config, flags): (&Config, &AddedFlags),
     options: &StorageOptions,
-) -> Result<Restored, Exit> {
+) -> Result<Restored, ExitCause> {
     let file = File::open(backup).map_err(|error| refuse(backup, error.to_string()))?;
     let of_etcd = EtcdSnapshot::open(backup, config, flags).map_err(|why| refuse(backup, why))?;
     let mut store = SharedStore::new();
@@ -160,7 +161,8 @@ pub fn restore(
     let (last_entry, summary) = loaded.map_err(|why| {
         // What cannot be removed now is removed by the next attempt.
         let _ = packs.discard();
-        disk_error.map_or_else(|| refuse(backup, why), |error| open_error_exit(&error.into()))
+        disk_error
+            .map_or_else(|| refuse(backup, why).into(), |error| open_error_exit(&error.into()))
     })?;
     // This comes first, so that no crash leaves a cluster without it.
     store_state(&**dir.disk(), &store).map_err(|error| storage_error_exit(&error))?;

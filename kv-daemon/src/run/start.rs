@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use warp::Filter;
 
 use super::data_dir::{load_cluster, open_dir};
-use super::exit::storage_error_exit;
+use super::exit::{ExitCause, storage_error_exit};
 use super::forming::cluster_settings;
 use super::node_task::NodeTask;
 use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles};
@@ -42,7 +42,7 @@ impl Server {
     /// Starts to listen and opens the data directory. Forming a cluster and reading the log
     /// continue in the background; `/readyz` reports when both are done.
     pub async fn start(config: Config) -> Result<Server, Exit> {
-        Server::start_replacing(None, config, &AddedFlags::default()).await
+        Server::start_replacing(None, config, &AddedFlags::default()).await.map_err(|it| it.exit)
     }
 
     /// Like [`Server::start`]. If `damaged_dir` is given, starts a new node that replaces the node
@@ -51,7 +51,7 @@ impl Server {
         damaged_dir: Option<DamagedDir>,
         config: Config,
         added: &AddedFlags,
-    ) -> Result<Server, Exit> {
+    ) -> Result<Server, ExitCause> {
         let StartupFiles { initial_map, mut security, node_tls, tokens, data_dir_opener } =
             StartupFiles::read(&config)?;
         security.audits_writes = added.audit_writes;
@@ -71,7 +71,7 @@ impl Server {
         );
         let listener = match listen(&config.flags.host, config.flags.port).await {
             Ok(listener) => listener,
-            Err(error) => return Err(listen_error(&config, &error).await),
+            Err(error) => return Err(listen_error(&config, &error).await.into()),
         };
         let address = listener.local_addr().map_err(|error| Exit::other(error.to_string()))?;
         let mut listeners = vec![listener];
