@@ -67,7 +67,8 @@ pub enum Request {
     /// Reads and writes several keys in one atomic step. Create this request with
     /// [`Command::into_request`](crate::store::command::Command::into_request).
     Transaction {
-        /// The encoded [`Command`](crate::store::command::Command).
+        /// The encoded [`Command`](crate::store::command::Command). The server also uses this field for a command
+        /// about rights, a step of an upload, or another request together with its user. The first byte says which.
         command: Bytes,
         /// Whether the transaction only reads. A read-only transaction needs no log entry.
         only_reads: bool,

@@ -45,7 +45,7 @@ impl<S: StateMachine> Replica<S> {
         self.end_if_old_copy();
     }
 
-    /// The table, if it has to be stored again.
+    /// How far each member has acknowledged the log, if the file `ACKED` has to be rewritten with that.
     pub fn take_acknowledged(&mut self) -> Option<Acknowledged> {
         self.guard.take_unstored()
     }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::types::{Index, LogPosition};
 
-/// Without a sync, the changes up to every such index survive the process.
+/// The database saves itself, unasked, at each log index that is a multiple of this. A crash loses
+/// only the changes after the last save.
 pub const FLUSH_INTERVAL_ENTRIES: u64 = 8;
 
 /// What a process leaves of its state. The default is an empty database.

@@ -16,7 +16,7 @@ use crate::args::{ImportArgs, ImportFormat};
 
 /// The format is recognized from the lines that begin in this many bytes.
 const HEAD_BYTES: u64 = 16 << 10;
-/// Repetitions of later keys are not reported.
+/// To bound the memory, only this many keys from the start of the input are checked for duplicates.
 const REMEMBERED_KEYS_MAX: usize = 1_000_000;
 
 /// A key and its value, as a reader finds them.

@@ -187,7 +187,8 @@ impl Admission<'_> {
         poll_if(lacks_write, now, &Reason::Deadline)
     }
 
-    /// A new cluster moves its lease ids when it rises.
+    /// Delays grants while a new cluster raises its level. Only from then on do its lease ids start at a random
+    /// number, so that they differ from those of an earlier cluster at the same address.
     fn check_lease_ids(&self, call: &Call, now: Time) -> Checked {
         let is_grant =
             matches!(call.request, Request::Lease { action: LeaseAction::Grant { .. }, .. });

@@ -98,7 +98,7 @@ impl Readiness {
             return Err(Unready::Store(reason.clone()));
         }
         let lacks_rights = self.may_lack_rights && (purpose == All || !self.has_token_file);
-        // A node whose rights are on is no way around anything.
+        // With rights on, the node checks every client by them, so it needs no file of tokens.
         if purpose != Cluster && !store.is_some_and(|it| it.rights().is_enabled()) {
             match self.token_gate {
                 _ if lacks_rights => return Err(Unready::RightsOfCluster),

@@ -56,7 +56,8 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Whether the clusters are at a level that can take the request.
+    /// Whether the clusters are at a level that can take the request. Also makes the node catch up
+    /// before a user's change of the shard map, so that it judges that by the current rights.
     pub(super) fn check_level(&self, call: &Call) -> Checked {
         match &call.request {
             Request::SetMap { .. } if call.user != Principal::Trusted && !call.has_caught_up => {
