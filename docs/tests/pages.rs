@@ -262,6 +262,21 @@ fn the_files_and_functions_in_the_tour_exist() {
 }
 
 #[test]
+fn every_promise_names_a_test_that_exists() {
+    let sources: String = ["kv-daemon/tests", "kv-daemon/system-tests", "raft-core/tests"]
+        .iter()
+        .flat_map(|folder| files_below(&repository_root().join(folder), "rs"))
+        .map(|path| fs::read_to_string(path).unwrap())
+        .collect();
+    let page = fs::read_to_string(repository_root().join("docs/guarantees.md")).unwrap();
+    let (_, table) = page.split_once("| test |\n|---|---|---|\n").expect("the table of promises");
+    for row in table.lines().take_while(|line| line.starts_with('|')) {
+        let (_, name) = code_spans(row).pop().expect("the row names a test");
+        assert!(sources.contains(&format!("#[test]\nfn {name}(")), "there is no test {name}");
+    }
+}
+
+#[test]
 fn spans_links_and_anchors_are_found() {
     assert_eq!(code_spans("a `x.rs` `y` and `z`"), [(false, "x.rs"), (true, "y"), (false, "z")]);
     assert_eq!(link_targets("see [a](b.md#c) and [d](#e)"), ["b.md#c", "#e"]);
