@@ -5,3 +5,4 @@ mod deploy;
 mod docs;
 mod kubernetes_update;
 mod version;
+mod workers;
