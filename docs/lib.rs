@@ -5,12 +5,17 @@
 // Only the code blocks use this. As a plain dependency it gives `cargo run` the features of the tests.
 use raft_core as _;
 
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+pub mod readme {}
 #[doc = include_str!("README.md")]
 pub mod reading_order {}
 #[doc = include_str!("architecture.md")]
 pub mod architecture {}
 #[doc = include_str!("tour.md")]
 pub mod tour {}
+#[doc = include_str!("guarantees.md")]
+pub mod guarantees {}
 #[doc = include_str!("carp.md")]
 pub mod carp {}
 #[doc = include_str!("production.md")]
@@ -45,6 +50,8 @@ pub mod copy {}
 pub mod operations {}
 #[doc = include_str!("sizing.md")]
 pub mod sizing {}
+#[doc = include_str!("two-sites.md")]
+pub mod two_sites {}
 #[doc = include_str!("recovery.md")]
 pub mod recovery {}
 #[doc = include_str!("kubernetes.md")]

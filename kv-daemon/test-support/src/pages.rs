@@ -5,7 +5,8 @@
 //!   directory. As in one terminal, a variable that a command exports holds for all later ones.
 //! - A ```` ```sh server ```` block has one command, which keeps running until the end of the page.
 //!   The test waits until that command has printed its URL or has exited. Before the next `sh`
-//!   block, it waits until each node has printed that it serves.
+//!   block, it waits until each node has printed that it serves. `kv mirror` prints no URL, and
+//!   starts once the nodes serve.
 //! - In ```` ```sh ```` each command must succeed. A comment after a command is its expected
 //!   output, where `...` stands for any text. Without a comment, any output is accepted. A command
 //!   may have several lines, joined by a backslash or inside quotes.
@@ -220,6 +221,10 @@ impl PageRunner {
 
     fn start_server(&mut self, block: &Block, location: &str) {
         let command = parse_commands(&block.body).remove(0).0;
+        let is_mirror = command.contains(" mirror ");
+        if is_mirror {
+            self.wait_until_nodes_serve(location);
+        }
         let stdout = Log::temporary();
         let spawn = || {
             let (mut bash, stderr) =
@@ -236,7 +241,7 @@ impl PageRunner {
                 Some(_) => return true,
                 None => {}
             }
-            stdout.text().contains("://")
+            is_mirror || stdout.text().contains("://")
         });
         self.servers.push((server, stdout));
     }
