@@ -23,7 +23,7 @@ use super::Report;
 use super::fork::Fork;
 use super::gate::{check_access, check_new_map, check_rights, lost_data, owns_slots};
 use super::own_urls::Target;
-use super::place::{Place, has_new_place, is_forgotten, is_occupied, other_place};
+use super::place::{Place, has_new_place, is_forgotten, is_occupied, other_place, other_place_of};
 use super::steps::{
     ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
 };
@@ -462,7 +462,12 @@ impl MapSync {
         findings.first()?.with_map().filter(|_| !self.is_displaced)?;
         let reports = || findings.iter().filter_map(Finding::with_map);
         behind.retain(|member| reports().any(|it| it.cluster == member.id));
-        let Some(own) = other_place(store, store.ownership()?.shard_map(), findings) else {
+        let (cluster, map) = store.ownership().map(|it| (it.cluster(), it.shard_map()))?;
+        // This map may come from a coordinator that was replaced. Only that one finds out, so it has to send it.
+        if other_place_of(map.coordinator(), store, findings).is_some_and(|it| it.id != *cluster) {
+            return None;
+        }
+        let Some(own) = other_place(store, map, findings) else {
             return self.announce(store, behind);
         };
         // A node in doubt looks at those URLs more closely: a replacement may have the address of one of its peers.

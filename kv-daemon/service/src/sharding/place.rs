@@ -66,12 +66,21 @@ pub fn other_place<'a>(
     ours: &ShardMap,
     findings: impl IntoIterator<Item = &'a Finding>,
 ) -> Option<Member> {
+    other_place_of(ours.member(store.ownership()?.cluster())?, store, findings)
+}
+
+/// The same for any member of our map.
+pub(super) fn other_place_of<'a>(
+    member: &Member,
+    store: &Store,
+    findings: impl IntoIterator<Item = &'a Finding>,
+) -> Option<Member> {
     // Without an id, the map may be that of another store.
-    let (own, id) = (ours.member(store.ownership()?.cluster())?, store.store_id?);
+    let id = store.store_id?;
     let reports =
         findings.into_iter().filter(|it| it.store_id == Some(id)).filter_map(Finding::with_map);
-    let newest = reports.filter(|it| it.cluster != own.id).max_by_key(|it| it.epoch)?;
-    newest.shard_map()?.member(&own.id).filter(|it| it.urls != own.urls).cloned()
+    let newest = reports.filter(|it| it.cluster != member.id).max_by_key(|it| it.epoch)?;
+    newest.shard_map()?.member(&member.id).filter(|it| it.urls != member.urls).cloned()
 }
 
 /// Whether the store has forgotten this cluster, in a map that it cannot take because of maps that the store never saw.

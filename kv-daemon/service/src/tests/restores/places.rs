@@ -226,6 +226,24 @@ fn a_higher_epoch_is_not_announced_while_a_replacement_answers() {
 }
 
 #[test]
+fn only_the_coordinator_announces_a_map_that_has_it_at_other_urls() {
+    let store_id = Some(StoreId::new(1));
+    let urls = vec!["http://new:1".to_owned()];
+    let replaced = edited(&first_map(), |it| it.set_urls(&name("a"), urls).unwrap());
+    for (own, theirs, goes_on) in
+        [("b", &replaced, false), ("b", &first_map(), true), ("a", &replaced, true)]
+    {
+        let mut store = cluster(own, &paced(&paced(&first_map(), 1), 2)).view();
+        store.store_id = store_id;
+        let c = Finding { store_id, ..reporting("c", theirs) };
+        let mut sync = MapSync::new(None, ClientAccess::Open, 1);
+        sync.step(ms(0), &store, Input::Done);
+        sync.step(ms(0), &store, Input::Surveyed(vec![silent(), c.clone()]));
+        assert_eq!(sync.step(ms(0), &store, Input::Surveyed(vec![c])).is_some(), goes_on, "{own}");
+    }
+}
+
+#[test]
 fn a_member_is_forgotten_only_by_a_map_that_neither_precedes_nor_follows_its_own() {
     let (store_id, unseen) = (Some(StoreId::new(1)), paced(&first_map(), 1));
     for (ours, theirs, is_due) in [

@@ -440,7 +440,7 @@ impl Store {
         self.retire(spares.iter().filter(is_stale));
     }
 
-    fn retire<'a>(&self, clusters: impl Iterator<Item = &'a Rc<Cluster>>) {
+    pub(super) fn retire<'a>(&self, clusters: impl Iterator<Item = &'a Rc<Cluster>>) {
         clusters.for_each(|it| drop(it.url.take()));
         self.clusters.borrow_mut().retain(|it| it.is_running());
     }

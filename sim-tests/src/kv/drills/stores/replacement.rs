@@ -84,6 +84,14 @@ impl Store {
         old.start_at(url);
         self.expect("the higher epoch yields", || old.place.get().taken_at().is_some()).await?;
         old.url.take();
+        // A former member may have fetched that map from the old URL, and must not pass it on.
+        self.world.sleep(Duration::from_secs(4)).await;
+        let mut misled = self.clusters.borrow().clone();
+        misled.retain(|it| it.store.map_epoch() == Some(map.epoch().0));
+        if let Some(member) = misled.iter().find(|it| map.member(&it.name).is_some()) {
+            return Err(format!("{} has taken the map of a replaced coordinator", member.name));
+        }
+        self.retire(misled.iter());
         Ok(())
     }
 }
