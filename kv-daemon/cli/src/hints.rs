@@ -92,6 +92,13 @@ pub(crate) fn advice_for(error: &Error) -> Option<String> {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     // As in `Usage: kv get [OPTIONS] <KEY>`.
     let in_command = usage.split(' ').nth(2);
+    // Such as `kv backup list DIR`, where clap takes `list` for the file.
+    if in_command == Some("backup") && command.is_some() && std::path::Path::new(&word).is_dir() {
+        return Some(format!(
+            "to list a directory, use kv backup{}",
+            suggest::flag("--list", &word)
+        ));
+    }
     if command.is_none() && !word.starts_with('-') {
         let is_revision = in_command == Some("get") && word.parse::<u64>().is_ok();
         return is_revision

@@ -1,5 +1,7 @@
 //! `kv undo`: has the servers take revisions back, and says what they could not.
 
+mod expiring;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
@@ -14,7 +16,7 @@ use serde_json::json;
 
 use crate::args::{Format, UndoArgs};
 use crate::delete::note_longer_names;
-use crate::exit::{CliError, FAILURE, OUTCOME_UNKNOWN, UNHEALTHY};
+use crate::exit::{CliError, FAILURE, NO_SERVER, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::hints::for_missing_key;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
@@ -38,9 +40,11 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
         check_together(session, &parts).await?;
     }
     let (mut total, mut failures, mut has_report) = (UndoReport::default(), Vec::new(), false);
+    let mut warnings = Vec::new();
     for part in &parts {
-        match part.run(session, args.dry_run).await {
-            Ok(report) => {
+        match part.run_with_warnings(session, args.dry_run).await {
+            Ok((report, of_part)) => {
+                warnings.extend(of_part);
                 let keys = if prefix.is_empty() { "key" } else { "key with this prefix" };
                 let is_empty = key_count(&report) == 0 && args.to.is_empty();
                 let empty =
@@ -65,6 +69,7 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
     failures.sort_by_key(|it| it.code == OUTCOME_UNKNOWN);
     if has_report {
         print(session, &total, args.dry_run)?;
+        warnings.iter().for_each(|it| session.print_warning(it));
     }
     if let [key] = &args.operands[..]
         && has_report
@@ -195,6 +200,20 @@ async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliErro
 }
 
 impl Part {
+    /// Only a dry run names every key, so one precedes the real run.
+    async fn run_with_warnings(
+        &self,
+        session: &Session,
+        is_dry_run: bool,
+    ) -> Result<(UndoReport, Vec<String>), CliError> {
+        let plan = match self.run(session, true).await {
+            Err(error) if is_dry_run || error.code == NO_SERVER => return Err(error),
+            plan => plan.unwrap_or_default(),
+        };
+        let warnings = expiring::warnings(session, &plan, is_dry_run).await;
+        Ok((if is_dry_run { plan } else { self.run(session, false).await? }, warnings))
+    }
+
     async fn run(&self, session: &Session, is_dry_run: bool) -> Result<UndoReport, CliError> {
         session.show_progress(&format!("revision {}", self.name()));
         let scope = (self.cluster.as_ref(), &self.scope);
@@ -251,8 +270,8 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         writeln!(out, "{}", json!(report))?;
     } else {
         for item in &report.items {
-            let key = key_of(item);
-            writeln!(out, "{}\t{key}", output::field_text(item.action))?;
+            let action = output::field_text(item.action);
+            writeln!(out, "{}\t{}", if item.had_ttl { "had-ttl" } else { &action }, key_of(item))?;
         }
     }
     out.flush()?;
@@ -273,9 +292,6 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         summary += &format!("; already as before: {}", keys(report.unchanged));
     }
     session.print_note(summary);
-    for item in report.items.iter().filter(|it| it.loses_ttl) {
-        session.print_warning(format!("`{}` would lose its time to live", key_of(item)));
-    }
     let mut reasons = BTreeMap::new();
     report.items.iter().filter_map(why_left).for_each(|why| *reasons.entry(why).or_default() += 1);
     for (why, count) in reasons {
@@ -301,10 +317,12 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
         UndoAction::ChangedSince => Some(
             "changed since; kv history KEY shows how, and kv undo --to REV KEY takes that back too",
         ),
-        UndoAction::LeaseEnded if item.had_ttl => {
-            Some("had a time to live; kv get --at reads the value")
-        }
-        UndoAction::LeaseEnded => Some("the lease has ended; kv get --at reads the value"),
+        UndoAction::LeaseEnded if item.had_ttl => Some(
+            "had a time to live; kv get KEY --at REV reads the value, and kv history KEY shows the revisions",
+        ),
+        UndoAction::LeaseEnded => Some(
+            "the lease has ended; kv get KEY --at REV reads the value, and kv history KEY shows the revisions",
+        ),
         UndoAction::Denied => Some("not yours to write"),
     }
 }

@@ -84,7 +84,8 @@ impl KeyCounts {
         }
         if self.with_lease != 0 {
             let keys = count_with_noun(self.with_lease, "key");
-            text += &format!("; {keys} had a lease, which is not copied");
+            let is = if self.with_lease == 1 { "is" } else { "are" };
+            text += &format!("; {keys} had a lease, and {is} copied without it");
         }
         text
     }

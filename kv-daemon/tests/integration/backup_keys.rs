@@ -23,10 +23,10 @@ fn offline(dir: &Sandbox, line: &str) -> KvOutput {
     )
 }
 
-fn empty_backup(created: u64) -> Vec<u8> {
+fn empty_backup(cluster: &str, created: u64) -> Vec<u8> {
     let store = Store::default();
     let info =
-        BackupInfo::new(&store, "c".to_owned(), created, LogPosition::new(Index(1), Term(1)));
+        BackupInfo::new(&store, cluster.to_owned(), created, LogPosition::new(Index(1), Term(1)));
     let mut encoder = BackupEncoder::new(&store, info);
     std::iter::from_fn(|| encoder.next_piece()).flatten().collect()
 }
@@ -69,13 +69,13 @@ fn a_backup_gives_the_same_lines_as_its_server() {
 fn a_time_chooses_the_newest_backup_before_it() {
     let dir = Sandbox::new();
     let names = [TIME - 3600, TIME, TIME + 3600].map(|time| {
-        fs::write(dir.path(&format!("{time}-1.backup")), empty_backup(time)).unwrap();
+        fs::write(dir.path(&format!("{time}-1.backup")), empty_backup("c", time)).unwrap();
         format!("./{time}-1.backup")
     });
     fs::write(dir.path("notes.json"), "{}").unwrap();
     let rows = (13..)
         .zip(&names)
-        .map(|(hour, name)| format!("2026-01-01 {hour}:00:00 +01:00\t1\t544\t{name}\n"));
+        .map(|(hour, name)| format!("2026-01-01 {hour}:00:00 +01:00\t1\t544\tc\t{name}\n"));
     assert_eq!(offline(&dir, "backup --list .").text(), String::from_iter(rows));
 
     let before = |time: &str| offline(&dir, &format!("export --backup . --before {time}"));
@@ -88,20 +88,34 @@ fn a_time_chooses_the_newest_backup_before_it() {
         ("2026-07-01", "2026-07-01 00:00:00 +02:00", 2),
         ("2026-10-25_02:30", "02:30:00 +02:00", 2),
         ("yesterday_at_14:05", "", 2),
+        ("23:59:59", "", 2),
+        ("1767272700", "14:05:00 +01:00", 1),
         ("26h", "", 2),
         ("2_days_ago", "", 2),
     ] {
         let (output, expected) = (before(time), format!("{repeated} is {}", names[index]));
         assert!(output.code == Some(0) && output.stderr.contains(&expected), "{time}: {output:?}");
+        assert!(!output.stderr.contains("another store"), "{output:?}");
     }
     assert_refused(before("2026-01-01"), "the oldest is from 2026-01-01 13:00:00 +01:00");
     for time in ["26", "01/02/2026", "2026-02-30", "2026-01-01_2:05_pm"] {
         assert_refused(before(time), "write a time like");
     }
     assert_refused(offline(&dir, "export --backup ."), "needs a time");
+    assert!(before("2999-01-01").stderr.contains("in the future"));
+    assert!(!before("23:59:59").stderr.contains("in the future"));
+    for line in ["backup list .", "backup verify ."] {
+        assert_refused(offline(&dir, line), "backup --list .");
+    }
+    let mistyped =
+        kv_command(&["backup", "--list"]).arg(dir.root()).env("TZ", "Europe/Berln").output();
+    assert!(kv_output(mistyped.unwrap()).stderr.contains("not a known time zone"));
+    fs::write(dir.path(&names[2]), empty_backup("d", TIME + 3600)).unwrap();
+    let mixed = before("now");
+    assert!(mixed.code == Some(0) && mixed.stderr.contains("of cluster d, but"), "{mixed:?}");
 
     // An older backup never stands in for a bad one.
-    let good = empty_backup(TIME);
+    let good = empty_backup("c", TIME);
     for (content, cause) in [
         (&[&good[..543], &b"x"[..]].concat()[..], "damaged"),
         (&good[..543], "cut short"),
@@ -137,6 +151,8 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
             cause,
         );
     };
+    refuse(export.text(), "app/e", "export only the prefix `app/e`");
+    refuse(&export.text().replace('{', "{\n"), "app/", "one object on each line");
     let dry_run = kv_ok(node.port(), "import - --replace app/ --dry-run", export.text());
     assert_eq!(dry_run.text(), "change\tapp/a\told\ndelete\tapp/e\t\n");
     let lines = Vec::from_iter(export.text().split_inclusive('\n'));
@@ -152,6 +168,18 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
     assert!(import.stderr.contains("spared 2 keys"), "{import:?}");
     let expected = "app/a\told\napp/b\tnew\napp/c\tnew\napp/d\tnew\napple\tnew\n";
     assert_eq!(kv_ok(node.port(), "list", "").text(), expected);
+
+    // The order of a mark's fields does not matter, and equal keys keep their revisions.
+    let reordered = lines[..4].concat() + r#"{"lines":3,"kv_export":"end"}"#;
+    let before = node.get("/kv").body;
+    assert!(
+        kv_ok(node.port(), "import - --replace app/", &reordered)
+            .stderr
+            .contains("left 1 key unchanged")
+    );
+    assert_eq!(node.get("/kv").body, before);
+    let unmarked = kv_ok(node.port(), "-q import /dev/stdin --replace app/", lines[1]);
+    assert!(unmarked.stderr.contains("cannot notice"), "{unmarked:?}");
 }
 
 #[test]

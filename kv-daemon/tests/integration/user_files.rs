@@ -206,7 +206,7 @@ fn an_import_changes_nothing_in_a_dry_run_and_replaces_nothing_in_doubt() {
     let csv = kv("export --format csv", 0);
     assert!(csv.text().contains(r#""'007","'=1+1""#));
     write(&dir, "f", csv.stdout);
-    let summary = "would create 0 keys, change 0, delete 0 and leave 7 unchanged\n";
+    let summary = "would create 0 keys, change 0, delete 0 and leave 7 unchanged; unchanged keys are written again with the same value\n";
     assert_eq!(kv("import f --dry-run", 0).stderr, summary);
 
     write(&dir, "f", Vec::from_iter((0..1001).map(|it| format!("many/{it}\t1"))).join("\n"));

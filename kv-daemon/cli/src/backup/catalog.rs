@@ -17,6 +17,7 @@ use crate::args::Format;
 use crate::exit::CliError;
 use crate::output::{self, Table, count_with_noun, format_bytes};
 use crate::session::Session;
+use crate::suggest;
 
 /// A single backup, or a set.
 struct Entry {
@@ -25,10 +26,19 @@ struct Entry {
     parts: Result<Vec<(Part, BackupInfo)>, CliError>,
 }
 
+impl Entry {
+    fn cluster_ids(&self) -> Vec<&str> {
+        self.parts.iter().flatten().map(|it| it.1.cluster.as_str()).collect()
+    }
+}
+
 pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
-    let mut table = Table::new(&["time", ">revision", ">size", "file"]);
+    time::warn_of_unknown_zone(session);
+    let mut table = Table::new(&["time", ">revision", ">size", "cluster", "file"]);
     let (mut documents, mut errors) = (Vec::new(), Vec::new());
-    for Entry { path, time, parts } in scan(dir)? {
+    for entry in scan(dir)? {
+        let cluster = entry.cluster_ids().join(",");
+        let Entry { path, time, parts } = entry;
         let Ok(parts) = parts.map_err(|it| errors.push(it)) else { continue };
         let revisions = parts.iter().map(|(part, info)| match &part.cluster {
             Some(cluster) => format!("{cluster}={}", info.revision),
@@ -37,14 +47,14 @@ pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
         let (revision, file) = (Vec::from_iter(revisions).join(","), path.display().to_string());
         let bytes: u64 = parts.iter().map(|it| it.0.bytes()).sum();
         documents.push(
-            json!({ "time": time.to_string(), "revision": revision, "bytes": bytes, "file": file }),
+            json!({ "time": time.to_string(), "revision": revision, "bytes": bytes, "cluster": cluster, "file": file }),
         );
         let size = if session.format == Format::Table {
             format_bytes(bytes as f64)
         } else {
             bytes.to_string()
         };
-        table.add_row([time::format(time), revision, size, file]);
+        table.add_row([time::format(time), revision, size, cluster, file]);
     }
     output::print_data(session.format, &table, &documents)?;
     errors.iter().for_each(CliError::print);
@@ -57,9 +67,23 @@ pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
 }
 
 /// This may be a damaged one: whether an older one will do is for the user to say.
-pub fn newest_before(dir: &Path, limit: Timestamp) -> Result<PathBuf, CliError> {
+pub fn newest_before(session: &Session, dir: &Path, limit: Timestamp) -> Result<PathBuf, CliError> {
+    time::warn_of_unknown_zone(session);
+    if Timestamp::now() < limit {
+        session.print_warning(format!("{} is in the future", time::format(limit)));
+    }
     let entries = scan(dir)?;
     let newest = entries.iter().rfind(|it| it.time < limit);
+    let ids = newest.map(Entry::cluster_ids).unwrap_or_default();
+    let is_foreign =
+        |it: &Entry| it.parts.is_ok() && !it.cluster_ids().iter().any(|id| ids.contains(id));
+    if !ids.is_empty() && entries.iter().any(is_foreign) {
+        let (ids, list) = (ids.join(","), suggest::flag("--list", dir));
+        session.print_warning(format!(
+            "the chosen backup is of cluster {ids}, but the directory also has those of another \
+             store (a restored one has a new id); see kv backup{list}"
+        ));
+    }
     newest.map(|it| it.path.clone()).ok_or_else(|| {
         let [limit, oldest] = [limit, entries[0].time].map(time::format);
         CliError::file(

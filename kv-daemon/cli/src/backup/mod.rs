@@ -23,6 +23,7 @@ use crate::args::{BackupArgs, BackupCommand, Format};
 use crate::exit::{CliError, NO_SERVER};
 use crate::output;
 use crate::session::Session;
+use crate::suggest;
 
 /// How many times a backup begins, if nodes fail while they send it.
 const ATTEMPTS_MAX: usize = 3;
@@ -35,6 +36,13 @@ const KEEP_DEFAULT: u16 = 24;
 
 pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     if let Some(BackupCommand::Verify { file }) = args.command {
+        if file.is_dir() {
+            let list = suggest::flag("--list", &file);
+            return Err(CliError::file(
+                &file,
+                format!("this is a directory; for its files, see kv backup{list}"),
+            ));
+        }
         return print_summary(session, &file, &files::verify(&file)?);
     }
     if let Some(dir) = args.list {

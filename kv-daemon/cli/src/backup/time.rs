@@ -2,8 +2,10 @@
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ToSpan, Zoned};
 use kv_service::units::parse_duration;
+
+use crate::session::Session;
 
 /// A time without a zone is in that of this machine.
 pub fn parse(text: &str) -> Result<Timestamp, &'static str> {
@@ -17,7 +19,17 @@ pub fn format(time: Timestamp) -> String {
     time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
 }
 
+pub fn warn_of_unknown_zone(session: &Session) {
+    if let (Ok(name), Err(_)) = (std::env::var("TZ"), TimeZone::try_system()) {
+        session.print_warning(format!("TZ={name} is not a known time zone, so times are in UTC"));
+    }
+}
+
 fn parse_at(text: &str, now: &Zoned) -> Option<Timestamp> {
+    // As in the names of regular backups.
+    if let (10, Ok(seconds)) = (text.len(), text.parse::<u32>()) {
+        return Timestamp::from_second(seconds.into()).ok();
+    }
     if let Ok(age) = parse_duration(&text.trim_end_matches(" ago").replace(' ', "")) {
         return now.timestamp().checked_sub(age).ok();
     }
@@ -30,7 +42,10 @@ fn parse_at(text: &str, now: &Zoned) -> Option<Timestamp> {
         ["today", rest @ ..] => (now.date().to_string(), rest.concat()),
         ["yesterday", rest @ ..] => (now.date().yesterday().ok()?.to_string(), rest.concat()),
         [first, ..] if matches!(first.find(':'), Some(1 | 2)) => {
-            (now.date().to_string(), words.concat())
+            // The last such time. With an offset, its date may be ahead of ours.
+            let days = now.date().tomorrow().ok()?.series((-1_i64).days()).take(4);
+            let mut times = days.filter_map(|day| parse_at(&format!("{day} {text}"), &now));
+            return times.find(|it| *it <= now.timestamp());
         }
         [day, rest @ ..] => ((*day).to_owned(), rest.concat()),
         [] => return None,

@@ -78,7 +78,8 @@ fn choose(session: &Session, path: &Path, before: Option<Timestamp>) -> Result<P
     let metadata = path.metadata().map_err(|it| CliError::file(path, it))?;
     match (metadata.is_dir(), before) {
         (true, Some(limit)) => {
-            let (chosen, limit) = (catalog::newest_before(path, limit)?, time::format(limit));
+            let (chosen, limit) =
+                (catalog::newest_before(session, path, limit)?, time::format(limit));
             session.print_note(format!("the newest backup before {limit} is {}", chosen.display()));
             Ok(chosen)
         }

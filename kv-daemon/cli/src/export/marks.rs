@@ -19,9 +19,8 @@ pub enum Mark {
 
 impl Mark {
     pub fn parse(line: &[u8]) -> Option<Mark> {
-        // No other field of a mark sorts before this one, so it stays the first.
-        let fields = line.trim_ascii_start().strip_prefix(b"{")?.trim_ascii_start();
-        fields.starts_with(b"\"kv_export\"").then(|| serde_json::from_slice(line).ok())?
+        let text = str::from_utf8(line).ok().filter(|it| it.trim_start().starts_with('{'))?;
+        text.contains("\"kv_export\"").then(|| serde_json::from_str(text).ok())?
     }
 
     pub fn write(&self, out: &mut impl Write) -> io::Result<()> {

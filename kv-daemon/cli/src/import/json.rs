@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 
 use super::input::Entry;
 use super::remarks::Remarks;
+use crate::export::marks::Mark;
 
 /// With `is_object`, all fields are keys, whatever their names.
 pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Entry>, String> {
@@ -20,6 +21,10 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
             .map_err(|why| at_line(line, why))
     };
     for value in values {
+        if Mark::parse(value.get().as_bytes()).is_some() {
+            let why = "an export from a backup needs one object on each line, and no --from; import it as it was printed";
+            return Err(at_line(line_of(value), why));
+        }
         let fields = Fields::parse(value.get()).map_err(|why| at_line(line_of(value), why))?;
         if let Some(items) = listed_items(&fields).filter(|_| !is_object) {
             let items: Vec<Entry> = items.into_iter().map(to_entry).collect::<Result<_, _>>()?;
@@ -88,6 +93,9 @@ pub fn item(
         (Some(json), _) => bytes_of(line, json, remarks),
         (None, Some(json)) => {
             decode_base64(json).ok_or_else(|| format!("`{name_b64}` is not base64"))
+        }
+        (None, None) if fields.0.iter().any(|it| it.0 == name) => {
+            Err(format!("there is no `{name}` or `{name_b64}` other than null"))
         }
         (None, None) => Err(format!(
             "there is no `{name}` or `{name_b64}`; if each field is a key, use --from object"

@@ -50,7 +50,7 @@ impl Marked {
         self.open_lines.map_or(Ok(()), |_| Err(CUT_SHORT))
     }
 
-    /// Why a key under `replaced` that the export lacks may still have existed. `added` comes before each key.
+    /// Why the export does not have exactly the keys that were under `replaced`. `added` comes before each key.
     pub fn gap_under(&self, replaced: &[u8], added: &[u8]) -> Option<String> {
         if self.is_partial {
             return Some(
@@ -63,8 +63,14 @@ impl Marked {
         }
         let prefixes = Vec::from_iter(self.prefixes.iter().map(|it| [added, &it[..]].concat()));
         let first = escaped(prefixes.first()?);
-        (!prefixes.iter().any(|it| replaced.starts_with(it))).then(|| {
-            format!("the export has only the keys under `{first}`; give --replace that prefix")
+        if !prefixes.iter().any(|it| replaced.starts_with(it)) {
+            return Some(format!(
+                "the export has only the keys under `{first}`; give --replace that prefix"
+            ));
+        }
+        let wanted = escaped(replaced.strip_prefix(added).unwrap_or_default());
+        prefixes.iter().any(|it| !it.starts_with(replaced)).then(|| {
+format!("the export is wider than --replace, and would overwrite other keys; export only the prefix `{wanted}`")
         })
     }
 }

@@ -6,7 +6,7 @@ mod input;
 mod json;
 mod lines;
 mod marked;
-mod present;
+pub mod present;
 mod preview;
 mod properties;
 mod remarks;
@@ -48,7 +48,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         })
     };
     // What can be read twice is checked before anything is written.
-    if args.file != "-" && (path.is_file() || path.is_dir()) {
+    let is_pipe = args.file == "-" || !(path.is_file() || path.is_dir());
+    if !is_pipe {
         let remarks = Remarks::new(args.from.is_some());
         let checked = input::items(&args, &prefix, &remarks)
             .and_then(|mut items| items.try_for_each(|it| it.map(drop)));
@@ -70,6 +71,9 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
              were cut short, the missing keys would be deleted",
         ));
     }
+    if !is_from_backup && replaced_prefix.is_some() && is_pipe {
+        session.print_warning("the input is a pipe: if it is cut short, --replace cannot notice, and deletes the missing keys");
+    }
     if !is_from_backup && is_empty && args.missing {
         return Err(CliError::file(path, "the input has no keys"));
     }
@@ -89,6 +93,10 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     for item in items {
         let line_error = |why| writer.with_count(CliError::file(path, why));
         let Item { key, record } = item.map_err(line_error)?;
+        // In a pipe, the export of another prefix may follow.
+        if replaced_prefix.as_ref().is_some_and(|it| !key.starts_with(it)) {
+            refuse_gap(&remarks).map_err(|it| writer.with_count(it))?;
+        }
         is_sorted &= std::mem::replace(&mut last_key, key.clone()) < key;
         if counts.admit(&key, &record) {
             to_delete.remove(&key);
@@ -126,7 +134,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     session.show_progress("");
     writer.report_spared();
     if let Some(preview) = writer.preview {
-        session.print_note(preview.summary() + &counts.remarks());
+        session.print_note(preview.summary(spared == Spared::None) + &counts.remarks());
     } else if replaced_prefix.is_some() {
         session.print_note(format!("deleted {}", count_with_noun(writer.deleted, "key")));
         if writer.deleted != 0 {

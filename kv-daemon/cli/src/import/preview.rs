@@ -64,11 +64,15 @@ impl Preview {
         Ok(out.flush()?)
     }
 
-    pub fn summary(&self) -> String {
+    pub fn summary(&self, rewrites_unchanged: bool) -> String {
         let Preview { created, changed, deleted, unchanged } = self;
         let created = count_with_noun(*created, "key");
+        let remark = match rewrites_unchanged && *unchanged != 0 {
+            true => "; unchanged keys are written again with the same value",
+            false => "",
+        };
         format!(
-            "would create {created}, change {changed}, delete {deleted} and leave {unchanged} unchanged"
+            "would create {created}, change {changed}, delete {deleted} and leave {unchanged} unchanged{remark}"
         )
     }
 }

@@ -40,6 +40,7 @@ pub struct Writer<'a> {
     pub written: u64,
     pub deleted: u64,
     spared_count: u64,
+    unchanged_count: u64,
 }
 
 impl<'a> Writer<'a> {
@@ -71,6 +72,7 @@ impl<'a> Writer<'a> {
             written: 0,
             deleted: 0,
             spared_count: 0,
+            unchanged_count: 0,
         })
     }
 
@@ -89,6 +91,12 @@ impl<'a> Writer<'a> {
     }
 
     pub fn report_spared(&self) {
+        if self.unchanged_count != 0 {
+            self.session.print_note(format!(
+                "left {} unchanged",
+                count_with_noun(self.unchanged_count, "key")
+            ));
+        }
         let verb = if self.preview.is_some() { "would spare" } else { "spared" };
         let keys = |noun: &str| format!("{verb} {}", count_with_noun(self.spared_count, noun));
         match self.spared {
@@ -134,10 +142,16 @@ impl<'a> Writer<'a> {
                     }
                 }
                 Spared::Expiring => {
+                    let stays_permanent =
+                        self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never;
                     for (key, value, present) in
                         self.without_spared(failed, ReadLevel::Linearizable).await?
                     {
                         let guess = match present {
+                            Some(it) if it.has_new_value && stays_permanent => {
+                                self.unchanged_count += 1;
+                                continue;
+                            }
                             Some(it) if round < ROUNDS_MAX => (Relation::Equal, it.revision),
                             Some(_) => EXISTS,
                             None => IS_MISSING,
@@ -148,8 +162,8 @@ impl<'a> Writer<'a> {
                 }
             }
         }
-        self.session
-            .show_progress(&format!("{} keys", self.written + self.deleted + self.spared_count));
+        let count = self.written + self.deleted + self.spared_count + self.unchanged_count;
+        self.session.show_progress(&format!("{count} keys"));
         Ok(())
     }
 

@@ -104,11 +104,23 @@ fn an_expired_lock_stays_free() {
     run(port, "put app/a 1 --ttl 1h");
     wait_until("the lock has expired", || node.get("/kv/app/lock").status == 404);
     let plan = kv_ok(port, "undo --to 3 --prefix app/ --dry-run", "");
-    assert_eq!(plan.text(), "lease-ended\tapp/lock\nrestore\tapp/a\n");
+    assert_eq!(plan.text(), "had-ttl\tapp/lock\nrestore\tapp/a\n");
     assert!(plan.stderr.contains("`app/a` would lose its time to live"), "{plan:?}");
     let undone = kv_at(port, "undo --to 3 --prefix app/");
-    assert_eq!((undone.code, undone.text()), (Some(8), "lease-ended\tapp/lock\n"));
+    assert_eq!((undone.code, undone.text()), (Some(8), "had-ttl\tapp/lock\n"));
     assert!(undone.stderr.contains("had a time to live") && !undone.stderr.contains("permanent"));
+    for text in ["`app/a` loses its time to live", "get KEY --at REV"] {
+        assert!(undone.stderr.contains(text), "{undone:?}");
+    }
+    run(port, &format!("put new/l 1 --lease {}", run(port, "lease grant 1h").trim()));
+    run(port, "put new/p 1");
+    run(port, "put new/t 1 --ttl 1h");
+    for flag in [" --dry-run", ""] {
+        let warnings = kv_ok(port, &format!("-q undo --to 3 --prefix new/{flag}"), "").stderr;
+        let named = ["`new/l` has a lease", "new/p", "`new/t` has a time to live"]
+            .map(|it| warnings.contains(it));
+        assert_eq!(named, [true, false, true], "{warnings}");
+    }
     assert_eq!(run(port, "list"), "app/a\t1\n");
 }
 
