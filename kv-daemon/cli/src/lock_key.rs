@@ -8,13 +8,11 @@ pub fn is_lock(key: &[u8], record: &Record) -> bool {
     lease_in_name(key) == Some(record.lease)
 }
 
-/// The lease in a key of the form `locks/NAME/LEASE`, with 16 digits. The locks and elections of
-/// etcd's clients have the form `NAME/LEASE`, without leading zeros.
+/// The lease in a key of the form `locks/NAME/LEASE`.
 pub fn lease_in_name(key: &[u8]) -> Option<u64> {
-    let (name, digits) = str::from_utf8(key).ok()?.rsplit_once('/')?;
+    let (_, digits) = str::from_utf8(key.strip_prefix(b"locks/")?).ok()?.rsplit_once('/')?;
     let lease = u64::from_str_radix(digits, 16).ok()?;
-    let is_ours = name.starts_with("locks/") && format!("{lease:016x}") == digits;
-    (lease != 0 && (is_ours || format!("{lease:x}") == digits)).then_some(lease)
+    (lease != 0 && format!("{lease:016x}") == digits).then_some(lease)
 }
 
 #[cfg(test)]
@@ -29,8 +27,7 @@ mod tests {
             ("locks/{a}/000000000000001f", 0, false),
             ("locks/{a}/000000000000001f", 32, false),
             ("locks/{a}/0000000000000000", 0, false),
-            ("app/lock/1f", 31, true),
-            ("app/lock/1f", 32, false),
+            ("locks/{a}/1f", 31, false),
             ("locks/000000000000001f", 31, false),
             ("doors/{a}/000000000000001f", 31, false),
         ] {

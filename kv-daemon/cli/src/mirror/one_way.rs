@@ -60,9 +60,7 @@ impl OneWay {
                     Some(record) if !is_user_key(&key, &record) => {}
                     Some(record) => batch.add(key, record.value.len(), Some(record.value)),
                     // The event of a delete does not say whether the key was a lock.
-                    // Elsewhere, many ordinary keys end in digits.
-                    None if key.starts_with(b"locks/")
-                        && lease_in_name(&key).is_some()
+                    None if lease_in_name(&key).is_some()
                         && !self.copied_keys.contains(&key)
                         && !batch.changes.contains_key(&key) => {}
                     None => batch.add(key, 0, None),

@@ -28,11 +28,10 @@ fn only_held_locks_are_left_out() {
     let lock = "/kv/locks/%7Ba%7D/0000000000000007";
     source.request("POST", "/leases", &[], br#"{"ttl":"1h","id":7}"#);
     source.put(&format!("{lock}?lease=7"), b"process 1");
-    source.put("/kv/lock-of-etcdctl/7?lease=7", b"");
     for key in ["locks/front-door/0123456789abcdef", ".kv-mirror/mine", "session?lease=7"] {
         source.put(&format!("/kv/{key}"), b"1");
     }
-    let remarks = "; left out 2 locks; 1 key had a lease, and is copied without it";
+    let remarks = "; left out 1 lock; 1 key had a lease, and is copied without it";
     let export = run(&source, &["export"], b"");
     assert!(export.text().lines().count() == 3 && export.stderr.contains(remarks), "{export:?}");
     Mirror::start(source.port(), target.port(), &[]).wait_for_text(&format!("3 keys{remarks}"));
