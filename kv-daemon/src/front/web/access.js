@@ -1,7 +1,7 @@
 // The Access panel: shows what the caller may do, and lets `root` change users, roles and tokens.
 
-import { changeToken, encodeKey, get, keyOfText, keyText, send } from "./api.js";
-import { button, card, confirm, el, field, inform, show, table } from "./dom.js";
+import { changeToken, encodeKey, get, keyOfText, nameText, send } from "./api.js";
+import { button, card, confirm, confirmDanger, DANGER, el, field, inform, show, table } from "./dom.js";
 import { caller, followCaller, rangeOfKeys, rangeText, readCaller } from "./rights.js";
 
 export const element = el("div.access");
@@ -28,13 +28,13 @@ export async function update() {
         el("div.bar", button("Add a role", addRole)))]);
 }
 
-const nameText = name => keyText(keyOfText(name));
 const pathOf = (kind, name) => `${kind}/${encodeKey(keyOfText(name))}`;
 const keysText = keys => rangeText(rangeOfKeys(keys));
 const grantText = ({ keys, read, write }) =>
   `${[read && "read", write && "write"].filter(Boolean).join(" and ")} ${keysText(keys)}`;
 const roleNames = () => [...new Set(["root", ...roles.map(role => role.name)])];
-const action = (text, subject, act) => button(text, act, { "aria-label": `${text}: ${subject}` });
+const action = (text, subject, act, more) =>
+  button(text, act, { "aria-label": `${text}: ${subject}`, ...more });
 const checkbox = (label, name, checked) =>
   field([label, " "], name, { type: "checkbox", required: false, checked });
 
@@ -46,7 +46,7 @@ function drawCaller({ enabled, name, from_file, root, roles, read, write }) {
   return card(`Rights are ${enabled ? "on" : "off"}`,
     el("p", who, root && " You may do everything.",
       root && !enabled && " The users and roles below have no effect until rights are on."),
-    root ? button(...enabled ? ["Turn off", disable] : ["Turn on", enable])
+    root ? button(...enabled ? ["Turn off", disable, DANGER] : ["Turn on", enable])
       : table(["you may read", "you may write"], [[lines(read), lines(write)]]));
 }
 
@@ -56,30 +56,30 @@ function drawUser(user) {
     el("span.dim", ends_at == null ? "no end" : `${ends_at * 1000 < Date.now() ? "ended" : "ends"} `
       + new Date(ends_at * 1000).toLocaleString("sv"))),
   action("Revoke", id, () => confirmDelete("Revoke the token",
-    `The token ${id} of ${name} stops working, also if this page uses it.`, `tokens/${id}`)));
+    `The token ${id} of ${name} stops working, also if this page uses it.`, `tokens/${id}`), DANGER));
   return [el("b", name), user.roles.map(nameText).join(", ") || el("span.dim", "no roles"),
     user.has_password ? "has a password" : el("span.dim", "no password"), user.tokens.map(drawToken),
     el("div.bar", action("Roles", name, () => setRoles(user)),
       action("Password", name, () => setPassword(user)),
       action("New token", name, () => addToken(user)),
       action("Delete", name, () => confirmDelete("Delete the user",
-        `${name} and all its tokens will be deleted.`, pathOf("users", user.name))))];
+        `${name} and all its tokens will be deleted.`, pathOf("users", user.name)), DANGER))];
 }
 
 function drawRole(role) {
   const name = nameText(role);
   if (role === "root") return [el("b", name), "may do everything", ""];
   const drawGrant = grant => el("div.bar", el("span", grantText(grant)),
-    action("Revoke", `${name}, ${grantText(grant)}`, () => revokeGrant(role, grant)));
+    action("Revoke", `${name}, ${grantText(grant)}`, () => revokeGrant(role, grant), DANGER));
   return [el("b", name), roles.find(it => it.name === role).grants.map(drawGrant),
     el("div.bar", action("Grant", name, () => addGrant(role)),
       action("Delete", name, () => confirmDelete("Delete the role",
-        `${name} will be deleted, and taken from all users.`, pathOf("roles", role))))];
+        `${name} will be deleted, and taken from all users.`, pathOf("roles", role)), DANGER))];
 }
 
 const post = async (method, path, body) => (await send(method, `auth/${path}`, body)).json();
 const change = async (method, path, body) => report(await post(method, path, body));
-const confirmDelete = (title, text, path) => confirm(title, text, () => change("DELETE", path));
+const confirmDelete = (title, text, path) => confirmDanger(title, text, () => change("DELETE", path));
 
 /** Shows what a change has to tell. A new token is only in this dialog, and goes with it. */
 function report({ token, unreached }, note) {
@@ -106,7 +106,7 @@ function enable() {
 function disable() {
   const text = "Everybody who reaches a node without --auth-file may then do everything. Users, "
     + "roles and tokens are kept.";
-  confirm("Turn rights off", text, async () => {
+  confirmDanger("Turn rights off", text, async () => {
     const answer = post("POST", "disable");
     if (!caller.status.from_file) changeToken(answer.then(() => ""));
     report(await answer);
@@ -182,5 +182,6 @@ function addGrant(role) {
 function revokeGrant(role, grant) {
   const text = `${nameText(role)} loses the grant to ${grantText(grant)}. Its other grants stay, `
     + "also those for locks.";
-  confirm("Revoke the grant", text, () => change("PATCH", pathOf("roles", role), { revoke: [grant] }));
+  confirmDanger("Revoke the grant", text,
+    () => change("PATCH", pathOf("roles", role), { revoke: [grant] }));
 }

@@ -84,3 +84,5 @@ export function keyText(key) {
   const text = decode(Uint8Array.from(key, byte => byte.charCodeAt(0)));
   return text?.replace(/\p{C}/gu, hidden => escaped(keyOfText(hidden))) ?? escaped(key);
 }
+
+export const nameText = name => keyText(keyOfText(name));

@@ -2,7 +2,7 @@
 
 import { encodeKey, keyOfItem, keyText, request, urlOf } from "./api.js";
 import { getFromAll, inCluster } from "./clusters.js";
-import { button, confirm, count, el, inform, show, size, table } from "./dom.js";
+import { button, confirm, confirmDanger, count, el, inform, show, size, table } from "./dom.js";
 import { storeVersion } from "./live.js";
 import { mayReadAll } from "./rights.js";
 
@@ -69,7 +69,7 @@ function draw() {
     return [cluster ? `${cluster}=${item.revision}` : item.revision,
       [`${describe(item, isOne)} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
         item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes)),
-        item.made_at != null && el("div.dim", `about ${when(item.made_at)}`)],
+        item.made_at != null && el("div.dim", el("small", `about ${when(item.made_at)}`))],
       button("Undo", () => confirmUndo(actionOf(cluster, item.revision), query))];
   }));
   const older = new Map(pages?.filter(it => it.next).map(it => [it.cluster ?? null, it.next]));
@@ -104,7 +104,8 @@ export async function confirmUndo(revisions, query = "") {
   if (!plan.restored && !plan.removed) return inform("Nothing to undo", remarks(plan));
   const keys = it => `${count(it.restored, "key")}${it.removed ? `, and removes ${count(it.removed, "key")}` : ""}`;
   const named = revisions.map(pair => pair.filter(Boolean).join("=")).join(",");
-  confirm("Undo", `This takes back revision ${named}. It restores ${keys(plan)}.`, async () => {
+  const ask = plan.removed ? confirmDanger : confirm;
+  ask("Undo", `This takes back revision ${named}. It restores ${keys(plan)}.`, async () => {
     const done = await undo("");
     inform("Undone", el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done),
       whatRemains(revisions));

@@ -2,17 +2,21 @@
 // refusals are the same as on the command line.
 
 import { send } from "./api.js";
-import { button, confirm, count, duration, el, field, show } from "./dom.js";
+import { button, confirm, confirmDanger, count, DANGER, duration, el, field, show } from "./dom.js";
 import { drawRole } from "./drawing.js";
 import { whyWritesWait } from "./explain.js";
+import * as fullness from "./fullness.js";
 import { live, majority, roleOf } from "./live.js";
 
-export const element = el("div");
+const [why, content] = [el("div"), el("div")];
+export const element = el("div", why, fullness.element, content);
 
 export function update() {
   const { members, changing, cluster, version, revision, level } = live.status;
   const maxLevel = Math.max(...members.map((member) => member.max_level ?? 0));
-  show(element, el("div", whyWritesWait()),
+  fullness.update();
+  show(why, whyWritesWait());
+  show(content,
     el("div.columns", { style: "--width: 17rem" }, members.map(drawMember)),
     el("div.bar", button("Add a node", add, { disabled: majority().spare < 0 }),
       changing && el("b.warn", "The voters are changing."),
@@ -44,12 +48,12 @@ function drawMember(member) {
       el("div.lag", el("div", { style: `width: ${width}%` }))],
   };
   // Without a majority, the members cannot be changed.
-  const action = (text, act) => button(text, () => act(member),
-    { "aria-label": `${text}: ${id}`, disabled: majority().spare < 0 });
+  const action = (text, act, more) => button(text, () => act(member),
+    { "aria-label": `${text}: ${id}`, disabled: majority().spare < 0, ...more });
   return el(`section.card.member.${roleOf(member)}`, el("h2", id, " ", drawRole(roleOf(member))),
     el("dl", Object.entries(facts).map(([name, fact]) => [el("dt", name), el("dd", fact)])),
     el("p.bad", member.problem ?? member.waiting),
-    el("div.bar", action("Remove", remove),
+    el("div.bar", action("Remove", remove, DANGER),
       voter && member.role !== "leader" && action("Make leader", transferLeadership),
       !voter && !becomes && action("Promote", promote)));
 }
@@ -84,7 +88,7 @@ function remove({ id, node_id, voter, role, reachable }) {
     + (role === "leader" ? "Another node becomes the leader. " : "")
     + (voter ? describeQuorumAfter(-1, reachable === false ? 0 : -1)
       : "The majority stays the same.");
-  confirm(`Remove ${id}`, text, async () => {
+  confirmDanger(`Remove ${id}`, text, async () => {
     const { status } = await send("DELETE", `cluster/nodes/${node_id}?existing`);
     if (status === 202) throw new Error(`The removal of ${id} has begun, but is not complete yet.`);
   });

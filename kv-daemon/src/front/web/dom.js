@@ -33,6 +33,9 @@ function patch(old, wanted) {
 export const button = (text, onclick, more) =>
   el("button", { type: "button", onclick, ...more }, text);
 
+/** The attributes of a button that destroys something. */
+export const DANGER = { class: "danger" };
+
 export const card = (title, ...parts) => el("section.card", el("h2", title), parts);
 
 export const field = (label, name, more) =>
@@ -62,7 +65,11 @@ export function confirm(title, text, act, ...fields) {
   const dialog = openDialog(title,
     el("form", { onsubmit }, el("h2", title), el("p", text), fields, refusal,
       el("div.bar", button("Cancel", () => dialog.close()), submit)));
+  return dialog;
 }
+
+export const confirmDanger = (...parts) =>
+  confirm(...parts).querySelector(".primary").classList.add(DANGER.class);
 
 export function inform(title, ...parts) {
   const dialog = openDialog(title, el("h2", title), parts,

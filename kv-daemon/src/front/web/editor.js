@@ -3,7 +3,7 @@
 
 import { decode, encodeKey, get, hex, keyText, request } from "./api.js";
 import { getFromAll } from "./clusters.js";
-import { button, confirm, duration, el, show, size, table } from "./dom.js";
+import { button, confirm, confirmDanger, DANGER, duration, el, show, size, table } from "./dom.js";
 import { isSharded, live, storeVersion } from "./live.js";
 
 const [SHOWN_BYTES_MAX, HISTORY_PAGE] = [256 << 10, 10];
@@ -53,7 +53,7 @@ export function open(key, onOpen) {
   const discard = () => { onOpen(); load(key); };
   if (!isEdited()) discard();
   else if (key === current.key) onOpen();
-  else confirm("Discard changes", `Your changes to ${keyText(current.key)} are not saved.`, discard);
+  else confirmDanger("Discard changes", `Your changes to ${keyText(current.key)} are not saved.`, discard);
 }
 
 async function load(key, message) {
@@ -116,7 +116,8 @@ const write = (method, body, { key, revision, lease, ttl } = current) => act(asy
 
 /** Asks before writing. The write uses the key and revision shown when the dialog opened. */
 function confirmWrite(title, what, method, body, seen = current) {
-  confirm(title, `${keyText(seen.key)} ${what}.`, () => write(method, body, seen));
+  const ask = seen.revision ? confirmDanger : confirm;
+  ask(title, `${keyText(seen.key)} ${what}.`, () => write(method, body, seen));
 }
 
 /** The value of `current` when the file chooser opened. `current` may change while it is open. */
@@ -182,8 +183,8 @@ function draw() {
   const { key, revision, version, length, newer, message, history, isBusy } = current;
   if (!view.hidden) view.textContent = formatted();
   text.readOnly = isBusy;
-  const action = (label, isOffered, run) =>
-    button(label, run, { disabled: !isOffered || !!isBusy });
+  const action = (label, isOffered, run, more) =>
+    button(label, run, { disabled: !isOffered || !!isBusy, ...more });
   const choice = name =>
     button(name, () => { format = name; draw(); }, { "aria-pressed": `${format === name}` });
   const restore = old => { [text.value, format] = [old.text, "Text"]; draw(); };
@@ -198,13 +199,13 @@ function draw() {
       action("Download", revision, () => act(download)),
       action("History", 0 <= revision, () => act(readHistory)),
       action("Delete", revision,
-        () => confirmWrite("Delete the key", "will be deleted", "DELETE"))),
+        () => confirmWrite("Delete the key", "will be deleted", "DELETE"), DANGER)),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1]),
       newer != null && el("div.bar.warn",
         `Somebody else has ${newer ? `written revision ${newer}` : "deleted the key"} meanwhile.`,
-        button("Load theirs", () => load(key)),
+        button("Load theirs", () => load(key), isEdited() && DANGER),
         isEdited() && button("Overwrite it",
-          () => write("PUT", text.value, { ...current, revision: newer })))),
+          () => write("PUT", text.value, { ...current, revision: newer }), DANGER))),
     0 < history.length && table(["revision", "version", "value", ""], history.map(old => [
       old.revision, old.version, el("code", old.text?.slice(0, 60) ?? size(old.length)),
       action("Edit", old.text != null && current.text != null, () => restore(old))])));

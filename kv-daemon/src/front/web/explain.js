@@ -24,7 +24,8 @@ export function verdict() {
     return line("warn", "Working.", `${leader} leads. This node cannot tell at the moment how `,
       `${names(unknown)} ${unknown.length === 1 ? "is" : "are"} doing.`);
   }
-  const reserve = spare ? `${spare} more may fail.` : "If one more fails, writes wait.";
+  const reserve = spare ? `Writes go on if ${count(spare, "more fails", "more fail")}.`
+    : "If one more fails, writes wait.";
   const text = voters.length === 1 ? `${leader} is the only voting node, so it must not fail.`
     : `${leader} leads. ${answer} ${reserve}`;
   if (down.length) return line("warn", `Working without ${names(down)}.`, text);

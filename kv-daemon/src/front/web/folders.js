@@ -3,7 +3,7 @@
 import { encodeKey, get, keyOfItem, keyText, request } from "./api.js";
 import { confirmUndo, element as changes, rememberAction } from "./changes.js";
 import { getFromAll } from "./clusters.js";
-import { button, confirm, count, el, show, size, sum } from "./dom.js";
+import { button, confirmDanger, count, DANGER, el, show, size, sum } from "./dom.js";
 import { isSharded, live } from "./live.js";
 import { endsAfter, followCaller, isKey, isPrefix, mayReadAll, readableParts } from "./rights.js";
 
@@ -113,7 +113,7 @@ async function confirmDelete(folder) {
   if (folder.message?.[0] === "bad") return;
   const text = `All keys that begin with ${keyText(folder.prefix)} will be deleted, also those in `
     + `its subfolders. That is ${count(folder.keyCount, "key")} now. It can be undone while the history has them.`;
-  confirm("Delete the folder", text, async () => {
+  confirmDanger("Delete the folder", text, async () => {
     const response = await request("DELETE", `kv?${rangeOf(folder.prefix)}`);
     const { deleted, revision, position = `${revision}` } = await response.json();
     const steps = position.split(",").map(it => (it.includes("=") ? it.split("=") : [null, it]));
@@ -134,7 +134,7 @@ function draw() {
   }
   show(element, el("h2", keyText(prefix)),
     el("p", keyCount == null ? "Counting\u2026" : `This folder has ${count(keyCount, "key")}, with ${size(bytes)}.`),
-    el("div.bar", button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount }),
+    el("div.bar", button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount, ...DANGER }),
       !!steps && button("Undo the delete", () => confirmUndo(steps))),
     el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1])));
 }

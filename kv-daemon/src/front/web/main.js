@@ -2,6 +2,7 @@
 // A panel is a module with an `element`, and a function `update` that is called while it is shown.
 
 import * as access from "./access.js";
+import { nameText } from "./api.js";
 import * as cluster from "./cluster.js";
 import { followClusters } from "./clusters.js";
 import { confirm, el, field, show } from "./dom.js";
@@ -10,6 +11,7 @@ import * as keys from "./keys.js";
 import { follow, followHealth, healthNotes, live } from "./live.js";
 import * as log from "./log.js";
 import * as rates from "./rates.js";
+import { caller, followCaller } from "./rights.js";
 import * as shards from "./shards.js";
 
 const panels = { "#cluster": cluster, "#log": log, "#keys": keys, "#rates": rates,
@@ -27,6 +29,7 @@ function update() {
     const text = sessionStorage.token ? "The token was refused." : "This cluster needs a token.";
     show(find("verdict"), el("p.verdict.bad", el("b", text)));
     find("panel").replaceChildren();
+    drawCaller();
     return askForToken(text);
   }
   const notes = healthNotes().map(note => el("p.verdict.warn", el("span", note)));
@@ -34,9 +37,16 @@ function update() {
   if (!status) return;
   document.title = `${status.id} - raft-kv`;
   find("node").textContent = `as seen by ${status.id}`;
+  followCaller().then(drawCaller);
   const panel = panels[chosen];
   if (!panel.element.isConnected) find("panel").replaceChildren(panel.element);
   panel.update();
+}
+
+function drawCaller() {
+  const name = caller.status?.name;
+  show(find("caller"), live.problem?.status === 401 ? "not signed in"
+    : name != null ? ["signed in as ", el("b", nameText(name))] : caller.status && "no sign-in needed");
 }
 
 function askForToken(why = "") {

@@ -36,6 +36,7 @@ pub static FILES: &[File] = &[
     embed!("editor.js"),
     embed!("explain.js"),
     embed!("folders.js"),
+    embed!("fullness.js"),
     embed!("icon.svg"),
     embed!("keys.js"),
     embed!("leases.js"),

@@ -1,7 +1,8 @@
 // The table of `kv top`. It takes a request to every node, so it is read only while it is open.
 
-import { get, keyOfText, keyText } from "./api.js";
+import { get, nameText } from "./api.js";
 import { el, number, show, size, table } from "./dom.js";
+import { caller } from "./rights.js";
 
 const REFRESH_MS = 3000;
 
@@ -12,12 +13,13 @@ let nextRead = 0;
 
 export async function update() {
   if (!element.open || Date.now() < nextRead) return;
+  if (caller.status?.root === false) return show(content, el("p.dim", "Only an administrator sees this."));
   nextRead = Infinity;
   show(content, await get("top").then(draw, problem => el("p.dim", problem.message)));
   nextRead = Date.now() + REFRESH_MS;
 }
 
-const row = (name, load) => [keyText(keyOfText(name)), number(load.requests), size(load.bytes_in),
+const row = (name, load) => [nameText(name), number(load.requests), size(load.bytes_in),
   size(load.bytes_out), number(load.streams), number(load.refusals)];
 
 function draw({ clients, others, missing }) {

@@ -212,6 +212,17 @@ impl Tab<'_> {
         self.wait_for(&format!("document.querySelectorAll({}).length == {count}", json!(selector)));
     }
 
+    /// Waits until exactly the buttons with these texts are drawn in red within the selector.
+    pub fn wait_red_buttons(&self, selector: &str, texts: &[&str]) {
+        self.wait_for(&format!(
+            "[...new Set([...document.querySelectorAll('{selector} button')].filter(it => {{
+                const [red, green] = getComputedStyle(it).borderTopColor.match(/\\d+/g);
+                return 1.5 * green < red;
+            }}).map(it => it.innerText))].join() == {}",
+            json!(texts.join(","))
+        ));
+    }
+
     /// Clicks the first element that matches the selector and shows this text, once it is enabled.
     ///
     /// The page may move the element before the click arrives. So this function installs a listener

@@ -49,6 +49,7 @@ fn root_manages_the_rights_and_is_never_locked_out() {
     submit(&tab);
     let root = take_text(&tab, ".secret");
     tab.wait_text("p", "You are the user root.");
+    tab.wait_text("header", "signed in as root");
     assert!(!tab.text("body").contains(&root));
     assert_eq!(cluster.call(0, &Request::get("/kv/a")).status, 401);
     let get = |token: &str, target: &str| call(&cluster, token, "GET", target, &Value::Null);
@@ -98,6 +99,7 @@ fn root_manages_the_rights_and_is_never_locked_out() {
     assert_eq!((&status["name"], &status["write"]), (&json!(NAME), &writable));
     assert_eq!(status["read"][2], json!({"key": "motd"}));
     assert_eq!(tab.evaluate("document.images.length"), 0);
+    tab.wait_red_buttons("main", &["Turn off", "Revoke", "Delete"]);
     for (width, name) in [(375, "access-phone"), (1280, "access")] {
         tab.resize(width, 700);
         tab.check_width_and_screenshot(name);
@@ -134,6 +136,8 @@ fn root_manages_the_rights_and_is_never_locked_out() {
     tab.click("button", "Turn off");
     submit(&tab);
     tab.wait_text("p", "You need no token.");
+    tab.wait_text("header", "no sign-in needed");
+    tab.wait_red_buttons(".access .card:first-of-type", &[]);
     assert_eq!(cluster.call(0, &Request::get("/kv/a")).status, 404);
     browser.assert_clean_console(&["400", "401"]);
 }
@@ -202,5 +206,11 @@ fn the_tree_begins_at_what_the_client_may_read() {
     tab.wait_text("p", "You are the user ann. Roles: pay.");
     tab.wait_text("td", "the prefix \"\\xff\"");
     tab.wait_count(".access button", 0);
+    tab.wait_text("header", "signed in as ann");
+    tab.click("nav a", "Cluster");
+    tab.wait_text(".fullness", "0 % of --quota");
+    tab.click("nav a", "Rates");
+    tab.click("summary", "Heaviest clients");
+    tab.wait_text(".top", "Only an administrator");
     browser.assert_clean_console(&["401"]);
 }

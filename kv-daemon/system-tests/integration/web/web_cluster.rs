@@ -37,7 +37,11 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
     let tab = browser.open_panel(cluster.ports()[follower], "cluster");
-    tab.wait_text(".verdict", "3 of 3 voting nodes answer, and a write needs 2. 1 more may fail.");
+    tab.wait_text(
+        ".verdict",
+        "3 of 3 voting nodes answer, and a write needs 2. Writes go on if 1 more fails.",
+    );
+    tab.wait_red_buttons("main", &["Remove"]);
 
     tab.click("button", "Make leader");
     let new_leader_name = tab.text("dialog h2").replace("Hand over to ", "");
@@ -46,6 +50,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
 
     tab.click("button", "Add a node");
     tab.wait_text("dialog", "A write then needs 3 of 4 voters");
+    tab.wait_red_buttons("dialog", &[]);
     tab.fill("[name=address]", &fourth_address);
     tab.click("[name=replica]", "");
     tab.press("Enter");
@@ -64,6 +69,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     tab.wait_text(".verdict", "4 of 4 voting nodes answer, and a write needs 3.");
     tab.click("[aria-label='Remove: node4']", "");
     tab.wait_text("dialog", "A write then needs 2 of 3 voters");
+    tab.wait_red_buttons("dialog", &["Remove node4"]);
     confirm_dialog(&tab);
     cluster.wait_voters(&[0, 1, 2]);
     tab.wait_count(".member", 3);
@@ -164,6 +170,7 @@ fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     tab.check_width_and_screenshot("no-majority-log");
     tab.click("nav a", "Cluster");
     tab.wait_count(".member.unreachable", 2);
+    tab.wait_text(".fullness", "0 % of --quota");
     tab.check_width_and_screenshot("no-majority-cluster");
 
     tab.resize(390, 800);
@@ -222,6 +229,7 @@ fn the_page_can_do_only_what_its_token_allows() {
     tab.wait_count(".entry.applied[title^='entry 1 ']", 3);
 
     tab.click("nav a", "Cluster");
+    tab.wait_text("header", "signed in as reader");
     tab.click("button", "Remove");
     tab.click("dialog .primary", "");
     tab.wait_text("dialog .bad", "This needs the role `admin`.");
@@ -237,6 +245,7 @@ fn the_page_can_do_only_what_its_token_allows() {
     // Revoke the reader's token: restore the token file as it was before that token was added.
     std::fs::write(&token_file, token_file_without_reader).unwrap();
     tab.wait_text("dialog", "The token was refused.");
+    tab.wait_text("header", "not signed in");
     assert!(!tab.text("body").contains("app/color"));
     browser.assert_clean_console(&["401", "403"]);
 }

@@ -100,7 +100,9 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 
     tab.fill("[type=search]", "pho");
     tab.wait_count(".row", 1);
+    tab.wait_red_buttons(".editor", &["Delete"]);
     tab.click("button", "Delete");
+    tab.wait_red_buttons("dialog", &["Delete the key"]);
     tab.click("dialog .primary", "Delete");
     tab.wait_text("p", "No keys here.");
     browser.assert_clean_console(&["404"]);
@@ -129,6 +131,7 @@ fn only_one_of_two_concurrent_edits_is_written() {
 
     tabs[loser].wait_text(".editor", "Somebody else has written revision");
     wait_for_editor_value(&tabs[loser], values[loser]);
+    tabs[loser].wait_red_buttons(".editor .warn", &["Load theirs", "Overwrite it"]);
     tabs[loser].click("button", "Overwrite it");
     wait_for_editor_value(&tabs[1 - loser], values[loser]);
     browser.assert_clean_console(&["412"]);
@@ -211,6 +214,7 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
     tab.wait_for("location.hash == '#keys?folder=services/web/'");
     tab.wait_count(".row[aria-level='3']", 6);
     tab.resize(1280, 800);
+    tab.wait_red_buttons(".folder", &["Delete folder"]);
     tab.check_width_and_screenshot("leases");
     tab.resize(375, 700);
     tab.check_width_and_screenshot("leases-phone");
@@ -234,7 +238,7 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
 #[test]
 fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_come_first() {
     let Some(browser) = Browser::start() else { return };
-    let cluster = Cluster::start(1, &[]);
+    let cluster = Cluster::start(1, &["--quota=64MiB", "--disk-quota=1MiB"]);
     let run = |line: &str| kv_ok(cluster.ports()[0], line, "").text().to_owned();
     cluster.put(0, "/kv/photos/2026/harbour", &[7; 300_000]);
     let lines = format!("app/color\tblue\napp/flags/beta\ton\napp/{MARKUP}\t{MARKUP}\n");
@@ -271,6 +275,12 @@ fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_co
         (run("get app/flags/beta"), tab.evaluate("document.images.length")),
         ("off".into(), json!(0))
     );
+
+    tab.click("dialog button", "Close");
+    tab.click("nav a", "Cluster");
+    tab.wait_text(".fullness label:not(.warn)", "28 % of --disk-quota (293 KiB of 1 MiB)");
+    cluster.put(0, "/kv/photos/2026/hills", &vec![7; 600_000]);
+    tab.wait_text(".fullness .warn", "85 % of --disk-quota");
     browser.assert_clean_console(&["404"]);
 }
 

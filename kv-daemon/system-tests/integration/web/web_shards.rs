@@ -26,6 +26,10 @@ fn the_clusters_their_slots_and_the_owner_of_a_key_are_shown() {
     tab.press("Enter");
     let (slot, owner) = (&route["slot"], route["owner"].as_str().unwrap());
     tab.wait_text("p", &format!("slot {slot}, which cluster {owner} owns"));
+
+    tab.click("nav a", "Cluster");
+    tab.wait_text(".fullness", &format!("Cluster {owner}: 0 % of --quota"));
+    tab.wait_count(".fullness .columns", 3);
     browser.assert_clean_console(&[]);
 }
 
