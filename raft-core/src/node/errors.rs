@@ -348,7 +348,7 @@ pub enum NewClusterError {
     Distrusted,
     /// No directory was named, or none has an entry.
     NoData,
-    /// The state is not empty, does not accept the data, or cannot be saved.
+    /// The state is a database with data, does not accept the data, lacks a value, or cannot be saved.
     State(Malformed),
     /// A disk has failed, or two directories contradict each other.
     Storage(StorageError),

@@ -83,7 +83,10 @@ impl<S: StateMachine> Node<S> {
         name.map(|name| meta::check_name_length(&*disk, name)).transpose()?;
         let first = LogPosition::new(Index(1), Term(1));
         let last = state.applied_position().unwrap_or_default().max(first);
-        on_large_stack(|| write(&disk, name, (last, last.term), state))
+        on_large_stack(|| {
+            check_values(&state)?;
+            write(&disk, name, (last, last.term), state)
+        })
     }
 }
 
@@ -128,6 +131,15 @@ fn check_whole(exclusions: &[Option<Exclusion>], remains: &Remains<'_>) -> Resul
         None if remains.summary().last_entry == LogPosition::ORIGIN => Err(NewClusterError::NoData),
         None => Ok(()),
     }
+}
+
+fn check_values(state: &impl StateMachine) -> Result<()> {
+    let Some(store) = state.value_store() else { return Ok(()) };
+    let lacking = state.snapshot().value_ids().into_iter().find(|id| store.read_once(*id).is_err());
+    lacking.map_or(Ok(()), |id| {
+        let why = format!("it lacks the value {id}; pass each saved value to `ValueStore::add`");
+        Err(NewClusterError::State(Malformed(why)))
+    })
 }
 
 fn write(

@@ -390,7 +390,7 @@ impl FileDisk {
     }
 
     /// Opens the lock file, and says whether it is writable. Returns `None` if this disk is read-only
-    /// and the file does not exist, in which case no process is using the directory.
+    /// and the file does not exist.
     fn open_lock_file(&self, path: &str) -> io::Result<Option<(File, bool)>> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(!self.read_only).truncate(false).mode(FILE_MODE);
@@ -517,7 +517,12 @@ impl Disk for FileDisk {
         let is_for_root = !self.read_only && !path.contains('/');
         let locked_root = is_for_root.then(|| self.lock_root(path)).transpose()?;
         let Some((file, is_writable)) = self.open_lock_file(path)? else {
-            return Ok(Box::new(()));
+            // A node whose lock file was deleted still holds the directory.
+            let root = File::open(&self.root).ok().filter(|_| !path.contains('/'));
+            return match root.as_ref().map(File::try_lock_shared) {
+                Some(Err(TryLockError::WouldBlock)) => Err(held_error(None)),
+                _ => Ok(Box::new(root.map(LockedFile))),
+            };
         };
         // NFS grants an exclusive lock only on a file that is open for writing. A shared one keeps a
         // node out just as well.

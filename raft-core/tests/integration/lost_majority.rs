@@ -9,6 +9,7 @@ use std::{fs, thread};
 
 use raft_core::node::NewClusterError;
 use raft_core::prelude::*;
+use raft_core::storage::disk::{Disk, FileDisk};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
@@ -124,6 +125,7 @@ fn wrong_directories_are_refused_and_nothing_is_created() {
     for (old, new, expected) in [
         (&["a"][..], "a", "must be empty"),
         (&["a"], "b", "must be empty"),
+        (&["running"], "b", "must be empty"),
         (&["a"], "b/../a/inner/new", "outside of old directories"),
         (&["a", "b"], "new", "belongs to cluster"),
         (&["a", "b/../a"], "new", "named twice"),
@@ -135,4 +137,16 @@ fn wrong_directories_are_refused_and_nothing_is_created() {
         assert!(error.to_string().contains(expected), "{old:?} to {new}: {error}");
         assert_eq!(counts(), counts_before, "{old:?} to {new}");
     }
+}
+
+#[test]
+fn a_directory_is_in_use_even_if_its_lock_file_was_deleted() {
+    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    add(&Node::open(old.path(), empty()).unwrap(), 1);
+    let lock = FileDisk::open(old.path()).unwrap().lock("LOCK", "").unwrap();
+    fs::remove_file(old.path().join("LOCK")).unwrap();
+    let error = Node::recover([&old], &new, empty()).unwrap_err();
+    assert!(error.to_string().contains("in use"), "{error}");
+    drop(lock);
+    Node::recover([&old], &new, empty()).unwrap();
 }

@@ -13,7 +13,7 @@ use crate::wal_support::{
     options,
 };
 use bytes::Bytes;
-use raft_core::membership::Membership;
+use raft_core::membership::{Member, Membership};
 use raft_core::node::{
     LogSummary, NewClusterError, Node, RecoverError, RecoveryReport, StoppedNode,
     create_recovered_node, form_with_state, join,
@@ -227,9 +227,13 @@ fn a_directory_that_is_in_use_or_has_no_data_is_refused() {
     join(&mut joined, CLUSTER, &options(1)).unwrap();
     assert_eq!(joined.meta().node_id, NodeId(8));
     drop(joined);
-    let node = StoppedNode::open(disk).unwrap();
+    let node = StoppedNode::open(disk.clone()).unwrap();
     let result = node.restore(&mut CommandList::default());
     assert!(matches!(result, Err(RecoverError::NoData)), "{result:?}");
+    drop(node);
+    let new = SimulatedDisk::default().start_process();
+    let result = Node::recover_on(&[disk], new, CommandList::default());
+    assert!(matches!(result, Err(NewClusterError::NoData)), "{result:?}");
 }
 
 /// Calls [`Node::recover_on`], which must leave the old disks alone.
@@ -312,13 +316,80 @@ fn a_gap_in_the_log_or_in_the_snapshot_is_refused() {
     }
 }
 
+/// A state that calls a function when a snapshot begins to be restored.
+struct OnRestore<F>(F);
+
+impl<F: FnMut() + Send + Sync + 'static> StateMachine for OnRestore<F> {
+    type Reply = ();
+
+    fn apply(&mut self, _: LogPosition, _: &Bytes) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotSource> {
+        CommandList::default().snapshot()
+    }
+
+    fn restore(&mut self, step: RestoreStep) -> Result<(), Malformed> {
+        if let RestoreStep::Begin = step {
+            self.0();
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn a_state_that_panics_or_a_snapshot_that_fails_after_its_check_writes_nothing() {
+    let (old, new) = (SimulatedDisk::default(), SimulatedDisk::default());
+    recover_into(&old, &disk_up_to(5)).unwrap();
+    let disks = [old.start_process()];
+    let result = Node::recover_on(&disks, new.start_process(), OnRestore(|| panic!("a bug")));
+    assert!(matches!(result, Err(NewClusterError::State(_))), "{result:?}");
+    let result =
+        Node::recover_on(&disks, new.start_process(), OnRestore(move || old.kill_processes()));
+    assert!(matches!(result, Err(NewClusterError::Gap(_))), "{result:?}");
+    assert_eq!(new.op_count(), 0);
+}
+
+#[test]
+fn the_target_is_checked_first_and_may_be_a_new_file_system() {
+    let (used, new) = (disk_up_to(2), SimulatedDisk::default());
+    assert!(matches!(recover_all(&[], &used), Err(NewClusterError::UsedTarget(_))));
+    new.create_dir("lost+found").unwrap();
+    recover_all(&[&used], &new).unwrap();
+}
+
+#[test]
+fn the_report_names_a_voter_that_was_leaving() {
+    let leaving = Member { name: "node8".into(), address: "localhost:8002".into() };
+    let members =
+        [(NODE, membership().member(NODE).unwrap().clone()), (NodeId(8), leaving.clone())];
+    let joint = Membership::new(members.into(), [NODE].into(), [NODE, NodeId(8)].into(), [].into());
+    let mut write = append_write(2, 1, 2, 2, 1);
+    write.entries[0].payload = raft_core::types::Payload::Membership(joint.unwrap());
+    let old = disk_of_stopped_node(&[Step::Write(vec![write])]);
+    assert_eq!(recover_all(&[&old], &SimulatedDisk::default()).unwrap().missing_voters, [leaving]);
+}
+
+#[test]
+fn the_report_warns_of_a_log_that_has_lost_its_end() {
+    let (old, last) = (disk_up_to(5), &commands_at(&[(5, 1)])[0]);
+    for (path, contents) in all_files(&old) {
+        if let Some(offset) = contents.windows(last.len()).position(|it| it == last) {
+            old.truncate(&path, offset as u64);
+        }
+    }
+    let report = recover_all(&[&old], &SimulatedDisk::default()).unwrap();
+    assert_eq!(report.last_entry, at(4, 1));
+    assert!(report.warnings.concat().contains("any entries after"), "{report:?}");
+}
+
 #[test]
 fn a_distrusted_directory_is_never_used() {
     let (distrusted, new) = (disk_up_to(5), SimulatedDisk::default());
+    Meta { name: "distrusted".to_owned(), ..meta() }.store(&distrusted).unwrap();
     distrusted.put_file("DISTRUSTED", b"an old copy");
     assert!(matches!(recover_all(&[&distrusted], &new), Err(NewClusterError::Distrusted)));
     let report = recover_all(&[&distrusted, &disk_up_to(3)], &new).unwrap();
-    assert_eq!(report.last_entry, at(3, 1));
+    assert_eq!((report.last_entry, report.name.as_deref()), (at(3, 1), Some("node7")));
     assert!(report.warnings.concat().contains("is not used"), "{report:?}");
 }
 

@@ -641,6 +641,29 @@ fn recovery_reports_the_values_that_no_directory_has() {
     }
 }
 
+#[test]
+fn a_saved_state_is_restored_only_with_all_its_values() {
+    let (dir, mut saved) = (tempfile::tempdir().unwrap(), Map::new());
+    (0..3).for_each(|key| _ = saved.apply(LogPosition::ORIGIN, &put(key).into()));
+    let restore = |value_count: usize| {
+        let (mut snapshot, mut map) = (saved.snapshot(), Map::new());
+        let ids = snapshot.value_ids();
+        map.restore(RestoreStep::Begin).unwrap();
+        while let Some(piece) = snapshot.try_next_piece().unwrap() {
+            map.restore(RestoreStep::Piece(piece)).unwrap();
+        }
+        map.restore(RestoreStep::End).unwrap();
+        map.values.add(ids[..value_count].iter().map(|id| saved.values.read_once(*id).unwrap()));
+        Node::restore(dir.path(), None, map)
+    };
+    let error = restore(2).unwrap_err();
+    assert!(error.to_string().contains("lacks the value"), "{error}");
+    restore(3).unwrap();
+    let (disk, mut map) = (raft_core::storage::disk::FileDisk::read_only(dir.path()), Map::new());
+    StoppedNode::open(Arc::new(disk)).unwrap().restore(&mut map).unwrap();
+    map.assert_has(0..3);
+}
+
 /// Forms a cluster from a state that never is in memory as a whole, and reads it back.
 fn form_from_spilled_values(disk: Arc<dyn Disk>) {
     let mut dir = DataDir::open(disk.clone(), Some("node1"), 1).unwrap();
