@@ -80,7 +80,7 @@ fn checked_query(request: &RangeRequest) -> Result<Query, Status> {
     Ok(Query { range: KeyRange { start, end }, ..query })
 }
 
-/// A node that is cut off gets only small ranges from the others. After this error, a client tries another node.
+/// A node that is cut off gets only small ranges from the others. This error says that another node may do better.
 fn explain_if_cut_off(context: &Context, status: Status) -> Status {
     let is_too_large = status == status_from_reason(Refusal::ResultsTooLarge.into());
     if is_too_large && context.shared.node.is_cut_off() { Status::NO_LEADER } else { status }
@@ -135,16 +135,20 @@ impl Cursor {
 
 /// Splits a response into messages. The last gets the header, `more` and `count`.
 fn encode(mut response: RangeResponse, large_values: LargeValues) -> Pieces {
-    let (mut pairs, mut frames) = (std::mem::take(&mut response.kvs).into_iter(), Vec::new());
+    // The pairs are freed while this fills, and it never has to be copied to grow.
+    let mut frames = Vec::with_capacity(
+        response.kvs.iter().map(pair_bytes).sum::<usize>() + size_of_val(&response),
+    );
+    let mut pairs = std::mem::take(&mut response.kvs).into_iter();
     loop {
         let len = first_message_len(pairs.as_slice().iter().map(pair_bytes));
         let is_last = len == pairs.len();
         let outline = if is_last { response.clone() } else { RangeResponse::default() };
         let part = RangeResponse { kvs: pairs.by_ref().take(len).collect(), ..outline };
         let frame = Encoding::Grpc.encode(&RangeStreamResponse { range_response: Some(part) });
-        frames.push(frame_with_lengths(&frame, &large_values.lengths_in(&frame)));
+        frames.extend(frame_with_lengths(&frame, &large_values.lengths_in(&frame)));
         if is_last {
-            return large_values.insert_into(frames.concat().into());
+            return large_values.insert_into(frames.into());
         }
     }
 }
