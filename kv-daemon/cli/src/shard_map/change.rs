@@ -124,7 +124,14 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
         Ok(installed)
     };
     let plan = PlannedChange::between(before.as_ref(), &after);
-    let preview = Preview::fetch(session, plan, before.as_ref().and(Some(&after))).await;
+    let mut preview = Preview::fetch(session, plan, before.as_ref().and(Some(&after))).await;
+    let kept = after.pinned_slots();
+    let pinned = before.iter().flat_map(ShardMap::pinned_slots);
+    let freed_count = pinned.filter(|it| !kept.contains(it)).count();
+    if freed_count != 0 {
+        let slots = count_with_noun(freed_count, "slot");
+        preview.warnings.push(format!("warning: this takes back the manual move of {slots}"));
+    }
     confirm_and_apply(session, &args.options, preview, make_change).await
 }
 

@@ -97,4 +97,13 @@ fn three_clusters_serve_on_a_ring_and_a_fourth_is_added() {
     kv_ok(ports[0], &format!("carp apply {} --no-wait", file.display()), "");
     store.wait_for_moves(epoch);
     check(4);
+
+    let map = store.shard_map();
+    let owner = map.owner(map.slot(b"t")).unwrap().id.as_str();
+    let other = NAMES.iter().find(|it| **it != owner).unwrap();
+    kv_ok(ports[0], &format!("carp move t {other}"), "");
+    four["epoch"] = (epoch + 100_000).into();
+    fs::write(&file, four.to_string()).unwrap();
+    let preview = kv_ok(ports[0], &format!("carp apply {} --dry-run", file.display()), "");
+    assert!(preview.stderr.contains("takes back the manual move of 1 slot"), "{preview:?}");
 }
