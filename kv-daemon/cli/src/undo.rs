@@ -1,7 +1,5 @@
 //! `kv undo`: has the servers take revisions back, and says what they could not.
 
-mod expiring;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
@@ -16,7 +14,7 @@ use serde_json::json;
 
 use crate::args::{Format, UndoArgs};
 use crate::delete::note_longer_names;
-use crate::exit::{CliError, FAILURE, NO_SERVER, OUTCOME_UNKNOWN, UNHEALTHY};
+use crate::exit::{CliError, FAILURE, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::hints::for_missing_key;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
@@ -40,11 +38,9 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
         check_together(session, &parts).await?;
     }
     let (mut total, mut failures, mut has_report) = (UndoReport::default(), Vec::new(), false);
-    let mut warnings = Vec::new();
     for part in &parts {
-        match part.run_with_warnings(session, args.dry_run).await {
-            Ok((report, of_part)) => {
-                warnings.extend(of_part);
+        match part.run(session, args.dry_run).await {
+            Ok(report) => {
                 let keys = if prefix.is_empty() { "key" } else { "key with this prefix" };
                 let is_empty = key_count(&report) == 0 && args.to.is_empty();
                 let empty =
@@ -69,7 +65,6 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
     failures.sort_by_key(|it| it.code == OUTCOME_UNKNOWN);
     if has_report {
         print(session, &total, args.dry_run)?;
-        warnings.iter().for_each(|it| session.print_warning(it));
     }
     if let [key] = &args.operands[..]
         && has_report
@@ -200,20 +195,6 @@ async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliErro
 }
 
 impl Part {
-    /// Only a dry run names every key, so one precedes the real run.
-    async fn run_with_warnings(
-        &self,
-        session: &Session,
-        is_dry_run: bool,
-    ) -> Result<(UndoReport, Vec<String>), CliError> {
-        let plan = match self.run(session, true).await {
-            Err(error) if is_dry_run || error.code == NO_SERVER => return Err(error),
-            plan => plan.unwrap_or_default(),
-        };
-        let warnings = expiring::warnings(session, &plan, is_dry_run).await;
-        Ok((if is_dry_run { plan } else { self.run(session, false).await? }, warnings))
-    }
-
     async fn run(&self, session: &Session, is_dry_run: bool) -> Result<UndoReport, CliError> {
         session.show_progress(&format!("revision {}", self.name()));
         let scope = (self.cluster.as_ref(), &self.scope);
@@ -260,6 +241,7 @@ fn add(total: &mut UndoReport, report: UndoReport) {
     total.hidden += report.hidden;
     total.may_lack_ttl |= report.may_lack_ttl;
     total.first_changed.extend(report.first_changed);
+    total.expiring.extend(report.expiring);
     total.refusal = report.refusal.or(total.refusal.take());
     total.items.extend(report.items);
 }
@@ -292,6 +274,16 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         summary += &format!("; already as before: {}", keys(report.unchanged));
     }
     session.print_note(summary);
+    let (loses, is) = if is_dry_run { ("would lose", "would be") } else { ("loses", "is") };
+    for item in &report.expiring {
+        let key = key_of(item);
+        session.print_warning(match item.action {
+            UndoAction::Remove => format!(
+                "`{key}` has a lease or a time to live and {is} removed; if it is a lock, its holder {loses} it"
+            ),
+            _ => format!("`{key}` {loses} its time to live"),
+        });
+    }
     let mut reasons = BTreeMap::new();
     report.items.iter().filter_map(why_left).for_each(|why| *reasons.entry(why).or_default() += 1);
     for (why, count) in reasons {

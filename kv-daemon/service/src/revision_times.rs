@@ -41,6 +41,10 @@ pub struct RevisionTimes {
     awaited: Option<LeaderContact>,
     last_contact_at: Option<Time>,
     backlog_until: Time,
+    /// Both clocks at the last observation.
+    observed_at: Option<(Time, u64)>,
+    /// An earlier contact may be from before the machine was suspended.
+    awake_at: Time,
 }
 
 /// The revisions from `first` to `last`, which have the same time.
@@ -59,6 +63,7 @@ impl RevisionTimes {
         (applied, revision): (Index, u64),
         contact: Option<LeaderContact>,
     ) {
+        self.note_clocks(now, unix_time);
         if self.revision < revision && self.is_current(now) {
             self.add(Span { first: self.revision + 1, last: revision, unix_time });
         }
@@ -84,12 +89,22 @@ impl RevisionTimes {
         (span.first <= revision).then_some(span.unix_time)
     }
 
+    /// While a machine is suspended, the node's own clock stands still.
+    fn note_clocks(&mut self, now: Time, unix_time: u64) {
+        if let Some((then, unix_then)) = self.observed_at.replace((now, unix_time))
+            && now.since(then) + ERROR_MAX
+                < Duration::from_secs(unix_time.saturating_sub(unix_then))
+        {
+            (self.current_at, self.awaited, self.awake_at) = (None, None, now + BACKLOG_TIME);
+        }
+    }
+
     /// Returns whether the contact tells about the present.
     fn note_contact(&mut self, contact: &LeaderContact) -> bool {
         if self.last_contact_at.replace(contact.at).is_some_and(|it| it + ERROR_MAX < contact.at) {
             self.backlog_until = contact.at + BACKLOG_TIME;
         }
-        contact.is_leader || self.backlog_until <= contact.at
+        self.awake_at <= contact.at && (contact.is_leader || self.backlog_until <= contact.at)
     }
 
     fn add(&mut self, span: Span) {

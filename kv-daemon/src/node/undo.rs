@@ -15,6 +15,7 @@ use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Rec
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
 use raft_core::node::random_bits;
+use serde::{Deserialize, Serialize};
 
 use super::uploads::PART_BYTES;
 use super::{KvNode, RequestOrigin};
@@ -26,6 +27,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const OWNER_TIMEOUT: Duration = Duration::from_secs(6);
 
 const NAMED_KEYS_MAX: u64 = 5;
+
+/// The revision of the new owner of keys, and for each key its obstacle and whether it loses a time to live.
+#[derive(Default, Serialize, Deserialize)]
+pub struct OwnerAnswer(
+    pub u64,
+    pub Vec<Option<Obstacle>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")] pub Vec<bool>,
+);
 
 /// One client's request for an undo.
 pub struct Undo {
@@ -91,14 +100,14 @@ impl Undo {
     fn note(&self, report: &mut UndoReport, reversal: &Reversal, action: UndoAction) {
         report.restored += u64::from(action == UndoAction::Restore);
         report.removed += u64::from(action == UndoAction::Remove);
-        let loses_ttl = reversal.loses_ttl && action == UndoAction::Restore;
-        let item = || UndoItem { loses_ttl, ..item_of(&reversal.key, action) };
+        let item = || item_of(&reversal.key, action);
         let count = match action {
             UndoAction::Restore => report.restored,
             UndoAction::Remove => report.removed,
             _ => return report.items.push(item()),
         };
         report.first_changed.extend((count <= NAMED_KEYS_MAX).then(item));
+        report.expiring.extend(reversal.loses_ttl.then(item));
         report.items.extend(self.is_dry_run.then(item));
     }
 
@@ -109,10 +118,11 @@ impl Undo {
         report: &mut UndoReport,
     ) -> Vec<Reversal> {
         if batch[0].departure().is_some() {
-            let (revision, obstacles) = self.ask_owner(&batch).await.unwrap_or_default();
-            let mut obstacles = obstacles.into_iter();
+            let OwnerAnswer(revision, obstacles, lose_ttl) =
+                self.ask_owner(&batch).await.unwrap_or_default();
+            let (mut obstacles, mut lose_ttl) = (obstacles.into_iter(), lose_ttl.into_iter());
             batch.retain_mut(|it| {
-                it.checked_at = revision;
+                (it.checked_at, it.loses_ttl) = (revision, lose_ttl.next() == Some(true));
                 let obstacle = obstacles.next().unwrap_or(Some(Obstacle::Moved));
                 report.items.extend(obstacle.map(|why| left_item(&it.key, why)));
                 obstacle.is_none()
@@ -121,8 +131,7 @@ impl Undo {
         batch
     }
 
-    /// Returns the owner's revision too.
-    async fn ask_owner(&self, batch: &[Reversal]) -> Option<(u64, Vec<Option<Obstacle>>)> {
+    async fn ask_owner(&self, batch: &[Reversal]) -> Option<OwnerAnswer> {
         self.node.require_original().ok()?;
         let ownership = self.node.raft()?.ownership()?;
         let (owner, _) = ownership.owner(ownership.shard_map().slot(&batch[0].key));
@@ -206,9 +215,26 @@ fn left_item(key: &[u8], obstacle: Obstacle) -> UndoItem {
 }
 
 fn item_of(key: &[u8], action: UndoAction) -> UndoItem {
-    UndoItem { key: KeyJson::new(key), action, has_moved: false, had_ttl: false, loses_ttl: false }
+    UndoItem { key: KeyJson::new(key), action, has_moved: false, had_ttl: false }
 }
 
 fn action_of(reversal: &Reversal) -> UndoAction {
     if reversal.before.is_some() { UndoAction::Restore } else { UndoAction::Remove }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_service::internal::history::DepartedKey;
+
+    use super::*;
+
+    #[test]
+    fn a_node_of_0_5_0_asks_and_answers_without_times_to_live() {
+        let key: DepartedKey =
+            serde_json::from_str(r#"{"key":[1],"left_at":2,"lease":0}"#).unwrap();
+        assert!(!key.asks_for_ttl);
+        let text = r#"[7,[null,"Changed"]]"#;
+        let answer: OwnerAnswer = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&answer).unwrap(), text);
+    }
 }

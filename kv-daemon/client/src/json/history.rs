@@ -69,6 +69,9 @@ pub struct UndoReport {
     /// The first five keys that are restored, and the first five that are removed.
     #[serde(default)]
     pub first_changed: Vec<UndoItem>,
+    /// The keys with a lease or a time to live that are removed, or restored as permanent ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expiring: Vec<UndoItem>,
     /// Those of the revisions that had changed no key in the range.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub empty_revisions: Vec<u64>,
@@ -91,9 +94,6 @@ pub struct UndoItem {
     /// With `lease-ended`: the key had a time to live of its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_ttl: bool,
-    /// With `restore`: the key has a lease or a time to live, and becomes permanent.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub loses_ttl: bool,
 }
 
 /// The last three say why a key is left alone.

@@ -34,7 +34,8 @@ pub struct Reversal {
     pub key: Bytes,
     /// The record to put back, which may be a reference. Without one, the key is deleted.
     pub before: Option<Record>,
-    /// Whether the key has a lease or a time to live in this cluster, and becomes permanent.
+    /// Whether the key has a lease or a time to live, and is removed or becomes permanent. Of a key that has
+    /// departed, only its owner [knows that](DepartedKey::loses_ttl).
     pub loses_ttl: bool,
     /// The `mod_revision` that the key must still have; 0 if it must not exist.
     expected_revision: u64,
@@ -50,6 +51,9 @@ pub struct DepartedKey {
     key: Vec<u8>,
     left_at: u64,
     lease: u64,
+    /// Whether to answer [`loses_ttl`](Self::loses_ttl) too. Up to 0.5.0, a node cannot read that.
+    #[serde(default)]
+    pub asks_for_ttl: bool,
 }
 
 /// What the history says about one key.
@@ -137,7 +141,7 @@ impl UndoPlan {
                 groups.entry((is_here, owner, lease)).or_default().push(Reversal {
                     key: key.to_bytes(),
                     before: before.map(StoredRecord::to_record),
-                    loses_ttl: is_here && has_ttl && before.is_some(),
+                    loses_ttl: is_here && has_ttl,
                     expected_revision,
                     checked_at: store.revision,
                     left_at: (!is_here).then_some(boundary.left_at),
@@ -296,6 +300,11 @@ fn has_ended(store: &Store, lease: u64) -> bool {
 }
 
 impl DepartedKey {
+    /// [`Reversal::loses_ttl`], by a current store of the new owner.
+    pub fn loses_ttl(&self, store: &Store) -> bool {
+        self.lease == 0 && store.leases.of_key(&self.key).is_some()
+    }
+
     /// What a current store of the new owner knows against taking this key back.
     pub fn obstacle(&self, store: &Store) -> Option<Obstacle> {
         let (boundary, range) = (store.boundary_of(&self.key), KeyRange::of_key(&self.key));
@@ -337,7 +346,12 @@ impl Reversal {
     /// What to ask the key's owner, if that is another cluster by now.
     pub fn departure(&self) -> Option<DepartedKey> {
         let lease = self.before.as_ref().map_or(0, |it| it.lease);
-        Some(DepartedKey { left_at: self.left_at?, key: self.key.to_vec(), lease })
+        Some(DepartedKey {
+            left_at: self.left_at?,
+            key: self.key.to_vec(),
+            lease,
+            asks_for_ttl: true,
+        })
     }
 
     /// The transaction for this key, with the value of `before`. It succeeds unless the key has changed.

@@ -18,7 +18,7 @@ use super::partial::OwnedBefore;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::front::large_values::LargeValues;
-use crate::node::undo::Undo;
+use crate::node::undo::{OwnerAnswer, Undo};
 use crate::spawn;
 
 const REVISIONS_DEFAULT: u32 = 100;
@@ -129,7 +129,9 @@ pub async fn check_departed_keys(mut context: RequestContext<'_>) -> Result<Resp
         .whole_store(&context.client, ReadLevel::Linearizable, context.deadline)
         .await?;
     let checking = async move {
-        (store.revision(), Vec::from_iter(keys.iter().map(|it| it.obstacle(&store))))
+        let obstacles = keys.iter().map(|it| it.obstacle(&store));
+        let lose_ttl = keys.iter().filter(|it| it.asks_for_ttl).map(|it| it.loses_ttl(&store));
+        OwnerAnswer(store.revision(), obstacles.collect(), lose_ttl.collect())
     };
     let obstacles =
         serde_json::json!(context.api.shared.run_in_background(checking).await).to_string();

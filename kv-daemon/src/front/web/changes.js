@@ -86,7 +86,7 @@ function draw() {
 export async function confirmUndo(revisions, query = "") {
   async function undo(more) {
     const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [], first_changed: [],
-      refusal: [] };
+      refusal: [], expiring: [] };
     for (const [cluster, revision] of revisions) {
       const path = `undo?rev=${revision}${query}${inCluster(cluster)}${more}`;
       const report = await request("POST", path).then(it => it.json(), problem => {
@@ -123,16 +123,20 @@ function whatRemains(revisions) {
     others.map(({ cluster, items: [item] }) => `${cluster}=${item.revision} ${describe(item, false)}`).join("; "), ".");
 }
 
-function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed, refusal }) {
-  const permanent = items.filter(it => it.loses_ttl);
+function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed, refusal, expiring }) {
+  const warn = (action, text) => {
+    const keys = expiring.filter(it => it.action === action).map(it => keyText(keyOfItem(it)));
+    return 0 < keys.length && el("p.warn", `${text} ${count(keys.length, "expiring key")}: `,
+      keys.slice(0, NAMED_KEYS_MAX).join(", "));
+  };
   const left = items.filter(it => it.action in REASONS);
   return el("div",
     first_changed.map(it => el("div", `${it.action} `, el("code", keyText(keyOfItem(it))))),
     first_changed.length < restored + removed && el("div", "\u2026"),
     0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),
     0 < may_lack_ttl && el("p.warn", "A key that had a time to live of its own comes back permanent."),
-    0 < permanent.length && el("p.warn", `This ends the time to live of ${count(permanent.length, "key")}: `,
-      permanent.slice(0, NAMED_KEYS_MAX).map(it => keyText(keyOfItem(it))).join(", ")),
+    warn("restore", "This ends the time to live of"),
+    warn("remove", "This may end a held lock, since it removes"),
     refusal.map(why => el("p.warn", `The other keys would be refused: ${why}`)),
     0 < hidden && el("p.warn", "Keys that you may not read are left alone."),
     0 < left.length && el("p.warn", `Left alone: ${count(left.length, "key")}.`,

@@ -117,7 +117,7 @@ fn an_expired_lock_stays_free() {
     run(port, "put new/t 1 --ttl 1h");
     for flag in [" --dry-run", ""] {
         let warnings = kv_ok(port, &format!("-q undo --to 3 --prefix new/{flag}"), "").stderr;
-        let named = ["`new/l` has a lease", "new/p", "`new/t` has a time to live"]
+        let named = ["`new/l` has a lease", "new/p", "`new/t` has a lease or a time"]
             .map(|it| warnings.contains(it));
         assert_eq!(named, [true, false, true], "{warnings}");
     }
@@ -144,6 +144,10 @@ fn a_dry_run_promises_no_key_beyond_a_quota() {
     assert!(plan.stderr.contains("of its quota"), "{plan:?}");
     Caller::nobody(port).expect(507, &undo);
     assert_eq!(run(port, "list --keys"), "app/a\n");
+
+    // A value gets the room of the one that it replaces.
+    let replaced = node.put("/kv/app/a", &vec![1; 600_000]).json();
+    assert_eq!(run(port, &format!("undo {} --dry-run", replaced["revision"])), "restore\tapp/a\n");
 }
 
 #[test]
@@ -231,6 +235,22 @@ fn what_has_happened_after_a_move_is_not_overwritten() {
         "{undone:?}"
     );
     assert_eq!(run(port, "list"), "{t}/again\tnew\n{t}/quiet\told\n");
+}
+
+#[test]
+fn a_dry_run_asks_the_new_owner_about_times_to_live_and_ignores_the_quota_of_the_old_one() {
+    let store = two_clusters();
+    let (port, tag) = (store.port(0), store.key_of(0, "t"));
+    let (moving, staying) = (format!("q/{{{tag}}}"), store.key_of(0, "q/"));
+    run(port, &format!("put {moving} {:01000}", 1));
+    let revision = write(port, &format!("put {moving} 2 --ttl 1h"));
+    run(port, &format!("carp move {tag} b --yes"));
+    run(port, &format!("put {staying} {:02000}", 1));
+    wait_until("quotas are possible", || kv_at(port, "quota set q/ 2KiB").code == Some(0));
+    for (flag, verb) in [(" --dry-run", "would lose"), ("", "loses")] {
+        let stderr = kv_ok(port, &format!("undo {revision}{flag}"), "").stderr;
+        assert!(stderr.contains(&format!("`{moving}` {verb} its time to live")), "{stderr}");
+    }
 }
 
 #[test]

@@ -72,6 +72,22 @@ fn an_undo_makes_no_key_permanent_without_a_warning() -> Checked {
 }
 
 #[test]
+fn a_plan_names_the_expiring_keys_that_it_removes_or_makes_permanent() -> Checked {
+    in_world(async |world| {
+        let cluster = Cluster::alone(world, LEVEL_MAX);
+        cluster.must(put(key(0), "permanent".into())).await?;
+        let scope = UndoScope::After(cluster.store.revision());
+        for request in [expiring_put(key(0), 1), expiring_put(key(1), 1), put(key(2), "v".into())] {
+            cluster.must(request).await?;
+        }
+        let reversals = plan(&cluster, &scope)?.batches.concat();
+        let named = Vec::from_iter(reversals.iter().map(|it| it.loses_ttl));
+        ensure!(named == [true, true, false], "{reversals:?}");
+        Ok(())
+    })
+}
+
+#[test]
 fn both_sides_of_a_move_know_that_a_key_had_a_time_to_live() -> Checked {
     with_store(false, async |store| {
         let [a, b] = start_clusters(store, ["a", "b"], false);
@@ -169,6 +185,40 @@ fn a_revision_has_a_time_only_if_the_node_was_up_to_date() {
     for (second, revision, _, is_known) in steps {
         assert_eq!(times.time_of(revision), is_known.then_some(second), "{revision}");
     }
+}
+
+#[test]
+fn what_a_node_has_missed_while_its_machine_was_suspended_has_no_time() {
+    for is_leader in [false, true] {
+        let mut times = RevisionTimes::default();
+        for (second, unix_time) in (0..).zip([0, 1, 2, 3603, 3604, 3605, 3606, 3607]) {
+            let at = Time(0) + Duration::from_secs(second);
+            let contact = LeaderContact { at, committed: Index(second + 1), is_leader };
+            times.observe((at, unix_time), (Index(second), second), Some(contact));
+        }
+        assert_eq!(Vec::from_iter((0..8).filter_map(|it| times.time_of(it))), [2, 3607]);
+    }
+}
+
+#[test]
+fn a_new_leader_has_no_backlog() {
+    let (mut times, at) = (RevisionTimes::default(), Time(0) + Duration::from_secs(60));
+    observe(&mut times, 0, 1, Some(1));
+    let contact = LeaderContact { at, committed: Index(1), is_leader: true };
+    times.observe((at, 60), (Index(1), 1), Some(contact));
+    assert!(times.is_current(at));
+}
+
+#[test]
+fn a_revision_gets_no_time_from_its_neighbours() {
+    let mut times = RevisionTimes::default();
+    // The wall clock is the same throughout, as it is for old times within one minute.
+    for (revision, second) in [(1, 0), (2, 1), (3, 30), (4, 31)] {
+        let at = Time(0) + Duration::from_secs(second);
+        let contact = LeaderContact { at, committed: Index(revision), is_leader: true };
+        times.observe((at, 60), (Index(revision), revision), Some(contact));
+    }
+    assert_eq!([2, 3, 4].map(|it| times.time_of(it)), [Some(60), None, Some(60)]);
 }
 
 #[test]
