@@ -12,9 +12,11 @@ use super::http::{Connection, Headers};
 /// A request that the fake server received.
 #[derive(Clone, Debug)]
 pub struct ReceivedRequest {
+    pub method: String,
     /// Path and query.
     pub target: String,
     headers: Headers,
+    pub body: String,
     /// The number of the connection on which the request arrived, starting at 0.
     pub connection_number: usize,
 }
@@ -168,10 +170,10 @@ fn serve(
 
 fn read_request(client: &mut Connection, connection_number: usize) -> Option<ReceivedRequest> {
     let (request_line, headers) = client.read_head().ok()?;
-    client.read_body(&headers).ok()?;
-    let mut words = request_line.split(' ');
-    words.next()?;
-    Some(ReceivedRequest { target: words.next()?.to_owned(), headers, connection_number })
+    let body = String::from_utf8_lossy(&client.read_body(&headers).ok()?).into_owned();
+    let mut words = request_line.split(' ').map(str::to_owned);
+    let (method, target) = (words.next()?, words.next()?);
+    Some(ReceivedRequest { method, target, headers, body, connection_number })
 }
 
 /// An address at which nothing listens. Its port stays reserved, so no other test gets it.

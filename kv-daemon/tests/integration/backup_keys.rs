@@ -7,8 +7,10 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
+use crate::support::fake_server::{FakeServer, answer, get_succeeded};
 use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
+use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
 
 /// 2026-01-01 13:00 UTC.
@@ -160,6 +162,9 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
         refuse(&lines[..index].concat(), "app/", if index == 0 { "delete" } else { "cut short" });
         refuse(&(lines[..index].concat() + &lines[index + 1..].concat()), "app/", "export");
     }
+    fs::write(&file, lines[..2].concat()).unwrap();
+    let misread = format!("import {file} --from properties --prefix app/ --replace app/");
+    assert_refused(kv_at(node.port(), &misread), "leave out --from");
     refuse(export.text(), "app", "only the keys under `app/`");
     assert_refused(kv_at(node.port(), "import - --missing"), "no keys");
     assert_eq!(node.get("/kv?count").json()["count"], 6);
@@ -235,4 +240,59 @@ fn a_dry_run_of_an_import_adds_up_what_it_takes_of_the_quotas() {
         assert_eq!((dry.code, dry.text().lines().count()), (Some(1), 4), "{}", dry.stderr);
         assert!(dry.stderr.contains(quota), "{}", dry.stderr);
     }
+}
+
+#[test]
+fn a_key_that_is_spared_needs_no_room() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    node.put("/kv/app/big", &[b'v'; 3000]);
+    node.put("/kv/app/lost", b"1");
+    let export = export_of(&node, &dir);
+    node.put("/kv/app/big?ttl=1h", b"small");
+    kv_ok(node.port(), "quota set app/ 2KiB", "");
+    for flag in ["--missing", "--replace app/"] {
+        kv_ok(node.port(), "delete app/lost", "");
+        let dry = kv_ok(node.port(), &format!("import - {flag} --dry-run"), export.text());
+        assert_eq!(dry.text(), "create\tapp/lost\t1\n");
+        kv_ok(node.port(), &format!("import - {flag}"), export.text());
+        assert_eq!(kv_ok(node.port(), "list", "").text(), "app/big\tsmall\napp/lost\t1\n");
+    }
+}
+
+/// The first batch is `q/a`. In the second, `q/x` needs the room that `q/y` frees.
+#[test]
+fn a_dry_run_counts_on_no_room_that_a_conditional_write_frees() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    let (first, large) = ("v".repeat(4 << 20), "v".repeat(600_000));
+    node.put("/kv/q/y", large.as_bytes());
+    kv_ok(node.port(), "quota set q/ 5MiB", "");
+    fs::write(dir.path("f"), format!("q/a\t{first}\nq/x\t{large}\nq/y\t1\n")).unwrap();
+    let line = format!("import {} --from lines", dir.path("f").display());
+    // With a longer timeout, the refused import would wait for room.
+    let codes = [" --dry-run", " --keep-ttl --dry-run", " --keep-ttl --timeout 9s", ""]
+        .map(|flags| kv_at(node.port(), &format!("{line}{flags}")).code);
+    assert_eq!(codes, [0, 1, 1, 0].map(Some));
+}
+
+/// Each read shows a permanent key, which has been replaced by an expiring one before the write.
+#[test]
+fn a_key_that_keeps_changing_is_not_overwritten() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    node.put("/kv/app/a", b"old");
+    let (export, port) = (export_of(&node, &dir), node.port());
+    node.put("/kv/app/a?ttl=1h", b"lock");
+    let relay = FakeServer::start(move |request, _| {
+        if request.path().starts_with("/kv/") {
+            return get_succeeded("permanent");
+        }
+        let line = format!("{} {} {}", request.method, request.target, request.body);
+        let response = Caller::nobody(port).send(line.trim(), &[]);
+        answer(response.status, response.text())
+    });
+    let port = relay.address.port().to_string();
+    assert_refused(
+        kv_with_stdin(&["-p", &port, "import", "-"], &export.stdout),
+        "`app/a` keeps changing",
+    );
+    assert_eq!(node.get("/kv/app/a").text(), "lock");
 }

@@ -13,6 +13,7 @@ use super::lines::LINE_BYTES_MAX;
 use super::remarks::Remarks;
 use super::{detect, json, lines, properties, table, tree};
 use crate::args::{ImportArgs, ImportFormat};
+use crate::export::marks::Mark;
 
 /// The format is recognized from the lines that begin in this many bytes.
 const HEAD_BYTES: u64 = 16 << 10;
@@ -141,6 +142,10 @@ fn read_file<'a>(
         Some(format) => format,
         None => detect::format(&args.file, &head, encoding, remarks)?,
     };
+    let is_marked = head.split(|byte| *byte == b'\n').next().and_then(Mark::parse).is_some();
+    if is_marked && format != ImportFormat::Lines {
+        return Err("this is the output of `kv export --backup`; leave out --from".into());
+    }
     let input = Cursor::new(head).chain(input);
     let entries = match format {
         ImportFormat::Lines | ImportFormat::List => {

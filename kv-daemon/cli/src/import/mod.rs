@@ -6,7 +6,7 @@ mod input;
 mod json;
 mod lines;
 mod marked;
-pub mod present;
+mod present;
 mod preview;
 mod properties;
 mod remarks;

@@ -29,11 +29,13 @@ struct Quota {
 }
 
 impl Room {
+    /// `is_nested` says that each change has a transaction of its own within the batch.
     pub async fn take(
         &mut self,
         session: &Session,
         map: Option<&ShardMap>,
         changes: &[Change],
+        is_nested: bool,
     ) -> Result<(), CliError> {
         let mut groups = BTreeMap::<Option<ClusterName>, Vec<&Change>>::new();
         for change in changes {
@@ -48,7 +50,7 @@ impl Room {
                 }
             };
             for quota in quotas {
-                if !quota.take(&changes) {
+                if !quota.take(&changes, is_nested) {
                     let place = cluster.map_or(String::new(), |it| format!(" in cluster {it}"));
                     let (name, limit) = (&quota.name, format_size(quota.limit));
                     return Err(CliError::other(format!(
@@ -63,18 +65,25 @@ impl Room {
 
 impl Quota {
     /// Returns whether the changes fit.
-    fn take(&mut self, changes: &[&Change]) -> bool {
-        let (mut added, mut freed, prefix) = (0, 0, self.prefix.as_deref().unwrap_or_default());
+    fn take(&mut self, changes: &[&Change], is_nested: bool) -> bool {
+        let prefix = self.prefix.as_deref().unwrap_or_default();
+        let (mut added, mut freed, mut freed_later) = (0, 0, 0);
         for (key, value, present) in changes.iter().copied().filter(|it| it.0.starts_with(prefix)) {
             let charge = |length: usize| quota_charges(key, length)[self.measure];
-            added += value.as_ref().map_or(0, |it| charge(it.len()));
-            freed += present.as_ref().map_or(0, |it| charge(it.value_bytes as usize));
+            let new = value.as_ref().map_or(0, |it| charge(it.len()));
+            let old = present.as_ref().map_or(0, |it| charge(it.value_bytes as usize));
+            // A server does not count on a write that may not happen.
+            if is_nested && new <= old {
+                freed_later += old - new;
+            } else {
+                (added, freed) = (added + new, freed + old);
+            }
         }
         // A cluster needs room for the new values beside the old ones.
         let peak = self.used + added;
-        self.used = peak.saturating_sub(freed);
+        self.used = peak.saturating_sub(freed + freed_later);
         added <= freed
-            || if self.prefix.is_some() { self.used <= self.limit } else { peak < self.limit }
+            || if self.prefix.is_some() { peak - freed <= self.limit } else { peak < self.limit }
     }
 }
 

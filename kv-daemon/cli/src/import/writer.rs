@@ -14,13 +14,13 @@ use crate::args::{ExpiryArgs, ImportArgs};
 use crate::batch::{self, Batch, compare, put_operations, write_if};
 use crate::delete::require_right_to_write;
 use crate::exit::CliError;
-use crate::output::count_with_noun;
+use crate::output::{count_with_noun, escaped};
 use crate::session::Session;
 
 /// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
-/// A key that keeps changing counts as permanent once it was so in this many rounds.
-const ROUNDS_MAX: u32 = 10;
+/// A key that has changed between its read and its write in this many rounds stops the import.
+const ROUNDS_MAX: u32 = 100;
 
 /// What a write assumes about the revision of its key. It fails if that is wrong.
 type Guess = (Relation, u64);
@@ -109,6 +109,7 @@ impl<'a> Writer<'a> {
     pub fn with_count(&self, CliError { code, message }: CliError) -> CliError {
         let outcome = match self.preview {
             Some(_) => "the import would stop here".to_owned(),
+            None if self.written == 1 => "1 key was written before the error".to_owned(),
             None => format!("{} keys were written before the error", self.written),
         };
         CliError::new(code, format!("{message}; {outcome}"))
@@ -116,7 +117,17 @@ impl<'a> Writer<'a> {
 
     async fn write(&mut self, mut unwritten: Changes) -> Result<(), CliError> {
         let (mut guesses, mut attempt, mut round) = (BTreeMap::new(), 1, 0);
-        while !unwritten.is_empty() {
+        if self.spared != Spared::None {
+            let existing = self.take_existing(&mut unwritten).await?;
+            unwritten.append(&mut self.guess_again(existing, &mut guesses).await?);
+        }
+        while let Some(key) = unwritten.keys().next() {
+            if self.spared == Spared::Expiring && round == ROUNDS_MAX {
+                return Err(CliError::other(format!(
+                    "`{}` keeps changing: stop what writes it, and import again",
+                    escaped(key)
+                )));
+            }
             let (writes, mut failed) = (self.operations(&unwritten, &guesses), Changes::new());
             let count = |key: Bytes, result| match (result, unwritten.remove(&key).flatten()) {
                 (OperationResult::Transaction { succeeded: false, .. }, value) => {
@@ -130,41 +141,68 @@ impl<'a> Writer<'a> {
                 Err(Error::OutcomeUnknown(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
                 Err(error) => return Err(error.into()),
             }
-            match self.spared {
-                Spared::All => self.spared_count += failed.len() as u64,
-                // With `--keep-ttl`, a new key needs another write than an existing one.
-                Spared::None => {
-                    for (key, value) in failed {
-                        if guesses.remove(&key).is_none() {
-                            guesses.insert(key.clone(), IS_MISSING);
-                        }
-                        unwritten.insert(key, value);
+            unwritten.append(&mut self.guess_again(failed, &mut guesses).await?);
+        }
+        let count = self.written + self.deleted + self.spared_count + self.unchanged_count;
+        self.session.show_progress(&format!("{count} keys"));
+        Ok(())
+    }
+
+    /// Asks without the values, since a quota also counts a write whose condition fails.
+    async fn take_existing(&mut self, changes: &mut Changes) -> Result<Changes, Error> {
+        let questions = Vec::from_iter(changes.keys().map(|key| {
+            let compares = vec![compare(key, RecordField::ModRevision, EXISTS.0, EXISTS.1)];
+            (
+                key.clone(),
+                Operation::Transaction(Box::new(Command { compares, ..Command::default() })),
+            )
+        }));
+        let mut existing = Changes::new();
+        let take = |key: Bytes, result| {
+            if let OperationResult::Transaction { succeeded: true, .. } = result {
+                existing.extend(changes.remove_entry(&key));
+            }
+        };
+        batch::execute(&self.client, &mut self.map, questions, take).await?;
+        Ok(existing)
+    }
+
+    /// Takes changes whose guess was wrong, and returns those that still have to be written.
+    async fn guess_again(
+        &mut self,
+        failed: Changes,
+        guesses: &mut BTreeMap<Bytes, Guess>,
+    ) -> Result<Changes, Error> {
+        let mut unwritten = Changes::new();
+        match self.spared {
+            Spared::All => self.spared_count += failed.len() as u64,
+            // With `--keep-ttl`, a new key needs another write than an existing one.
+            Spared::None => {
+                for (key, value) in failed {
+                    if guesses.remove(&key).is_none() {
+                        guesses.insert(key.clone(), IS_MISSING);
                     }
+                    unwritten.insert(key, value);
                 }
-                Spared::Expiring => {
-                    let stays_permanent =
-                        self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never;
-                    for (key, value, present) in
-                        self.without_spared(failed, ReadLevel::Linearizable).await?
-                    {
-                        let guess = match present {
-                            Some(it) if it.has_new_value && stays_permanent => {
-                                self.unchanged_count += 1;
-                                continue;
-                            }
-                            Some(it) if round < ROUNDS_MAX => (Relation::Equal, it.revision),
-                            Some(_) => EXISTS,
-                            None => IS_MISSING,
-                        };
-                        guesses.insert(key.clone(), guess);
+            }
+            Spared::Expiring => {
+                let stays_permanent = self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never;
+                for (key, value, present) in
+                    self.without_spared(failed, ReadLevel::Linearizable).await?
+                {
+                    if stays_permanent && present.as_ref().is_some_and(|it| it.has_new_value) {
+                        self.unchanged_count += 1;
+                    } else {
+                        guesses.insert(
+                            key.clone(),
+                            (Relation::Equal, present.map_or(0, |it| it.revision)),
+                        );
                         unwritten.insert(key, value);
                     }
                 }
             }
         }
-        let count = self.written + self.deleted + self.spared_count + self.unchanged_count;
-        self.session.show_progress(&format!("{count} keys"));
-        Ok(())
+        Ok(unwritten)
     }
 
     /// Shows a batch only if nothing speaks against it.
@@ -172,11 +210,13 @@ impl<'a> Writer<'a> {
         let session = self.session;
         require_right_to_write(session, "write", changes.keys().map(|it| KeyRange::of_key(it)))
             .await?;
-        let mut puts = self.operations(&changes, &BTreeMap::new());
-        puts.retain(|(key, _)| changes[key].is_some());
         let changes = self.without_spared(changes, session.read_level).await?;
+        let puts =
+            changes.iter().filter(|it| it.1.is_some()).map(|it| (it.0.clone(), it.1.clone()));
+        let puts = self.operations(&puts.collect(), &BTreeMap::new());
+        let is_nested = puts.iter().any(|it| matches!(it.1, Operation::Transaction(_)));
         // This comes first, because a cluster that refuses a write for its quota raises an alarm.
-        self.room.take(session, self.map.as_ref(), &changes).await?;
+        self.room.take(session, self.map.as_ref(), &changes, is_nested).await?;
         batch::rehearse(&session.client, &mut self.map, puts).await?;
         let preview = self.preview.as_mut().expect("this is a dry run");
         preview.show(session, self.expiry, changes)
