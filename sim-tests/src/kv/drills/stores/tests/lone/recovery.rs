@@ -5,7 +5,7 @@ use kv_service::store::files::Layout;
 use kv_service::store::shared::SharedStore;
 use raft_core::internal::{Sources, set_replaced_dir, set_unreadable_pages};
 use raft_core::node::{
-    RecoverError, StoppedNode, create_recovered_node, form_with_state, packs_for_new_cluster,
+    Node, RecoverError, StoppedNode, create_recovered_node, form_with_state, packs_for_new_cluster,
 };
 use raft_core::storage::meta::META_FILE;
 use raft_core::storage::simulated_disk::OpKind;
@@ -42,6 +42,42 @@ fn a_recovery_takes_a_damaged_value_from_another_directory() -> Checked {
             let (good, damaged) = good_and_damaged(dir, keys, byte)?;
             recover(&damaged, &good, keys)
         })
+    })
+}
+
+/// Each old directory lacks a value that the other has.
+#[test]
+fn a_crash_at_any_step_of_node_recover_leaves_all_keys_or_no_cluster() -> Checked {
+    plain_and_encrypted(|dir, keys| {
+        let (first, second) = good_and_damaged(dir, keys, 1)?;
+        first.rot(2)?;
+        let old = [first.open().map_err(text)?, second.open().map_err(text)?];
+        let op_counts = || [&first, &second].map(|it| it.disk.op_count());
+        let (op_counts_before, mut refused_count) = (op_counts(), 0);
+        for step in 0..1000 {
+            let new = Directory { secret: dir.secret, ..Directory::default() }.copy();
+            let disk = new.open().map_err(text)?;
+            new.disk.stop_after_ops(Some(step));
+            let result = Node::recover_on(&old, disk, SharedStore::new());
+            ensure!(op_counts() == op_counts_before, "an old directory was changed");
+            if let Ok(report) = result {
+                ensure!(report.lost_values.is_empty() && 0 < refused_count, "{report:?}");
+                return new.expect(keys);
+            }
+            ensure!(new.disk.has_stopped(), "a recovery fails by itself: {result:?}");
+            // The unsynced changes are lost, survive in turn, or all survive.
+            for pattern in [[false, false], [false, true], [true, false], [true, true]] {
+                let mut survives = pattern.into_iter().cycle();
+                let disk = new.disk.crash_image(|_| survives.next() == Some(true));
+                let image = Directory { disk, ..new.copy() };
+                match image.copy().lock().map(|it| it.meta().cluster) {
+                    Ok(Some(_)) => image.expect(keys)?,
+                    Ok(None) => ensure!(image.paths_with("/").is_empty(), "{step} passes for new"),
+                    Err(_) => refused_count += 1,
+                }
+            }
+        }
+        Err("a recovery does not end".to_owned())
     })
 }
 
