@@ -359,16 +359,21 @@ impl fmt::Display for NewClusterError {
         const ADVICE: &str = "name the directories of more members, or restore a backup";
         match self {
             Self::UsedTarget(dir) => {
-                write!(f, "{dir} must be empty, and outside of old directories")
+                write!(f, "{dir} must be empty, and outside of other data directories")
             }
-            Self::Source(dir, error) => write!(f, "{dir}: {error}"),
+            Self::Source(dir, error) => match &**error {
+                RecoverError::Storage(StorageError::Locked { holder, .. }) => {
+                    write!(f, "{dir} is in use by {holder}: stop all old members first")
+                }
+                error => write!(f, "{dir}: {error}"),
+            },
             Self::NamedTwice(dir) => write!(f, "{dir} is named twice"),
             Self::DifferentClusters([(dir, cluster), (other_dir, other)]) => write!(
                 f,
                 "{dir} belongs to cluster {cluster}, and {other_dir} to cluster {other}: name only \
                  directories of the cluster that is lost"
             ),
-            Self::Gap(what) => write!(f, "no directory has {what}: {ADVICE}"),
+            Self::Gap(what) => write!(f, "no directory has a good copy of {what}: {ADVICE}"),
             Self::Distrusted => write!(f, "every directory is DISTRUSTED: {ADVICE}"),
             Self::NoData => write!(f, "no directory has any data: {ADVICE}"),
             Self::State(why) => write!(f, "the state machine cannot be used: {why}"),

@@ -96,10 +96,13 @@ fn recover(
     mut state: impl StateMachine,
 ) -> Result<RecoveryReport> {
     let survivors = Survivors::open(old, |_, _| Ok(()))?;
+    let check = |exclusions: &[_], remains: &Remains<'_>| {
+        check_whole(exclusions, remains, &survivors.damage)
+    };
     // The snapshot is read once more after the check, and that can fail too.
     let mut has_gap = false;
     let Merge { newest, exclusions, log, losses, lost_values } =
-        survivors.merge(&mut state, false, check_whole, |_, _| {
+        survivors.merge(&mut state, false, check, |_, _| {
             has_gap = true;
             "it could not be read".to_owned()
         })?;
@@ -124,10 +127,15 @@ fn recover(
 }
 
 /// A program's commands may rely on all that came before them.
-fn check_whole(exclusions: &[Option<Exclusion>], remains: &Remains<'_>) -> Result<()> {
+fn check_whole(
+    exclusions: &[Option<Exclusion>],
+    remains: &Remains<'_>,
+    damage: &[String],
+) -> Result<()> {
     match remains.first_gap() {
         _ if exclusions.iter().all(Option::is_some) => Err(NewClusterError::Distrusted),
-        Some(gap) => Err(NewClusterError::Gap(gap)),
+        Some(gap) if damage.is_empty() => Err(NewClusterError::Gap(gap)),
+        Some(gap) => Err(NewClusterError::Gap(format!("{gap} ({})", damage.join("; ")))),
         None if remains.summary().last_entry == LogPosition::ORIGIN => Err(NewClusterError::NoData),
         None => Ok(()),
     }

@@ -126,11 +126,11 @@ fn wrong_directories_are_refused_and_nothing_is_created() {
         (&["a"][..], "a", "must be empty"),
         (&["a"], "b", "must be empty"),
         (&["running"], "b", "must be empty"),
-        (&["a"], "b/../a/inner/new", "outside of old directories"),
+        (&["a"], "b/../a/inner/new", "outside of other data directories"),
         (&["a", "b"], "new", "belongs to cluster"),
         (&["a", "b/../a"], "new", "named twice"),
         (&["a", "missing"], "new", "missing: this directory has no data"),
-        (&["running"], "new", "in use"),
+        (&["running"], "new", "stop all old members first"),
         (&[], "new", "no directory has any data"),
     ] {
         let error = Node::recover(old.iter().copied().map(path), path(new), empty()).unwrap_err();

@@ -314,6 +314,9 @@ fn a_gap_in_the_log_or_in_the_snapshot_is_refused() {
             assert_eq!(new.op_count(), 0);
         }
     }
+    let old = damaged(disk_up_to(5), &commands[1]);
+    let error = recover_all(&[&old], &SimulatedDisk::default()).unwrap_err().to_string();
+    assert!(error.contains("entry 3 (") && error.contains(".log is damaged at byte"), "{error}");
 }
 
 /// A state that calls a function when a snapshot begins to be restored.
