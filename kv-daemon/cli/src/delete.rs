@@ -103,14 +103,17 @@ pub async fn require_right_to_write(
 ) -> Result<(), CliError> {
     let Ok(status) = read::<AuthStatus>(&session.client, "/auth").await else { return Ok(()) };
     let writable = Vec::from_iter(status.write.iter().filter_map(|it| range_of(it).ok()));
-    let is_writable =
-        |range: KeyRange| writable.iter().any(|it| it.clone().intersection(range.clone()) == range);
-    match ranges.into_iter().all(is_writable) {
-        true => Ok(()),
-        false => {
-            Err(CliError::new(DENIED, format!("you may not {verb} these keys; see kv auth whoami")))
+    let is_writable = |range: &KeyRange| {
+        writable.iter().any(|it| it.clone().intersection(range.clone()) == *range)
+    };
+    let keys = match ranges.into_iter().find(|it| !is_writable(it)) {
+        None => return Ok(()),
+        Some(range) if range == KeyRange::of_key(&range.start) => {
+            format!("`{}`", escaped(&range.start))
         }
-    }
+        Some(_) => "these keys".to_owned(),
+    };
+    Err(CliError::new(DENIED, format!("you may not {verb} {keys}; see kv auth whoami")))
 }
 
 /// A key such as `app2/x` for the prefix `app`. This is only advice, so a failure means none.

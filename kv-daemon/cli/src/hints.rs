@@ -13,6 +13,7 @@ pub(crate) const RESTORE_STEPS: &str = "\
   1. Stop all nodes, and move their data directories away.
   2. Start each node with --restore FILE beside --peers, and without --join.
   3. Remove that flag once the cluster serves.
+To get only some keys back, use `kv export PREFIX --backup FILE` instead.
 See docs/backups.md.";
 
 /// For a prefix that has matched nothing.

@@ -9,6 +9,9 @@ use serde_json::Value;
 use crate::args::Format;
 use crate::terminal;
 
+/// How many keys a summary names.
+pub const NAMED_KEYS_MAX: usize = 10;
+
 /// Rows under headings. Printed as aligned columns, or as plain lines without headings.
 #[derive(Debug, Default)]
 pub struct Table {
@@ -149,6 +152,14 @@ pub fn field_text(value: impl Serialize) -> String {
 pub fn count_with_noun<N: Display + PartialEq + From<u8>>(number: N, noun: &str) -> String {
     let plural_suffix = if number == N::from(1) { "" } else { "s" };
     format!("{number} {noun}{plural_suffix}")
+}
+
+/// A number of keys, with the printable names of the first ones: ``7 keys (`a`, `b`, ...)``.
+pub fn count_with_names(count: u64, names: impl Iterator<Item = String>) -> String {
+    let names = Vec::from_iter(names.take(NAMED_KEYS_MAX).map(|it| format!("`{it}`")));
+    let keys = count_with_noun(count, "key");
+    let more = if (names.len() as u64) < count { ", ..." } else { "" };
+    if names.is_empty() { keys } else { format!("{keys} ({}{more})", names.join(", ")) }
 }
 
 pub fn format_bytes(bytes: f64) -> String {

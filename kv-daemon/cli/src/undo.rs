@@ -223,10 +223,7 @@ fn key_of(item: &UndoItem) -> String {
 /// Such as "7 keys (`a`, `b`, ...)".
 fn count_and_name(report: &UndoReport, action: UndoAction, count: u64) -> String {
     let items = report.first_changed.iter().filter(|it| it.action == action);
-    let names = Vec::from_iter(items.map(|it| format!("`{}`", key_of(it))));
-    let (keys, more) =
-        (count_with_noun(count, "key"), if (names.len() as u64) < count { ", ..." } else { "" });
-    if names.is_empty() { keys } else { format!("{keys} ({}{more})", names.join(", ")) }
+    output::count_with_names(count, items.map(key_of))
 }
 
 fn key_count(report: &UndoReport) -> u64 {

@@ -133,6 +133,8 @@ fn a_time_chooses_the_newest_backup_before_it() {
         list.code == Some(1) && list.text().lines().count() == 2 && list.stderr.contains("gzip"),
         "{list:?}"
     );
+    fs::rename(dir.path(&names[1]), dir.path("today.backup.gz")).unwrap();
+    assert_refused(before("2999-01-01"), "compressed with gzip");
 }
 
 #[test]
@@ -170,7 +172,11 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
     assert_eq!(node.get("/kv?count").json()["count"], 6);
 
     let import = kv_ok(node.port(), "--protocol grpc import - --replace app/", export.text());
-    assert!(import.stderr.contains("spared 2 keys"), "{import:?}");
+    for named in ["spared 2 keys (`app/b`, `app/d`)", "the export lacks 1 key (`app/c`)"] {
+        assert!(import.stderr.contains(named), "{import:?}");
+    }
+    assert!(offline(&dir, "export /app --backup b").stderr.contains("no key under `/app`"));
+    assert_refused(offline(&dir, "export --backup f"), "an export, not a backup");
     let expected = "app/a\told\napp/b\tnew\napp/c\tnew\napp/d\tnew\napple\tnew\n";
     assert_eq!(kv_ok(node.port(), "list", "").text(), expected);
 
@@ -223,6 +229,20 @@ fn a_dry_run_of_an_import_stops_where_the_real_one_does() {
     check(&format!("a\t{:02000}\n", 1), "");
     check("a\t1\n", " --ttl 1ms");
     check("a\t1\n", " --lease 9");
+}
+
+#[test]
+fn a_dry_run_of_an_import_names_the_right_that_it_lacks() {
+    let node = OneNode::start("");
+    let root = Caller::nobody(node.port()).enable();
+    let token = root.add_team("app").token;
+    let dry_run = |key: &str| {
+        let args = ["-p", &node.port().to_string(), "--token", &token, "import", "-", "--dry-run"];
+        kv_with_stdin(&args, format!("app/a\t1\n{key}\t1\n").as_bytes())
+    };
+    assert_refused(dry_run("other/b"), "a dry run has to read the keys");
+    kv_ok(node.port(), &format!("--token {} role grant app read other/", root.token), "");
+    assert_refused(dry_run("other/b"), "you may not write `other/b`");
 }
 
 /// Each of the two batches would fit alone.

@@ -19,6 +19,9 @@ use crate::output::{self, Table, count_with_noun, format_bytes};
 use crate::session::Session;
 use crate::suggest;
 
+/// A backup that was compressed cannot be read, but must not be overlooked.
+const PACKED_ENDINGS: [&str; 6] = [".gz", ".zst", ".xz", ".bz2", ".lz4", ".zip"];
+
 /// A single backup, or a set.
 struct Entry {
     path: PathBuf,
@@ -105,8 +108,10 @@ fn scan(dir: &Path) -> Result<Vec<Entry>, CliError> {
     for file in fs::read_dir(dir).map_err(|it| CliError::file(dir, it))? {
         let file = file.map_err(|it| CliError::file(dir, it))?;
         let (path, name) = (file.path(), file.file_name().to_string_lossy().into_owned());
-        let time_in_name = time_in_name(&name);
-        let is_named = time_in_name.is_some() || name.ends_with(".backup");
+        let unpacked_name =
+            PACKED_ENDINGS.iter().find_map(|it| name.strip_suffix(it)).unwrap_or(&name);
+        let time_in_name = time_in_name(unpacked_name);
+        let is_named = time_in_name.is_some() || unpacked_name.ends_with(".backup");
         if name.starts_with('.') || !path.is_file() || !(is_named || begins_like_backup(&path)) {
             continue;
         }
@@ -137,13 +142,11 @@ fn with_info(part: Part) -> Result<(Part, BackupInfo), CliError> {
     Ok((part, info))
 }
 
-/// For the name of a regular backup, also of one that was compressed later.
+/// For the name of a regular backup.
 fn time_in_name(name: &str) -> Option<Timestamp> {
     let (seconds, rest) = name.split_once('-').filter(|it| it.0.len() == 10)?;
     match Vec::from_iter(rest.split('.'))[..] {
-        [_, "backup" | "set"] | [_, "backup" | "set", "gz" | "zst" | "xz" | "bz2" | "lz4"] => {
-            Timestamp::from_second(seconds.parse().ok()?).ok()
-        }
+        [_, "backup" | "set"] => Timestamp::from_second(seconds.parse().ok()?).ok(),
         _ => None,
     }
 }

@@ -200,6 +200,9 @@ impl Manifest {
         if !file.fill_buf().is_ok_and(begins_like_json) {
             return Ok(None);
         }
+        if file.fill_buf().is_ok_and(|it| it.starts_with(br#"{"kv_export""#)) {
+            return Err("this is an export, not a backup; kv import reads it".to_owned());
+        }
         let json = text::json::read(file.take(MANIFEST_BYTES_MAX));
         let manifest: Manifest = json
             .and_then(|json| Ok(serde_json::from_str(&json)?))

@@ -59,6 +59,11 @@ pub fn export(
     }
     if lines == 0 && prefix.contains(&b'*') {
         session.print_note(NO_WILDCARD);
+    } else if lines == 0 && !prefix.is_empty() {
+        session.print_warning(format!(
+            "this backup has no key under `{}`; if they were deleted before it, choose an earlier one",
+            escaped(prefix)
+        ));
     }
     if partial {
         session.print_warning(

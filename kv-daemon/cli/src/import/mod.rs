@@ -28,7 +28,7 @@ use self::remarks::Remarks;
 use self::writer::Writer;
 use crate::args::{ImportArgs, ImportFormat, LIST_LIMIT};
 use crate::exit::CliError;
-use crate::output::count_with_noun;
+use crate::output::{count_with_names, count_with_noun, escaped};
 use crate::session::Session;
 use crate::terminal;
 use crate::user_keys::{KeyCounts, list_user_keys};
@@ -124,8 +124,10 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         let why = "nothing was deleted, because the file has no key with the --replace prefix";
         return Err(CliError::other(why));
     }
-    for key in remarks.marked.take().left_out {
-        to_delete.remove(&[&prefix[..], &key[..]].concat()[..]);
+    let left_out = remarks.marked.take().left_out.into_iter();
+    let left_out = Vec::from_iter(left_out.map(|key| [&prefix[..], &key[..]].concat()));
+    for key in &left_out {
+        to_delete.remove(&key[..]);
     }
     for key in to_delete {
         writer.add(key, None).await?;
@@ -133,6 +135,12 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     writer.flush().await?;
     session.show_progress("");
     writer.report_spared();
+    if !left_out.is_empty() {
+        let keys = count_with_names(left_out.len() as u64, left_out.iter().map(|it| escaped(it)));
+        session.print_warning(format!(
+            "the export lacks {keys} that had a lease or a time to live; no such key is written or deleted"
+        ));
+    }
     if let Some(preview) = writer.preview {
         session.print_note(preview.summary(spared == Spared::None) + &counts.remarks());
     } else if replaced_prefix.is_some() {

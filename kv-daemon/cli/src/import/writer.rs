@@ -14,7 +14,7 @@ use crate::args::{ExpiryArgs, ImportArgs};
 use crate::batch::{self, Batch, compare, put_operations, write_if};
 use crate::delete::require_right_to_write;
 use crate::exit::CliError;
-use crate::output::{count_with_noun, escaped};
+use crate::output::{NAMED_KEYS_MAX, count_with_names, count_with_noun, escaped};
 use crate::session::Session;
 
 /// The maximum number of attempts for a write whose outcome is unknown.
@@ -40,6 +40,7 @@ pub struct Writer<'a> {
     pub written: u64,
     pub deleted: u64,
     spared_count: u64,
+    first_spared: Vec<String>,
     unchanged_count: u64,
 }
 
@@ -72,6 +73,7 @@ impl<'a> Writer<'a> {
             written: 0,
             deleted: 0,
             spared_count: 0,
+            first_spared: Vec::new(),
             unchanged_count: 0,
         })
     }
@@ -83,9 +85,14 @@ impl<'a> Writer<'a> {
 
     pub async fn flush(&mut self) -> Result<(), CliError> {
         let changes = self.batch.take();
-        let result = match self.preview.is_some() {
-            true => self.rehearse(changes).await,
-            false => self.write(changes).await,
+        let result = if self.preview.is_some() {
+            // The import itself may not need to read, so this error says nothing about it.
+            let changes = self.without_spared(changes, self.session.read_level).await;
+            let changes =
+                changes.map_err(|it| append(it.into(), "a dry run has to read the keys"))?;
+            self.rehearse(changes).await
+        } else {
+            self.write(changes).await
         };
         result.map_err(|error| self.with_count(error))
     }
@@ -98,21 +105,26 @@ impl<'a> Writer<'a> {
             ));
         }
         let verb = if self.preview.is_some() { "would spare" } else { "spared" };
-        let keys = |noun: &str| format!("{verb} {}", count_with_noun(self.spared_count, noun));
-        match self.spared {
-            _ if self.spared_count == 0 => {}
-            Spared::All => self.session.print_note(keys("existing key")),
-            _ => self.session.print_warning(keys("key") + " with a lease or a time to live"),
+        match (self.spared, self.spared_count) {
+            (_, 0) => {}
+            (Spared::All, count) => {
+                self.session
+                    .print_note(format!("{verb} {}", count_with_noun(count, "existing key")));
+            }
+            (_, count) => {
+                let keys = count_with_names(count, self.first_spared.iter().cloned());
+                self.session.print_warning(format!("{verb} {keys} with a lease or a time to live"));
+            }
         }
     }
 
-    pub fn with_count(&self, CliError { code, message }: CliError) -> CliError {
+    pub fn with_count(&self, error: CliError) -> CliError {
         let outcome = match self.preview {
             Some(_) => "the import would stop here".to_owned(),
             None if self.written == 1 => "1 key was written before the error".to_owned(),
             None => format!("{} keys were written before the error", self.written),
         };
-        CliError::new(code, format!("{message}; {outcome}"))
+        append(error, &outcome)
     }
 
     async fn write(&mut self, mut unwritten: Changes) -> Result<(), CliError> {
@@ -206,11 +218,10 @@ impl<'a> Writer<'a> {
     }
 
     /// Shows a batch only if nothing speaks against it.
-    async fn rehearse(&mut self, changes: Changes) -> Result<(), CliError> {
+    async fn rehearse(&mut self, changes: Vec<Change>) -> Result<(), CliError> {
         let session = self.session;
-        require_right_to_write(session, "write", changes.keys().map(|it| KeyRange::of_key(it)))
+        require_right_to_write(session, "write", changes.iter().map(|it| KeyRange::of_key(&it.0)))
             .await?;
-        let changes = self.without_spared(changes, session.read_level).await?;
         let puts =
             changes.iter().filter(|it| it.1.is_some()).map(|it| (it.0.clone(), it.1.clone()));
         let puts = self.operations(&puts.collect(), &BTreeMap::new());
@@ -229,9 +240,12 @@ impl<'a> Writer<'a> {
     ) -> Result<Vec<Change>, Error> {
         let (found, mut kept) = (present::read(&self.client, &changes, level).await?, Vec::new());
         for ((key, value), present) in changes.into_iter().zip(found) {
-            match present.as_ref().is_some_and(|it| self.spared.includes(it)) {
-                true => self.spared_count += 1,
-                false => kept.push((key, value, present)),
+            if present.as_ref().is_some_and(|it| self.spared.includes(it)) {
+                self.spared_count += 1;
+                self.first_spared.push(escaped(&key));
+                self.first_spared.truncate(NAMED_KEYS_MAX);
+            } else {
+                kept.push((key, value, present));
             }
         }
         Ok(kept)
@@ -271,4 +285,8 @@ impl<'a> Writer<'a> {
             value => write_if(compares, key.clone(), value),
         }
     }
+}
+
+fn append(CliError { code, message }: CliError, remark: &str) -> CliError {
+    CliError::new(code, format!("{}; {remark}", message.trim_end_matches('.')))
 }

@@ -114,8 +114,9 @@ impl ProgressMeter {
     pub fn summary(&self, elapsed: Duration) -> String {
         match (self.baseline.slots_left, self.samples.back()) {
             (1.., Some(last)) => format!(
-                "{} slots have moved ({} copied in {}); ",
+                "{} {} moved ({} copied in {}); ",
                 self.slots_planned,
+                if self.slots_planned == 1 { "slot has" } else { "slots have" },
                 format_bytes(last.copied_bytes as f64),
                 format_duration(elapsed)
             ),

@@ -136,10 +136,9 @@ fn a_deleted_prefix_comes_back_from_a_set_that_was_taken_during_a_move() {
     assert_eq!(import("export --backup backups --before now", "--missing --dry-run").code, Some(7));
     assert_eq!(succeeded(import(export, "--missing --dry-run")).text().lines().count(), 99);
     assert_eq!(count(), 4);
-    assert_eq!(
-        succeeded(import(export, "--missing")).stderr,
-        "wrote 99 keys\nspared 1 existing key\n"
-    );
+    let summary = succeeded(import(export, "--missing")).stderr;
+    let expected = "wrote 99 keys\nspared 1 existing key\nthe export lacks 2 keys (`app/session`, ";
+    assert!(summary.starts_with(expected), "{summary}");
     assert_eq!((count(), &*text(team, "get app/07")), (103, "repaired"));
 
     // Neither one file of the set nor a set without it deletes a key.
