@@ -38,7 +38,7 @@ impl Quota {
         self.meters().find_map(|(flag, meter)| {
             let percent = meter.used_bytes().saturating_mul(100) / meter.limit().max(1);
             let describe =
-                || format!("the store uses {percent} % of its quota ({flag} {})", meter.limit());
+                || format!("the cluster uses {percent} % of its quota ({flag} {})", meter.limit());
             (percent_min <= percent).then(|| (describe(), meter))
         })
     }

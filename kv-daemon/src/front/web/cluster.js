@@ -21,7 +21,7 @@ export function update() {
     el("div.bar", button("Add a node", add, { disabled: majority().spare < 0 }),
       changing && el("b.warn", "The voters are changing."),
       level < maxLevel && el("b.warn", `Level ${maxLevel} waits for kv upgrade finish.`),
-      el("span.dim", `cluster ${cluster}, store at revision ${revision}, version ${version}`
+      el("span.dim", `cluster ${cluster} at revision ${revision}, version ${version}`
         + (level == null ? "" : `, level ${level}`))));
 }
 

@@ -189,7 +189,7 @@ function draw() {
     button(name, () => { format = name; draw(); }, { "aria-pressed": `${format === name}` });
   const restore = old => { [text.value, format] = [old.text, "Text"]; draw(); };
   show(head, el("h2", keyText(key)), el("div.bar", ["Text", "JSON", "Hex"].map(choice),
-    el("span.dim", revision ? `revision ${revision}, version ${version}, ${size(length)}`
+    el("span.dim", revision ? `revision ${revision}, version ${version}, size ${size(length)}`
       : revision === 0 && "does not exist"),
     0 < current.ttl && el("span.warn", current.lease ? `ends with lease ${current.lease}`
       : `has a time to live of ${duration(current.ttl)}`)));

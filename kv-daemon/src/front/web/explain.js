@@ -31,7 +31,7 @@ export function verdict() {
   if (down.length) return line("warn", `Working without ${names(down)}.`, text);
   // A follower may be far away on purpose.
   const hasProblem = live.health?.problems?.some(({ code }) => code !== "slow-follower");
-  if (hasProblem || live.clusterNotes?.length) return line("warn", "Needs attention.", text);
+  if (hasProblem || live.clusterNotes?.length) return line("warn", "Needs attention: see below.", text);
   return isSharded() && !live.clusterNotes ? line("warn", "Asking the other clusters.", text)
     : line("good", "Healthy.", text);
 }

@@ -55,7 +55,7 @@ codes! {
     ReplicasDiffer, "replicas-differ", Warns, "test the memory of that machine, and keep its old directory";
     Damage, "damage", Warns, "check the disk, and that all its volumes are mounted; if it does not heal, start the other members, or else delete or write the keys";
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
-    Quota, "quota", Warns, "at 100 %, it refuses writes that need more space: delete the keys or revoke the leases that kv du shows, or raise the quota on all nodes";
+    Quota, "quota", Warns, "a full cluster refuses writes that need more space: delete the keys or revoke the leases that kv du shows, or raise the quota on all nodes";
     PrefixQuota, "prefix-quota", Warns, "at 100 %, writes that grow the prefix are refused: delete keys there, or raise its quota; see kv quota list";
     Disk, "disk", Warns, "when the disk runs out, it accepts only deletes: delete keys or other files, or enlarge the disk";
     LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";

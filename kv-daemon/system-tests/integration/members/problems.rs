@@ -41,7 +41,7 @@ fn a_task_that_keeps_failing_shows_everywhere_until_it_works() {
     cluster.daemon(0).wait_for_log_text("task-failing: the node cannot write a snapshot");
     if let Some(browser) = crate::support::browser::Browser::start() {
         let tab = browser.open_panel(cluster.ports()[0], "cluster");
-        tab.wait_text("#verdict", "Needs attention.");
+        tab.wait_text("#verdict", "Needs attention");
         tab.wait_text("#verdict", "cannot write a snapshot");
     }
 
