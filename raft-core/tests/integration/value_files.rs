@@ -644,7 +644,7 @@ fn recovery_reports_the_values_that_no_directory_has() {
 #[test]
 fn a_saved_state_is_restored_only_with_all_its_values() {
     let (dir, mut saved) = (tempfile::tempdir().unwrap(), Map::new());
-    (0..3).for_each(|key| _ = saved.apply(LogPosition::ORIGIN, &put(key).into()));
+    (0..3).for_each(|key| saved.apply(LogPosition::ORIGIN, &put(key).into()));
     let restore = |value_count: usize| {
         let (mut snapshot, mut map) = (saved.snapshot(), Map::new());
         let ids = snapshot.value_ids();
