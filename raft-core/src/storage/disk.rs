@@ -717,8 +717,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk = FileDisk::open(dir.path()).unwrap();
         let reader = FileDisk::read_only(dir.path());
-        let _no_lock_file = reader.lock("LOCK", "pid 1").unwrap();
+        let without_lock_file = reader.lock("LOCK", "pid 1").unwrap();
+        assert_eq!(disk.lock("LOCK", "").err().unwrap().kind(), io::ErrorKind::WouldBlock);
         assert!(disk.list("").unwrap().is_empty());
+        drop(without_lock_file);
 
         disk.create("a").unwrap().write_at(0, &[7]).unwrap();
         let holder = disk.lock("LOCK", "pid 2").unwrap();
