@@ -26,6 +26,7 @@ pub use crate::sharding::scatter::{
 };
 pub use crate::shared_limit::SharedLimit;
 use crate::store::Store;
+use crate::store::command::{Compare, HAS_NO_TTL, KeyOrRange, Predicate, RecordField, Relation};
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 use crate::store::files::Layout;
@@ -69,6 +70,13 @@ pub fn level_of_backup(info: &BackupInfo) -> u32 {
 /// What a key counts towards quotas: in all, in memory, and in files.
 pub fn quota_charges(key: &[u8], value_length: usize) -> [u64; 3] {
     crate::quota::charges(key, value_length)
+}
+
+/// The conditions that a key has neither a lease nor a time to live. It can get either without a new
+/// revision. Below level 9, they see only a lease.
+pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
+    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), HAS_NO_TTL]
+        .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })
 }
 
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.

@@ -13,7 +13,7 @@
 //! | 6 | segments of the log become packs of values; a lease moves whenever all its keys do |
 //! | 7 | the store has an id, and its shard map can pin slots; a cluster remembers every lease that has left it; a transaction counts and pages ranges of any size; users, roles and tokens |
 //! | 8 | the user of a shard map or a compaction is checked at its place in the log; snapshots hold who was granted each lease; a compare can tell that a deleted key is unchanged |
-//! | 9 | leases and saved answers have owners, and their limits have reserves; voters probe each other, and the lead leaves a slow node; quotas for prefixes; the history knows whether a key had a time to live |
+//! | 9 | leases and saved answers have owners, and their limits have reserves; voters probe each other, and the lead leaves a slow node; quotas for prefixes; the history knows whether a key had a time to live, and a compare whether it has one |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -54,6 +54,9 @@ pub(super) const UNDO_GUARD_LEVEL: u32 = 8;
 
 /// From this level on, a change records whether its key had a time to live of its own.
 pub(super) const TTL_HISTORY_LEVEL: u32 = 9;
+
+/// From this level on, a compare can tell that a key has no time to live of its own.
+pub(super) const TTL_GUARD_LEVEL: u32 = 9;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

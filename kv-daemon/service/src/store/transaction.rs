@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::files::{Applied, Prepared, Ranking, Value};
 use super::history::Change;
-use super::level::{QUERY_COST_LEVEL, UNDO_GUARD_LEVEL};
+use super::level::{QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
@@ -14,7 +14,7 @@ use crate::key_range::KeyRange;
 use crate::reference::REFERENCE_BIT;
 use crate::request::{EventId, ListResult, ListShape, OperationResult, Record, TransactionResult};
 use crate::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
+    Command, Compare, HAS_NO_TTL, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
 };
 
 /// The maximum number of keys that the ranges of one transaction visit in total. Deleting that many
@@ -342,6 +342,9 @@ impl Execution<'_> {
         let store = self.original_store.unwrap_or(self.store);
         let holds = |stored| predicate.holds(stored, store, &self.prepared.ranking);
         let range = match keys {
+            KeyOrRange::One(key) if *predicate == HAS_NO_TTL && TTL_GUARD_LEVEL <= store.level => {
+                return Ok(!store.leases.has_ttl(key));
+            }
             KeyOrRange::One(key) => {
                 return Ok(match (store.map.get(key.as_ref()), predicate.as_unchanged_since()) {
                     (None, Some(revision)) if UNDO_GUARD_LEVEL <= store.level => {

@@ -8,8 +8,12 @@ use raft_core::types::{Index, LogPosition, Term};
 use super::call::ms;
 use super::snapshot::{collect_pieces, restore};
 use super::*;
+use crate::internal::is_permanent;
 use crate::request::{Expiry, TTL_MS_RANGE};
-use crate::store::command::{KeyOrRange, Operation, Refusal};
+use crate::store::command::{
+    Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
+};
+use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
 use crate::units::parse_duration;
@@ -53,6 +57,29 @@ impl Node {
 }
 
 const AFTER_A_SECOND: Expiry = Expiry::After { ttl_ms: 1000 };
+
+/// Below level 9, all replicas have to compare as 0.5.0 does.
+#[test]
+fn a_compare_sees_a_time_to_live_from_level_9_on() {
+    for (level, expected) in [(8, "mpt"), (9, "mp")] {
+        let mut node = Node::default();
+        node.apply(1, &encode_raise(level));
+        node.grant(7, 5000);
+        node.put("l", Expiry::WithLease { id: 7 });
+        node.put("p", Expiry::Never);
+        node.put("t", AFTER_A_SECOND);
+        let mut holds = |compares: Vec<Compare>| {
+            let reply = node.apply(1, &Command { compares, ..Command::default() }.encode());
+            matches!(reply, Reply::Transaction(result) if result.succeeded)
+        };
+        let permanent =
+            ["l", "m", "p", "t"].into_iter().filter(|it| holds(is_permanent(&bytes(it)).into()));
+        assert_eq!(String::from_iter(permanent), expected, "level {level}");
+        // This is what etcd's API makes of `version > -1`.
+        let predicate = Predicate::Number(RecordField::Version, Relation::Less, u64::MAX);
+        assert!(holds(vec![Compare { keys: KeyOrRange::One(bytes("t")), predicate }]));
+    }
+}
 
 #[test]
 fn the_end_of_a_lease_deletes_its_keys_in_one_step() {

@@ -34,7 +34,7 @@
 //! | 1 | test: 1 version, 2 create revision, 3 mod revision, 4 value, 5 mod revision is in a list, 6 mod revision is not in a list, 7 lease |
 //! | | keys |
 //! | 1 | tests 1 to 4 and 7: relation: 1 equal, 2 not equal, 3 greater, 4 less |
-//! | int | tests 1 to 3 and 7: the number to compare with |
+//! | int | tests 1 to 3 and 7: the number to compare with. From level 9 on, test 1 of a single key with "less than 2^64 - 2" means that the key has no time to live |
 //! | int, n | test 4: value length, value |
 //! | int, int each | tests 5 and 6: number of revisions, revisions. From level 8 on, test 6 with 2^64 - 1 and one other revision means that a deleted key is unchanged since that one |
 //!

@@ -570,6 +570,12 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
     predicates.map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate }).collect()
 }
 
+/// From level 9 on, a single key has no time to live of its own. Programs match `Predicate` exhaustively, so
+/// this is a bound that no version reaches, and that etcd's API never produces. Older servers and lower levels
+/// take it literally, so there it always holds.
+pub(crate) const HAS_NO_TTL: Predicate =
+    Predicate::Number(RecordField::Version, Relation::Less, u64::MAX - 1);
+
 impl Predicate {
     /// The key exists.
     pub const EXISTS: Predicate = Predicate::Number(RecordField::Version, Relation::Greater, 0);
