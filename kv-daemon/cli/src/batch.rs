@@ -32,7 +32,7 @@ impl<T> Default for Batch<T> {
 impl<T> Batch<T> {
     pub fn add(&mut self, key: Bytes, value_bytes: usize, change: T) {
         self.added_count += 1;
-        // The key can also occur in two conditions, or in a condition and an expiry.
+        // With conditions and an expiry, the key occurs up to five times. The spare half holds two of them.
         self.added_bytes += 3 * key.len() + value_bytes;
         self.changes.insert(key, change);
     }

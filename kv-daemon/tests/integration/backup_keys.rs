@@ -7,7 +7,7 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
-use crate::support::fake_server::{FakeServer, answer, get_succeeded};
+use crate::support::fake_server::{FakeServer, Reaction, get_succeeded};
 use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
@@ -301,18 +301,46 @@ fn a_key_that_keeps_changing_is_not_overwritten() {
     node.put("/kv/app/a", b"old");
     let (export, port) = (export_of(&node, &dir), node.port());
     node.put("/kv/app/a?ttl=1h", b"lock");
+    let import = import_through(port, "", &export, |_, _| get_succeeded("permanent"));
+    assert_refused(import, "`app/a` keeps changing");
+    assert_eq!(node.get("/kv/app/a").text(), "lock");
+}
+
+/// A time to live makes no new revision. Each key gets one right after the import has read it.
+#[test]
+fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    node.put("/kv/app/a", b"old");
+    let (export, port) = (export_of(&node, &dir), node.port());
+    ["a", "b"].iter().for_each(|it| _ = node.put(&format!("/kv/app/{it}"), b"new"));
+    let import = import_through(port, "--replace app/", &export, move |key, response| {
+        let expire = format!(r#"{{"success":[{{"expire":{{"key":"{key}","ttl":"1h"}}}}]}}"#);
+        Caller::nobody(port).expect(200, &format!("POST /txn {expire}"));
+        response
+    });
+    assert_eq!(kv_ok(port, "list", "").text(), "app/a\tnew\napp/b\tnew\n");
+    assert!(import.stderr.contains("spared 2 keys (`app/a`, `app/b`)"), "{import:?}");
+}
+
+/// Imports through a relay, in which `on_read` gets each key that is read, and the node's answer.
+fn import_through(
+    port: u16,
+    flags: &str,
+    export: &KvOutput,
+    on_read: impl Fn(&str, Reaction) -> Reaction + Send + Sync + 'static,
+) -> KvOutput {
     let relay = FakeServer::start(move |request, _| {
-        if request.path().starts_with("/kv/") {
-            return get_succeeded("permanent");
-        }
         let line = format!("{} {} {}", request.method, request.target, request.body);
         let response = Caller::nobody(port).send(line.trim(), &[]);
-        answer(response.status, response.text())
+        let headers = ["etag", "kv-create-revision", "kv-version", "kv-ttl-ms"]
+            .map(|name| format!("{name}: {}", response.header(name)));
+        let headers = Vec::from_iter(headers.into_iter().filter(|it| !it.ends_with(' ')));
+        let answer = Reaction::Answer(response.status, headers, response.text().to_owned());
+        match request.path().strip_prefix("/kv/") {
+            Some(key) => on_read(&key.replace("%2F", "/"), answer),
+            None => answer,
+        }
     });
-    let port = relay.address.port().to_string();
-    assert_refused(
-        kv_with_stdin(&["-p", &port, "import", "-"], &export.stdout),
-        "`app/a` keeps changing",
-    );
-    assert_eq!(node.get("/kv/app/a").text(), "lock");
+    let line = format!("-p {} import - {flags}", relay.address.port());
+    kv_with_stdin(&Vec::from_iter(line.split_whitespace()), &export.stdout)
 }

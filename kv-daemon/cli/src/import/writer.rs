@@ -6,6 +6,7 @@ use bytes::Bytes;
 use carp::ShardMap;
 use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
+use kv_service::internal::is_permanent;
 
 use super::present::{self, Changes, Spared};
 use super::preview::{Change, Preview};
@@ -273,9 +274,8 @@ impl<'a> Writer<'a> {
             (self.expiry.expiry(), self.expiry.keep_ttl, guess == Some(IS_MISSING));
         let mut compares =
             Vec::from_iter(guess.map(|it| compare(key, RecordField::ModRevision, it.0, it.1)));
-        // A key can get a lease without a new revision.
         if self.spared == Spared::Expiring && !is_new {
-            compares.push(compare(key, RecordField::Lease, Relation::Equal, 0));
+            compares.extend(is_permanent(key));
         }
         match value {
             Some(value) if keeps || expiry != Expiry::Never => {
