@@ -365,7 +365,8 @@ pub mod internal {
     pub use crate::list::{next_page_with_sizes, with_sizes};
     pub use crate::revision::{format_position, parse_position};
     pub use crate::shard_map::{
-        AdoptMapRequest, MapTaken, MoveTagRequest, blocking_leases, plan_with_map, take_map,
+        AdoptMapRequest, MapTaken, MoveTagRequest, blocking_leases, level_of, plan_with_map,
+        take_map,
     };
     pub use crate::trust::Trust;
 

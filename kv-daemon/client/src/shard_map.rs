@@ -16,6 +16,7 @@ use crate::json::map_changes::{
     AddClusterRequest, ClusterWeight, LimitRequest, MapChanged, PlanRequest, UpdateClusterRequest,
 };
 use crate::json::shard_map::{MovesProgress, PlannedChange};
+use crate::json::status::ClusterStatus;
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
 use crate::url::{ServerUrl, map_member_path};
@@ -233,6 +234,14 @@ pub async fn blocking_leases(client: &Client, map: &ShardMap) -> Result<Blocking
     let mut request = HttpRequest::new(Method::POST, "/carp/leases");
     request.body = Bytes::from(map.to_json());
     parse_json(&client.request(None, RequestKind::Read, request).await?)
+}
+
+/// The level of a member. A store without a shard map is one cluster without a name.
+pub async fn level_of(client: &Client, cluster: Option<&ClusterName>) -> Result<u32, Error> {
+    let query = cluster.map_or(String::new(), |it| format!("?cluster={it}"));
+    let request = HttpRequest::get(format!("/cluster/status{query}"));
+    let response = client.request(None, RequestKind::Read, request).await?;
+    Ok(parse_json::<ClusterStatus>(&response)?.level)
 }
 
 fn json_request(method: Method, path: &str, body: &impl Serialize) -> HttpRequest {

@@ -72,8 +72,11 @@ pub fn quota_charges(key: &[u8], value_length: usize) -> [u64; 3] {
     crate::quota::charges(key, value_length)
 }
 
+/// Below this level, [`is_permanent`] sees only a lease.
+pub const TTL_GUARD_LEVEL: u32 = crate::store::level::TTL_GUARD_LEVEL;
+
 /// The conditions that a key has neither a lease nor a time to live. It can get either without a new
-/// revision. Below level 9, they see only a lease.
+/// revision.
 pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
     [Predicate::Number(RecordField::Lease, Relation::Equal, 0), HAS_NO_TTL]
         .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })

@@ -7,11 +7,13 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
+use crate::support::daemon::Setup;
 use crate::support::fake_server::{FakeServer, Reaction, get_succeeded};
 use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
+use crate::support::{budget, wait_until};
 
 /// 2026-01-01 13:00 UTC.
 const TIME: u64 = 1_767_272_400;
@@ -310,6 +312,7 @@ fn a_key_that_keeps_changing_is_not_overwritten() {
 #[test]
 fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
     let (node, dir) = (OneNode::start(""), Sandbox::new());
+    wait_for_level(node.port(), 9);
     node.put("/kv/app/a", b"old");
     let (export, port) = (export_of(&node, &dir), node.port());
     ["a", "b"].iter().for_each(|it| _ = node.put(&format!("/kv/app/{it}"), b"new"));
@@ -320,6 +323,33 @@ fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
     });
     assert_eq!(kv_ok(port, "list", "").text(), "app/a\tnew\napp/b\tnew\n");
     assert!(import.stderr.contains("spared 2 keys (`app/a`, `app/b`)"), "{import:?}");
+}
+
+#[test]
+fn an_import_warns_once_of_a_cluster_that_cannot_spare_such_a_key() {
+    budget::reserve(2);
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    kv_ok(node.port(), "import -", "app/a\told\napp/b\told\n");
+    let export = export_of(&node, &dir);
+    let mut setup = Setup::new(dir.root(), "older", dir.reserve_port());
+    setup.flags.push("--max-level=8".to_owned());
+    let mut older = setup.start();
+    older.wait_ready();
+    for (port, level, expected) in [(setup.port, 8, [0, 1, 1]), (node.port(), 9, [0; 3])] {
+        wait_for_level(port, level);
+        kv_ok(port, "import -", "app/a\tnew\napp/c\tnew\n");
+        let counts = ["--missing", "--replace app/ --dry-run", "--replace app/"].map(|flags| {
+            let import = kv_ok(port, &format!("-q import - {flags}"), export.text());
+            import.stderr.matches("the cluster is below level 9").count()
+        });
+        assert_eq!(counts, expected, "level {level}");
+        assert_eq!(kv_ok(port, "list", "").text(), "app/a\told\napp/b\told\n");
+    }
+}
+
+fn wait_for_level(port: u16, level: u32) {
+    let status = || Caller::nobody(port).expect(200, "GET /cluster/status").json();
+    wait_until("the level has risen", || status()["level"] == level);
 }
 
 /// Imports through a relay, in which `on_read` gets each key that is read, and the node's answer.

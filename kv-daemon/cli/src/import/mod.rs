@@ -4,6 +4,7 @@
 mod detect;
 mod input;
 mod json;
+mod levels;
 mod lines;
 mod marked;
 mod present;

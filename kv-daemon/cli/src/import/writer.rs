@@ -8,6 +8,7 @@ use kv_client::transaction::{Command, Operation, OperationResult, RecordField, R
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
 use kv_service::internal::is_permanent;
 
+use super::levels::Levels;
 use super::present::{self, Changes, Spared};
 use super::preview::{Change, Preview};
 use super::room::Room;
@@ -35,6 +36,7 @@ pub struct Writer<'a> {
     /// In a dry run, this gets the batches.
     pub preview: Option<Preview>,
     room: Room,
+    levels: Levels,
     expiry: &'a ExpiryArgs,
     spared: Spared,
     batch: Batch<Option<Bytes>>,
@@ -71,6 +73,7 @@ impl<'a> Writer<'a> {
             spared,
             batch,
             room: Room::default(),
+            levels: Levels::default(),
             written: 0,
             deleted: 0,
             spared_count: 0,
@@ -246,6 +249,10 @@ impl<'a> Writer<'a> {
                 self.first_spared.push(escaped(&key));
                 self.first_spared.truncate(NAMED_KEYS_MAX);
             } else {
+                if self.spared == Spared::Expiring && present.is_some() {
+                    let owner = self.map.as_ref().and_then(|map| map.owner(map.slot(&key)));
+                    self.levels.check(self.session, owner.map(|it| &it.id)).await;
+                }
                 kept.push((key, value, present));
             }
         }

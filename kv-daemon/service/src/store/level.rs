@@ -56,7 +56,7 @@ pub(super) const UNDO_GUARD_LEVEL: u32 = 8;
 pub(super) const TTL_HISTORY_LEVEL: u32 = 9;
 
 /// From this level on, a compare can tell that a key has no time to live of its own.
-pub(super) const TTL_GUARD_LEVEL: u32 = 9;
+pub(crate) const TTL_GUARD_LEVEL: u32 = 9;
 
 pub(super) const RAISE_TAG: u8 = 12;
 
