@@ -8,9 +8,9 @@ use hyper::Method;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
+use crate::history::target_of;
 use crate::json::blocking_leases::BlockingLeases;
 use crate::json::map_changes::{
     AddClusterRequest, ClusterWeight, LimitRequest, MapChanged, PlanRequest, UpdateClusterRequest,
@@ -20,6 +20,7 @@ use crate::json::status::ClusterStatus;
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
 use crate::url::{ServerUrl, map_member_path};
+use crate::{Client, KeyRange};
 
 /// A change to the live shard map.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -238,9 +239,8 @@ pub async fn blocking_leases(client: &Client, map: &ShardMap) -> Result<Blocking
 
 /// The level of a member. A store without a shard map is one cluster without a name.
 pub async fn level_of(client: &Client, cluster: Option<&ClusterName>) -> Result<u32, Error> {
-    let query = cluster.map_or(String::new(), |it| format!("?cluster={it}"));
-    let request = HttpRequest::get(format!("/cluster/status{query}"));
-    let response = client.request(None, RequestKind::Read, request).await?;
+    let target = target_of("/cluster/status".to_owned(), cluster, &KeyRange::default());
+    let response = client.request(None, RequestKind::Read, HttpRequest::get(target)).await?;
     Ok(parse_json::<ClusterStatus>(&response)?.level)
 }
 

@@ -8,12 +8,12 @@ use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
 use crate::support::daemon::Setup;
-use crate::support::fake_server::{FakeServer, Reaction, get_succeeded};
+use crate::support::fake_server::{FakeServer, Reaction, get_succeeded, lasting_refusal};
 use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
-use crate::support::{budget, wait_until};
+use crate::support::wait_until;
 
 /// 2026-01-01 13:00 UTC.
 const TIME: u64 = 1_767_272_400;
@@ -303,7 +303,10 @@ fn a_key_that_keeps_changing_is_not_overwritten() {
     node.put("/kv/app/a", b"old");
     let (export, port) = (export_of(&node, &dir), node.port());
     node.put("/kv/app/a?ttl=1h", b"lock");
-    let import = import_through(port, "", &export, |_, _| get_succeeded("permanent"));
+    let import = import_through(port, "", &export, |path, answer| match path.starts_with("/kv/") {
+        true => get_succeeded("permanent"),
+        false => answer,
+    });
     assert_refused(import, "`app/a` keeps changing");
     assert_eq!(node.get("/kv/app/a").text(), "lock");
 }
@@ -312,52 +315,73 @@ fn a_key_that_keeps_changing_is_not_overwritten() {
 #[test]
 fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
     let (node, dir) = (OneNode::start(""), Sandbox::new());
-    wait_for_level(node.port(), 9);
+    wait_until("the level has risen", || {
+        node.get("/cluster/status").json()["level"].as_u64() >= Some(9)
+    });
     node.put("/kv/app/a", b"old");
     let (export, port) = (export_of(&node, &dir), node.port());
     ["a", "b"].iter().for_each(|it| _ = node.put(&format!("/kv/app/{it}"), b"new"));
-    let import = import_through(port, "--replace app/", &export, move |key, response| {
-        let expire = format!(r#"{{"success":[{{"expire":{{"key":"{key}","ttl":"1h"}}}}]}}"#);
-        Caller::nobody(port).expect(200, &format!("POST /txn {expire}"));
-        response
+    let import = import_through(port, "--replace app/", &export, move |path, answer| {
+        if let Some(key) = path.strip_prefix("/kv/") {
+            let expire = format!(r#"{{"success":[{{"expire":{{"key":"{key}","ttl":"1h"}}}}]}}"#);
+            Caller::nobody(port).expect(200, &format!("POST /txn {expire}"));
+        }
+        answer
     });
     assert_eq!(kv_ok(port, "list", "").text(), "app/a\tnew\napp/b\tnew\n");
     assert!(import.stderr.contains("spared 2 keys (`app/a`, `app/b`)"), "{import:?}");
 }
 
 #[test]
-fn an_import_warns_once_of_a_cluster_that_cannot_spare_such_a_key() {
-    budget::reserve(2);
-    let (node, dir) = (OneNode::start(""), Sandbox::new());
-    kv_ok(node.port(), "import -", "app/a\told\napp/b\told\n");
-    let export = export_of(&node, &dir);
+fn below_level_9_an_import_from_a_backup_changes_no_existing_key() {
+    let dir = Sandbox::new();
     let mut setup = Setup::new(dir.root(), "older", dir.reserve_port());
     setup.flags.push("--max-level=8".to_owned());
-    let mut older = setup.start();
-    older.wait_ready();
-    for (port, level, expected) in [(setup.port, 8, [0, 1, 1]), (node.port(), 9, [0; 3])] {
-        wait_for_level(port, level);
-        kv_ok(port, "import -", "app/a\tnew\napp/c\tnew\n");
-        let counts = ["--missing", "--replace app/ --dry-run", "--replace app/"].map(|flags| {
-            let import = kv_ok(port, &format!("-q import - {flags}"), export.text());
-            import.stderr.matches("the cluster is below level 9").count()
-        });
-        assert_eq!(counts, expected, "level {level}");
-        assert_eq!(kv_ok(port, "list", "").text(), "app/a\told\napp/b\told\n");
+    let (mut node, port) = (setup.start(), setup.port);
+    node.wait_ready();
+    kv_ok(port, "import -", "app/a\told\napp/b\told\n");
+    fs::write(dir.path("b"), node.get("/backup").unwrap().body).unwrap();
+    let export = offline(&dir, "export app/ --backup b");
+    let list = || kv_ok(port, "list", "").text().to_owned();
+    for key in ["app/a", "app/c"] {
+        kv_ok(port, &format!("put {key} new"), "");
+        let before = list();
+        for flags in ["--replace app/ --dry-run", "--replace app/"] {
+            let import = import_through(port, flags, &export, |_, answer| answer);
+            assert!(
+                import.code == Some(1) && import.stderr.contains("is below level 9"),
+                "{import:?}"
+            );
+        }
+        kv_ok(port, "import - --missing", export.text());
+        assert_eq!(list(), before);
+        // The way that the message names. Missing and equal keys need no guard.
+        kv_ok(port, &format!("delete {key}"), "");
+        kv_ok(port, "import - --replace app/", export.text());
+        assert_eq!(list(), "app/a\told\napp/b\told\n");
     }
 }
 
-fn wait_for_level(port: u16, level: u32) {
-    let status = || Caller::nobody(port).expect(200, "GET /cluster/status").json();
-    wait_until("the level has risen", || status()["level"] == level);
+#[test]
+fn an_import_from_a_backup_changes_no_existing_key_at_an_unknown_level() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    node.put("/kv/app/a", b"old");
+    let export = export_of(&node, &dir);
+    node.put("/kv/app/a", b"new");
+    let import = import_through(node.port(), "", &export, |path, answer| match path {
+        "/cluster/status" => lasting_refusal(503, "unavailable"),
+        _ => answer,
+    });
+    assert_ne!(import.code, Some(0), "{import:?}");
+    assert_eq!(node.get("/kv/app/a").text(), "new");
 }
 
-/// Imports through a relay, in which `on_read` gets each key that is read, and the node's answer.
+/// Imports through a relay, in which `intercept` gets the path of each request, and the node's answer.
 fn import_through(
     port: u16,
     flags: &str,
     export: &KvOutput,
-    on_read: impl Fn(&str, Reaction) -> Reaction + Send + Sync + 'static,
+    intercept: impl Fn(&str, Reaction) -> Reaction + Send + Sync + 'static,
 ) -> KvOutput {
     let relay = FakeServer::start(move |request, _| {
         let line = format!("{} {} {}", request.method, request.target, request.body);
@@ -366,10 +390,7 @@ fn import_through(
             .map(|name| format!("{name}: {}", response.header(name)));
         let headers = Vec::from_iter(headers.into_iter().filter(|it| !it.ends_with(' ')));
         let answer = Reaction::Answer(response.status, headers, response.text().to_owned());
-        match request.path().strip_prefix("/kv/") {
-            Some(key) => on_read(&key.replace("%2F", "/"), answer),
-            None => answer,
-        }
+        intercept(&request.path().replace("%2F", "/"), answer)
     });
     let line = format!("-p {} import - {flags}", relay.address.port());
     kv_with_stdin(&Vec::from_iter(line.split_whitespace()), &export.stdout)

@@ -1,28 +1,32 @@
-//! Warns of each cluster that cannot guard a write against a new time to live.
+//! Keeps an import from a backup away from existing keys, unless the store can guard a write against
+//! a new time to live.
 
-use std::collections::BTreeSet;
-
-use carp::ClusterName;
+use carp::ShardMap;
+use kv_client::Client;
 use kv_client::internal::level_of;
 use kv_service::internal::TTL_GUARD_LEVEL;
 
-use crate::session::Session;
+use crate::exit::CliError;
+use crate::output::escaped;
 
-/// The clusters that have been asked. A store without a shard map is one cluster without a name.
-#[derive(Default)]
-pub struct Levels(BTreeSet<Option<ClusterName>>);
-
-impl Levels {
-    /// Asks each cluster once. The import does not depend on the answer, so an error is ignored.
-    pub async fn check(&mut self, session: &Session, cluster: Option<&ClusterName>) {
-        if self.0.insert(cluster.cloned())
-            && level_of(&session.client, cluster).await.is_ok_and(|it| it < TTL_GUARD_LEVEL)
-        {
+/// `key` is about to be overwritten or deleted. Every cluster counts, because keys can move.
+pub async fn require_guard(
+    client: &Client,
+    map: Option<&ShardMap>,
+    key: &[u8],
+) -> Result<(), CliError> {
+    let clusters =
+        map.map_or(vec![None], |map| Vec::from_iter(map.members().iter().map(|it| Some(&it.id))));
+    for cluster in clusters {
+        if level_of(client, cluster).await? < TTL_GUARD_LEVEL {
             let name = cluster.map_or("the cluster".to_owned(), |it| format!("cluster {it}"));
-            session.print_warning(format!(
-                "{name} is below level {TTL_GUARD_LEVEL}, so a key that gets a time to live during the \
-                 import may not be spared: stop what sets them, or finish the upgrade first"
-            ));
+            return Err(CliError::other(format!(
+                "`{}` exists, and {name} is below level {TTL_GUARD_LEVEL}, so it could not spare a key \
+                 that gets a time to live during the import: use --missing, after deleting the keys \
+                 that are wrong, or run kv upgrade finish",
+                escaped(key)
+            )));
         }
     }
+    Ok(())
 }

@@ -8,8 +8,8 @@ use kv_client::transaction::{Command, Operation, OperationResult, RecordField, R
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
 use kv_service::internal::is_permanent;
 
-use super::levels::Levels;
-use super::present::{self, Changes, Spared};
+use super::levels;
+use super::present::{self, Changes, Present, Spared};
 use super::preview::{Change, Preview};
 use super::room::Room;
 use crate::args::{ExpiryArgs, ImportArgs};
@@ -36,7 +36,8 @@ pub struct Writer<'a> {
     /// In a dry run, this gets the batches.
     pub preview: Option<Preview>,
     room: Room,
-    levels: Levels,
+    /// Whether the levels of the clusters have been checked.
+    has_guard: bool,
     expiry: &'a ExpiryArgs,
     spared: Spared,
     batch: Batch<Option<Bytes>>,
@@ -73,7 +74,7 @@ impl<'a> Writer<'a> {
             spared,
             batch,
             room: Room::default(),
-            levels: Levels::default(),
+            has_guard: false,
             written: 0,
             deleted: 0,
             spared_count: 0,
@@ -188,7 +189,7 @@ impl<'a> Writer<'a> {
         &mut self,
         failed: Changes,
         guesses: &mut BTreeMap<Bytes, Guess>,
-    ) -> Result<Changes, Error> {
+    ) -> Result<Changes, CliError> {
         let mut unwritten = Changes::new();
         match self.spared {
             Spared::All => self.spared_count += failed.len() as u64,
@@ -202,11 +203,10 @@ impl<'a> Writer<'a> {
                 }
             }
             Spared::Expiring => {
-                let stays_permanent = self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never;
-                for (key, value, present) in
-                    self.without_spared(failed, ReadLevel::Linearizable).await?
-                {
-                    if stays_permanent && present.as_ref().is_some_and(|it| it.has_new_value) {
+                let changes = self.without_spared(failed, ReadLevel::Linearizable).await?;
+                self.require_guard(&changes).await?;
+                for (key, value, present) in changes {
+                    if present.as_ref().is_some_and(|it| self.leaves_unchanged(it)) {
                         self.unchanged_count += 1;
                     } else {
                         guesses.insert(
@@ -221,9 +221,27 @@ impl<'a> Writer<'a> {
         Ok(unwritten)
     }
 
+    /// For a permanent key.
+    fn leaves_unchanged(&self, present: &Present) -> bool {
+        present.has_new_value && (self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never)
+    }
+
+    async fn require_guard(&mut self, changes: &[Change]) -> Result<(), CliError> {
+        let is_replaced = |it: &&Change| it.2.as_ref().is_some_and(|it| !self.leaves_unchanged(it));
+        if self.spared == Spared::Expiring
+            && !self.has_guard
+            && let Some((key, ..)) = changes.iter().find(is_replaced)
+        {
+            levels::require_guard(&self.client, self.map.as_ref(), key).await?;
+            self.has_guard = true;
+        }
+        Ok(())
+    }
+
     /// Shows a batch only if nothing speaks against it.
     async fn rehearse(&mut self, changes: Vec<Change>) -> Result<(), CliError> {
         let session = self.session;
+        self.require_guard(&changes).await?;
         require_right_to_write(session, "write", changes.iter().map(|it| KeyRange::of_key(&it.0)))
             .await?;
         let puts =
@@ -249,10 +267,6 @@ impl<'a> Writer<'a> {
                 self.first_spared.push(escaped(&key));
                 self.first_spared.truncate(NAMED_KEYS_MAX);
             } else {
-                if self.spared == Spared::Expiring && present.is_some() {
-                    let owner = self.map.as_ref().and_then(|map| map.owner(map.slot(&key)));
-                    self.levels.check(self.session, owner.map(|it| &it.id)).await;
-                }
                 kept.push((key, value, present));
             }
         }
