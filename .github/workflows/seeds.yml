@@ -40,7 +40,7 @@ jobs:
       # As root, so that it can cut the power of loop devices.
       - run: >-
           sudo target/debug/examples/nemesis --minutes 60 --daemon target/debug/kv-daemon --kv target/debug/kv
-          --previous ~/.cache/raft-kv/releases/78cc112d/kv-daemon
+          --previous ~/.cache/raft-kv/releases/88186d2e/kv-daemon
       # The files belong to root and some are private, and an artifact allows only some characters in names.
       - if: failure()
         run: sudo tar -czf failed-round.tar.gz -C target nemesis && sudo chown "$USER" failed-round.tar.gz

@@ -3,6 +3,6 @@
 use crate::support::releases::check_release;
 
 #[test]
-fn the_data_of_78cc112d_opens_whole() {
-    check_release("78cc112d");
+fn the_data_of_88186d2e_opens_whole() {
+    check_release("88186d2e");
 }

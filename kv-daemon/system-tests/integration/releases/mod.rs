@@ -33,3 +33,8 @@ fn the_data_of_dfcdcbaa_opens_whole() {
 fn the_data_of_543f868e_opens_whole() {
     check_release("543f868e");
 }
+
+#[test]
+fn the_data_of_78cc112d_opens_whole() {
+    check_release("78cc112d");
+}
