@@ -16,8 +16,8 @@ use super::process::Process;
 use super::{wait_for, wait_until};
 
 /// The election timeout of a node whose flags name none. A leader keeps its lead on a busy machine,
-/// and one that is killed or stopped is still replaced at once. A longer one would delay each start
-/// of a cluster further.
+/// and one that is killed or stopped is still replaced at once. A longer one would delay each restart
+/// of a whole cluster further.
 pub const ELECTION_TIMEOUT: &str = "3s";
 
 /// The command line of a node. A setup can be reused to restart the node.

@@ -66,6 +66,8 @@ pub(crate) struct CommonState {
     /// Set if this node stopped leading during a leadership transfer. The transfer has failed if no
     /// new leader is known by this deadline.
     pub(crate) transfer_deadline: Option<Time>,
+    /// When this node was started, if [`Raft::hasten_first_election`] was called.
+    started_at: Option<Time>,
     /// The id of the last request that this node sent.
     pub(crate) last_request_id: u64,
     /// How many messages were dropped; see [`Status::dropped_messages`].
@@ -116,6 +118,7 @@ impl Raft {
             reported_removal_position: None,
             blocking_position: None,
             transfer_deadline: None,
+            started_at: None,
             last_request_id,
             dropped_message_count: 0,
             is_tracing: false,
@@ -129,6 +132,18 @@ impl Raft {
             follower.election_deadline = now;
         }
         Raft { common, role: Role::Follower(follower) }
+    }
+
+    /// A new cluster has no leader to wait for. Until its first election, the timeout of its nodes is
+    /// one heartbeat plus their age, so it soon outgrows any round trip.
+    pub(crate) fn hasten_first_election(&mut self) {
+        let Raft { common, role: Role::Follower(follower) } = self else { return };
+        // A cluster is founded in term 1, which never has a leader.
+        if common.hard_state.term == Term(1) {
+            common.started_at = Some(common.now);
+            follower.election_deadline =
+                follower.election_deadline.min(common.new_election_deadline());
+        }
     }
 
     /// Handles an event. Time never goes back: if an earlier call passed a later `now`, that time
@@ -612,7 +627,10 @@ impl CommonState {
 
     /// A random time at which this node starts an election, unless it hears from a leader first.
     pub(crate) fn new_election_deadline(&mut self) -> Time {
-        let timeout_min = self.config.election_timeout_min;
+        let mut timeout_min = self.config.election_timeout_min;
+        if let (Term(1), Some(at)) = (self.hard_state.term, self.started_at) {
+            timeout_min = timeout_min.min(self.config.heartbeat_interval + self.now.since(at));
+        }
         self.now + self.random.duration_between(timeout_min, timeout_min * 2)
     }
 

@@ -38,6 +38,7 @@ impl Setup {
     ) -> Result<(Replica<S>, LogWriter), StorageError> {
         let found_values = state.value_store().map(|it| storage.snapshots().open_values(it));
         let mut replica = Replica::new(self.config, recovered, state, self.waiting_max, now);
+        replica.cx.raft.hasten_first_election();
         if self.defers_state_calls {
             replica.calls.defer();
         }

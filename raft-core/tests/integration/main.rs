@@ -18,6 +18,7 @@ mod encrypted_disk;
 #[cfg(feature = "encryption")]
 mod encrypted_log;
 mod ended_node;
+mod first_election;
 mod full_disk;
 mod golden;
 mod kept_state;
