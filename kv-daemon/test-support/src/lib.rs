@@ -68,3 +68,8 @@ pub fn number_from_env(variable: &str, default: usize) -> usize {
         Err(_) => default,
     }
 }
+
+/// Like [`number_from_env`], for the rounds of a long test: `few`, or `all` if `ALL_CASES` is set.
+pub fn round_count(variable: &str, few: usize, all: usize) -> usize {
+    number_from_env(variable, if std::env::var_os("ALL_CASES").is_some() { all } else { few })
+}

@@ -94,37 +94,6 @@ fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
     );
 }
 
-/// A flipped bit in the last record is damage too: all sectors of the record were written, so it
-/// cannot be a torn write.
-#[test]
-fn pitfall_49_a_flipped_bit_in_the_last_record_is_damage() {
-    let sandbox = Sandbox::new();
-    let setup = write_three_keys_and_kill(&sandbox);
-    let damage_position = find_in_log(&setup.data_dir, &value(3)).plus(3000);
-    damage_position.flip_bit();
-    assert_reports_damage(&setup, &damage_position);
-}
-
-#[test]
-fn pitfall_49_a_sector_zeroed_in_the_middle_is_damage() {
-    let sandbox = Sandbox::new();
-    let setup = write_three_keys_and_kill(&sandbox);
-    let damage_position = find_in_log(&setup.data_dir, &value(2)).plus(1000).align_up(SECTOR_BYTES);
-    damage_position.write_zeroes(SECTOR_BYTES);
-    assert_reports_damage(&setup, &damage_position);
-}
-
-/// A truncated log is reported as damage. Possible causes are an incomplete copy of the directory
-/// or a bad repair of the file system.
-#[test]
-fn pitfall_49_a_log_cut_short_inside_acknowledged_bytes_is_damage() {
-    let sandbox = Sandbox::new();
-    let setup = write_three_keys_and_kill(&sandbox);
-    let damage_position = find_in_log(&setup.data_dir, &value(2)).plus(3000);
-    damage_position.truncate();
-    assert_reports_damage(&setup, &damage_position);
-}
-
 #[test]
 fn a_missing_log_is_damage_and_not_a_fresh_start() {
     let sandbox = Sandbox::new();

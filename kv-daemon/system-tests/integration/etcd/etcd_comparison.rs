@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use crate::support::etcd::{Etcd, GrpcClient, base64, message_from_json};
 use crate::support::http::{Connection, Request};
-use crate::support::number_from_env;
 use crate::support::one_node::OneNode;
 use crate::support::random::Random;
+use crate::support::{number_from_env, round_count};
 
 /// There must be at most 12 keys, because etcd's sort is stable only up to 12 items. With more
 /// keys, the two servers could return items that compare as equal in different orders.
@@ -34,7 +34,7 @@ fn random_operations_have_the_same_results() {
     let mut generator =
         RequestGenerator { random: Random::new(number_from_env("SEED", 1) as u64), revision: 1 };
     let mut error_messages = BTreeSet::new();
-    for number in 0..number_from_env("OPERATIONS", 10_000) {
+    for number in 0..round_count("OPERATIONS", 4000, 10_000) {
         let (path, request) = match number {
             0 => ("lease/grant", json!({ "ID": PERMANENT_LEASE, "TTL": 9000 })),
             _ => generator.next_request(),

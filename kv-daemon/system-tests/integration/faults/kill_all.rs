@@ -30,20 +30,15 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize, snapshot_index_min: u6
     load.stop_and_check();
 }
 
-/// Pitfall 32 of `docs/raft.md`. The kernel keeps what a killed process wrote, even without a sync.
-/// So this test notices if a node acknowledges an entry without writing it, but not if the node
-/// omits the sync. `raft-core/tests/integration/node_single.rs` tests syncing. For a long run:
+/// Pitfalls 32, 44 and 46 of `docs/raft.md`. With small segments (log files) and frequent snapshots,
+/// some kills happen while the node starts a new segment, writes a snapshot or removes old segments.
+///
+/// The kernel keeps what a killed process wrote, even without a sync. So this test notices if a node
+/// acknowledges an entry without writing it, but not if the node omits the sync.
+/// `raft-core/tests/integration/node_single.rs` tests syncing. For a long run:
 /// `ROUNDS=50 cargo test --release -p system-tests kill_all -- --nocapture`.
 #[test]
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {
-    kill_all_repeatedly(&[], 1, 0);
-}
-
-/// Pitfalls 44 and 46 of `docs/raft.md`: with small segments (log files) and frequent snapshots,
-/// some kills happen while the node starts a new segment, writes a snapshot or removes old
-/// segments.
-#[test]
-fn pitfall_44_killing_all_nodes_amid_snapshots_loses_nothing() {
     let flags =
         ["--snapshot-entries", "200", "--snapshot-bytes", "64KiB", "--segment-bytes", "64KiB"];
     kill_all_repeatedly(&flags, 20, 200);

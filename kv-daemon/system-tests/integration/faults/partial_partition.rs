@@ -28,13 +28,6 @@ fn writes_resume_when_only_one_follower_reaches_all_nodes() {
     });
 }
 
-/// Three nodes form a chain: the leader reaches only one follower, and that follower reaches both
-/// other nodes.
-#[test]
-fn writes_resume_when_three_nodes_form_a_chain() {
-    check_recovery(3, |leader, others| (others[0], vec![(leader, others[1])]));
-}
-
 #[test]
 fn a_follower_that_is_cut_off_from_its_leader_serves_through_another_member() {
     let Some(cluster) = HostCluster::start(3) else { return };

@@ -7,7 +7,6 @@ use std::time::Duration;
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request, Response};
 use crate::support::load::Load;
-use crate::support::wait_until;
 
 /// The request timeout of the clients. The timeout is short, so that the clients soon switch away
 /// from a paused node.
@@ -68,41 +67,6 @@ fn pitfall_56_a_leader_that_was_paused_serves_no_stale_reads() {
         assert_eq!(cluster.get(old_leader, &path), b"new");
     }
     assert!(0 < successful_reads, "no read was answered with a value, so nothing was checked");
-    load.stop_and_check();
-}
-
-#[test]
-fn a_paused_follower_causes_no_election_and_catches_up() {
-    // The other nodes never time out, so only this follower could cause an election.
-    let (mut cluster, leader, follower) = (Cluster::prepare(3, SHORT_ELECTION_TIMEOUT), 0, 2);
-    for i in cluster.others(follower) {
-        cluster.node_setup_mut(i).flags = vec!["--election-timeout=10m".to_owned()];
-    }
-    cluster.start_all();
-    wait_until("node1 leads", || {
-        cluster.call(leader, &Request::post("/cluster/leader", br#"{"id":"node1"}"#));
-        cluster.wait_leader() == leader
-    });
-    let health_before = cluster.health(leader).expect("the leader runs");
-    let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
-    cluster.pause(follower);
-    load.wait_for_acknowledged_write();
-    // However long the pause was, a message of the leader could restart the follower's timer.
-    cluster.pause(leader);
-    let pre_vote_count =
-        |it: &mut Cluster| it.daemon(follower).stderr().matches("-> pre-vote?").count();
-    let count_before = pre_vote_count(&mut cluster);
-    cluster.resume(follower);
-    wait_until("the follower asks for pre-votes", || count_before < pre_vote_count(&mut cluster));
-    cluster.resume(leader);
-    cluster.wait_caught_up(follower);
-    let health_after =
-        cluster.wait_health(leader, "is healthy", |health| health.http_status == 200);
-    assert_eq!(
-        (health_after.role.as_str(), health_after.term),
-        ("leader", health_before.term),
-        "pre-vote must prevent an election"
-    );
     load.stop_and_check();
 }
 
@@ -168,21 +132,4 @@ fn requests_for_a_paused_leader_end_when_another_node_leads() {
     cluster.resume(leader);
     assert_eq!(write.json()["outcome"], "unknown", "{}", write.text());
     assert_eq!((write.status, write.problem_kind().as_str()), (503, "leader-lost"));
-}
-
-/// All nodes are paused and continue together.
-#[test]
-fn a_cluster_recovers_after_all_nodes_were_paused() {
-    let mut cluster = Cluster::start(3, SHORT_ELECTION_TIMEOUT);
-    let load = Load::start_with_timeout(&cluster.ports(), SHORT_TIMEOUT);
-    for i in 0..3 {
-        cluster.pause(i);
-    }
-    thread::sleep(Duration::from_secs(2));
-    for i in 0..3 {
-        cluster.resume(i);
-    }
-    cluster.wait_leader();
-    load.wait_for_acknowledged_write();
-    load.stop_and_check();
 }

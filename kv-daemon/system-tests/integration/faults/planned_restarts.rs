@@ -24,7 +24,7 @@ use crate::support::http::{Request, send_once};
 use crate::support::kv::kv_command;
 use crate::support::process::{Exit, Process};
 use crate::support::rights::Caller;
-use crate::support::{SetOnDrop, TIMEOUT, nginx, number_from_env, wait_for, wait_until};
+use crate::support::{SetOnDrop, TIMEOUT, nginx, round_count, wait_for, wait_until};
 
 /// What a client needs to know.
 struct Access {
@@ -100,7 +100,7 @@ fn no_client_notices_a_restart() {
         access.proxy_round(proxy_port),
     ];
     let count = run_beside(&rounds, |wait_for_progress| {
-        for number in 0..number_from_env("RESTARTS", 4) {
+        for number in 0..round_count("RESTARTS", 2, 4) {
             wait_for_progress();
             if writers.iter().all(Process::has_ended) {
                 writers.push(check_perf(number));

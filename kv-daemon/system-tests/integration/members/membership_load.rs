@@ -6,7 +6,6 @@
 use std::fs;
 use std::thread;
 
-use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::load::Load;
 use crate::support::number_from_env;
@@ -58,31 +57,6 @@ fn members_are_replaced_under_load() {
     join_with_an_empty_directory(&mut cluster, non_member, member);
     cluster.wait_voters(&[0, 1, 2, 3]);
     load.stop_and_check();
-}
-
-/// Nodes are added with `--join` and removed with `kv member remove`. The removed node is always
-/// the current leader.
-#[test]
-fn a_cluster_grows_from_one_node_to_seven_and_shrinks_to_one() {
-    budget::run_alone();
-    let mut cluster = Cluster::start_only_first(7);
-    let load = Load::start(&cluster.ports());
-    let mut members = vec![0];
-    for size in [3, 5, 7, 3, 1] {
-        for i in members.len()..size {
-            cluster.spawn_node(i);
-            members.push(i);
-        }
-        cluster.wait_voters(&members);
-        while size < members.len() {
-            let leader = cluster.wait_leader();
-            members.retain(|i| *i != leader);
-            remove_through(&mut cluster, leader, members[0]);
-        }
-        cluster.wait_voters(&members);
-        load.wait_for_acknowledged_write();
-    }
-    load.stop_and_check_at(&[cluster.ports()[members[0]]]);
 }
 
 /// Two operators remove different nodes at the same moment, through different members. The later

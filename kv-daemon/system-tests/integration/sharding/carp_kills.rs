@@ -3,8 +3,8 @@
 //! source, of the destination, or of the coordinator (the cluster that decides on changes of the
 //! shard map). The move must finish while the victim is still down, and no request may fail.
 //!
-//! By default each of the 8 steps is tried with one of the 3 victims. All 24 combinations run with
-//! `KILLS=24 cargo test -p system-tests carp_kills`.
+//! By default each of the 3 victims is killed once, and with `ALL_CASES=1` each of the 8 steps is tried.
+//! All 24 combinations run with `KILLS=24 cargo test -p system-tests carp_kills`.
 //!
 //! A [`MoveGate`] holds the move at the step until the victim is dead.
 
@@ -19,7 +19,7 @@ use crate::support::load::{self, ClientLoad};
 use crate::support::sharded_clusters::{
     NAMES, ShardedClusters, ShardingLayout, is_moving, shard_map_at,
 };
-use crate::support::{number_from_env, wait_for};
+use crate::support::{round_count, wait_for};
 
 const STEPS: [Step; 8] = [
     Step::Import,
@@ -54,11 +54,11 @@ fn a_move_completes_if_any_leader_is_killed_at_any_step() {
     // A cluster's weight sets its share of the slots. Double the weight of cluster 1 first. Each
     // later change then swaps the weights of clusters 1 and 2, which moves slots between them.
     sharded.wait_for_moves(begin_move(&sharded, &map_with_double_weight(&sharded, destination)));
-    let kill_count = number_from_env("KILLS", STEPS.len());
+    let kill_count = round_count("KILLS", VICTIMS.len(), STEPS.len());
     for kill_number in 0..kill_count {
         // 8 and 3 have no common divisor, so 24 kills cover all combinations.
         let (step, victim) =
-            (STEPS[kill_number % STEPS.len()], VICTIMS[kill_number % VICTIMS.len()]);
+            (STEPS[kill_number * 3 % STEPS.len()], VICTIMS[kill_number % VICTIMS.len()]);
         // Alternate between clusters 1 and 2.
         destination = 3 - destination;
         move_and_kill(&mut sharded, &gate, destination, step, victim);
