@@ -1,4 +1,4 @@
-# Checks each pull request and each commit on main. release.yml calls it before it publishes.
+# Checks each pull request and each commit on main. release.yml and seeds.yml call it for all steps.
 name: CI
 
 on:
@@ -6,29 +6,24 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
+    inputs:
+      steps:
+        description: The arguments of .ci/run
+        type: string
+        required: true
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.ref }}-${{ inputs.steps }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  all:
-    name: .ci/run (${{ matrix.name }})
+  run:
+    name: .ci/run ${{ inputs.steps }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - name: tests
-            steps: tests system
-          - name: simulator
-            steps: seeds replay compilers
-          - name: checks
-            steps: lint advisories api docs generated openapi web packages upgrade nemesis operator
+    timeout-minutes: ${{ inputs.steps && 180 || 90 }}
     # .ci/run installs Debian's packages as root, and some tests create namespaces and mount disks.
     # With --init, servers whose parent has ended do not remain as zombies.
     container:
@@ -51,27 +46,19 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - name: Cache the tools and the earlier releases
+      - name: Cache the tools, the dependencies and the earlier releases
         uses: actions/cache@v5
         with:
-          key: tools-${{ matrix.name }}-${{ hashFiles('.ci/**') }}
+          key: ci-${{ inputs.steps }}-${{ hashFiles('.ci/**', '**/Cargo.lock', 'Cargo.toml') }}
           path: |
             ~/.cache/raft-kv
-            /usr/local/cargo/bin/cargo-audit
-            /usr/local/cargo/bin/cargo-semver-checks
-      - name: Cache the dependencies
-        uses: actions/cache@v5
-        with:
-          key: target-${{ matrix.name }}-${{ hashFiles('.ci/**', '**/Cargo.lock', 'Cargo.toml', '!target/**') }}
-          path: |
             /usr/local/cargo/registry
-            target
       - name: Let the tests limit the memory of a process
         run: |
           mkdir /sys/fs/cgroup/job
           xargs -rn1 </sys/fs/cgroup/cgroup.procs >/sys/fs/cgroup/job/cgroup.procs || true
           echo +memory >/sys/fs/cgroup/cgroup.subtree_control
-      - run: .ci/run ${{ matrix.steps }}
+      - run: .ci/run ${{ inputs.steps }}
 
   build:
     name: Rust ${{ matrix.rust }} on ${{ matrix.runner }}

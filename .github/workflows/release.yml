@@ -27,6 +27,8 @@ jobs:
   ci:
     needs: tag
     uses: ./.github/workflows/ci.yml
+    with:
+      steps: all
 
   build:
     needs: tag

@@ -1,5 +1,5 @@
 # Runs new seeds every night, in the simulator and on real processes. CI runs the same seeds each time, so only this finds rarer failures.
-# It also upgrades clusters of every release, where CI takes only the last one.
+# It also runs all steps of CI, and upgrades clusters of every release, where CI takes only the last one.
 name: Seeds
 
 on:
@@ -11,6 +11,11 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+    with:
+      steps: all
+
   simulate:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -40,7 +45,7 @@ jobs:
       # As root, so that it can cut the power of loop devices.
       - run: >-
           sudo target/debug/examples/nemesis --minutes 60 --daemon target/debug/kv-daemon --kv target/debug/kv
-          --previous ~/.cache/raft-kv/releases/88186d2e/kv-daemon
+          --previous ~/.cache/raft-kv/releases/"$(head -c 8 .ci/releases)"/kv-daemon
       # The files belong to root and some are private, and an artifact allows only some characters in names.
       - if: failure()
         run: sudo tar -czf failed-round.tar.gz -C target nemesis && sudo chown "$USER" failed-round.tar.gz

@@ -101,17 +101,20 @@ fn every_file_promises_the_same_version_of_rust() {
 }
 
 #[test]
-fn the_jobs_of_the_workflow_run_each_step_of_ci_once() {
-    let read = |file| fs::read_to_string(repository_root().join(file)).unwrap();
-    let (script, workflow) = (read(".ci/run"), read(".github/workflows/ci.yml"));
-    let all = script.split_once("\nall=(").unwrap().1.split_once(')').unwrap().0;
-    let all = all.replace(r#""${lint[@]}""#, "lint");
-    let jobs = workflow.lines().filter_map(|line| line.trim().strip_prefix("steps: "));
-    let mut in_script = Vec::from_iter(all.split_whitespace());
-    let mut in_jobs = Vec::from_iter(jobs.flat_map(str::split_whitespace));
-    in_script.sort_unstable();
-    in_jobs.sort_unstable();
-    assert_eq!(in_jobs, in_script);
+fn each_step_of_ci_is_explained_and_tags_and_nights_run_all() {
+    let read = |file: &str| fs::read_to_string(repository_root().join(file)).unwrap();
+    let (script, page) = (read(".ci/run"), read("docs/contributing.md"));
+    for list in ["\nshort=(", "\nleft_to_all=("] {
+        let steps = script.split_once(list).unwrap().1.split_once(')').unwrap().0;
+        for step in steps.split_whitespace() {
+            assert!(page.contains(&format!("`{step}`")), "{step}");
+        }
+    }
+    assert!(read(".github/workflows/ci.yml").contains("- run: .ci/run ${{ inputs.steps }}\n"));
+    for workflow in ["release", "seeds"] {
+        let call = "uses: ./.github/workflows/ci.yml\n    with:\n      steps: all\n";
+        assert!(read(&format!(".github/workflows/{workflow}.yml")).contains(call), "{workflow}");
+    }
 }
 
 /// Without the flag, cargo takes the newest dependencies, which nothing has checked.
