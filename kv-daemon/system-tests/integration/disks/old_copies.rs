@@ -110,6 +110,22 @@ fn a_copy_that_leads_alone_ends_at_the_first_contact_of_an_idle_cluster() {
 }
 
 #[test]
+fn a_repair_takes_no_entry_from_an_old_copy() {
+    for is_marked in [true, false] {
+        let mut cluster = forked_cluster(60);
+        cluster.kill(0);
+        is_marked.then(|| distrust(&dir_of(&mut cluster, 0)));
+        flip(&dir_of(&mut cluster, 1), "wal", 20);
+        cluster.spawn_node(0);
+        reported(&mut cluster, 0, "status", if is_marked { "must not vote" } else { "ok" });
+        cluster.spawn_node(1);
+        reported(&mut cluster, 1, "status", "Start the members that do not answer");
+        cluster.spawn_node(2);
+        assert_only_the_copy_is_replaced(&mut cluster);
+    }
+}
+
+#[test]
 fn recover_leaves_out_an_old_copy_wherever_it_is_named() {
     let mut cluster = forked_cluster(60);
     cluster.kill(0);

@@ -99,6 +99,23 @@ fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
     }
 }
 
+/// A node that rejoins after losing its disk reports that it is ready only once it is a voter. So
+/// an operator can safely replace all disks one after the other, waiting only for `/readyz` in
+/// between.
+#[test]
+fn all_disks_are_replaced_one_after_the_other() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.wait_leader();
+    put_numbered_keys(&cluster, 0, 50);
+    for wiped_node in 0..3 {
+        cluster.kill(wiped_node);
+        fs::remove_dir_all(cluster.node_setup_mut(wiped_node).data_dir.clone())
+            .expect("the data of a stopped node");
+        cluster.start_node(wiped_node);
+    }
+    check_numbered_keys(&cluster, 0, 50);
+}
+
 /// The first node has lost its disk, and starts before the others. The node cannot know that it
 /// belonged to a cluster, so it forms a new one. The node reports this mistake as soon as the
 /// members of its old cluster contact it.

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 
 use crate::support::budget;
 use crate::support::cluster::Cluster;
+use crate::support::dev::DevDir;
 use crate::support::http::{ConnectionPool, Request, send_once};
-use crate::support::kv::kv;
+use crate::support::kv::{kv, kv_ok};
 use crate::support::load::parse_put_response;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, shard_map_at};
 use crate::support::{SetOnDrop, TIMEOUT, round_count, wait_until};
@@ -339,6 +340,19 @@ fn check_transaction_routing(store: &ShardedClusters, map: &ShardMap) {
         1,
         "the remaining key, which cluster b owns, must be deleted"
     );
+}
+
+/// These nodes have the product's election timeout, so only `kv` writes and reads: it retries.
+#[test]
+fn kv_dev_starts_three_clusters_of_three_nodes() {
+    let dev_dir = DevDir::new();
+    let ports = dev_dir.up(3, 3);
+    for (number, port) in ports.iter().enumerate() {
+        assert_eq!(shard_map_at(*port).slot_counts(), [5462, 5461, 5461]);
+        kv_ok(*port, &format!("put {} v", key(number)), "");
+    }
+    let listed = kv_ok(ports[0], "list --keys", "");
+    assert_eq!(Vec::from_iter(listed.text().lines()), Vec::from_iter((0..9).map(key)));
 }
 
 /// A write and its outcome. Every key is written once.
