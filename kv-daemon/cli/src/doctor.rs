@@ -6,6 +6,7 @@ mod usage;
 use std::io::Write as _;
 
 use futures_util::future::join_all;
+use kv_client::internal::RECOVERY_HINT;
 use kv_client::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
 use kv_client::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
@@ -27,6 +28,7 @@ const SLOW_FOLLOWER: &str = "slow-follower";
 #[derive(Default)]
 struct Examination {
     has_health: bool,
+    knows_leader: bool,
     problems: Vec<NodeProblem>,
     other_findings: Vec<String>,
     usages: Vec<Usage>,
@@ -78,6 +80,7 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
         };
         let mut examinations = join_all(members.iter().map(|(_, it)| examine(session, it))).await;
         name_slow_nodes_once(&mut examinations);
+        withhold_recovery(&mut examinations);
         let is_explained = examinations.iter().any(|it| {
             it.problems.iter().any(|it| it.code != SLOW_FOLLOWER) || !it.other_findings.is_empty()
         });
@@ -152,6 +155,21 @@ fn name_slow_nodes_once(examinations: &mut [Examination]) {
     }
 }
 
+/// A node that is cut off cannot know that a majority serves, beside which a recovery would lose writes.
+fn withhold_recovery(examinations: &mut [Examination]) {
+    if !examinations.iter().any(|it| it.knows_leader) {
+        return;
+    }
+    for Examination { problems, other_findings, .. } in examinations {
+        for text in problems.iter_mut().map(|it| &mut it.message).chain(other_findings) {
+            *text = text.replace(
+                RECOVERY_HINT,
+                "; the others have a leader, so check the network of this node",
+            );
+        }
+    }
+}
+
 fn advice_on_voters(status: &ClusterStatus) -> Option<String> {
     match status.members.iter().filter(|member| member.voter).count() {
         1 => Some("one voter, so one failed disk loses all data: add two nodes".to_owned()),
@@ -189,5 +207,25 @@ async fn examine(session: &Session, node: &Node) -> Examination {
     let metrics = session.client.request_to_server(&node.url, HttpRequest::get("/metrics")).await;
     let metrics = metrics.map(|reply| reply.body).unwrap_or_default();
     let usages = Usage::parse(&String::from_utf8_lossy(&metrics)).collect();
-    Examination { has_health: true, problems: problems.unwrap_or_default(), other_findings, usages }
+    let (knows_leader, problems) = (health.leader.is_some(), problems.unwrap_or_default());
+    Examination { has_health: true, knows_leader, problems, other_findings, usages }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the hint of a node that was cut off was shown beside a majority that served.
+    #[test]
+    fn a_recovery_is_advised_only_if_no_node_knows_a_leader() {
+        for knows_leader in [false, true] {
+            let problem = NodeProblem::new("no-leader", &format!("no leader{RECOVERY_HINT}"), "");
+            let mut examinations = [
+                Examination { problems: vec![problem], ..Examination::default() },
+                Examination { knows_leader, ..Examination::default() },
+            ];
+            withhold_recovery(&mut examinations);
+            assert_eq!(examinations[0].problems[0].message.contains("kv recover"), !knows_leader);
+        }
+    }
 }

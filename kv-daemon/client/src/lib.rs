@@ -370,6 +370,9 @@ pub mod internal {
     };
     pub use crate::trust::Trust;
 
+    /// Ends the problem of a node that reaches no majority. `kv doctor` may know better.
+    pub const RECOVERY_HINT: &str = "; if too many disks are lost for good, see kv recover";
+
     /// The requests to `/history`, `/undo` and `/usage`, and their JSON bodies.
     pub mod history {
         pub use crate::history::*;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kv_client::internal::RECOVERY_HINT;
 use kv_client::json::status::{
     ClusterReport, ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig,
 };
@@ -224,11 +225,10 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
         failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
     let has_proxy = peer_problems.iter().any(|it| it.contains("): a proxy "));
     let advice = match has_majority || has_proxy || old_peer_warning(raft).is_some() {
-        true => "",
-        false => {
-            "; a majority is needed: if the others have new addresses, name them with --peers; if too \
-             many disks are lost for good, see kv recover"
-        }
+        true => String::new(),
+        false => format!(
+            "; a majority is needed: if the others have new addresses, name them with --peers{RECOVERY_HINT}"
+        ),
     };
     format!("{no_leader_text}; {}{advice}", peer_problems.join("; "))
 }
