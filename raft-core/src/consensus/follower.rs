@@ -92,9 +92,10 @@ impl Raft {
         };
         if common.snapshots.is_installing() {
             // A snapshot is about to replace the log. The leader sends the entries again later.
-            return common.note_decision(|_| {
+            common.note_decision(|_| {
                 format!("append from {from} while a snapshot is installed -> ignored")
             });
+            return self.decline_append(commit);
         }
         if let Some(violation) = protocol_violation(common, follower, prev, &entries) {
             common.dropped_message_count += 1;
@@ -155,6 +156,15 @@ impl Raft {
             let result = AppendResult::Matched(matched);
             common.reply(leader, id, Body::AppendReply { result });
         }
+    }
+
+    /// Tells the leader that an append has arrived, although we do not take it now. The answer
+    /// acknowledges nothing and names no request, so the leader repeats the append no sooner for it.
+    pub(crate) fn decline_append(&mut self, commit: Index) {
+        let Raft { common, role: Role::Follower(follower) } = self else { return };
+        let Some(leader) = follower.leader else { return };
+        follower.leader_commit = follower.leader_commit.max(commit);
+        common.reply(leader, 0, Body::AppendReply { result: AppendResult::Matched(Index::ZERO) });
     }
 
     /// Answers a heartbeat at once, even when the disk is slow. `commit` is how far this follower

@@ -38,7 +38,7 @@ const INITIAL_NANOS_PER_BYTE: u64 = 50;
 
 /// The slowest speed that is accepted: 10 KB/s. A slower measurement counts as 10 KB/s, because
 /// its likely cause is that the follower's disk hangs, not that the connection is so slow.
-const NANOS_PER_BYTE_MAX: u64 = 100_000;
+pub(super) const NANOS_PER_BYTE_MAX: u64 = 100_000;
 
 /// The speed is measured only with at least this many bytes in flight. With fewer, the response
 /// time depends on the latency, not on the bandwidth.
@@ -78,6 +78,10 @@ impl LossTimer {
                 Some(measured_nanos_per_byte.max((earlier * 3 + measured_nanos_per_byte) / 4));
         }
         Some(message.sent_at)
+    }
+
+    pub(crate) fn bytes_in_flight(&self) -> u64 {
+        self.bytes_in_flight
     }
 
     /// Forgets all messages in flight, because the connection was lost.

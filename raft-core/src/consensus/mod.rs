@@ -11,6 +11,7 @@
 //! - `outbox`: the next disk write, and the votes that must wait for that write
 //! - `progress`: what a leader knows about one follower
 //! - `loss_timer`: when a message counts as lost and is sent again
+//! - `delivery`: when a leader whose appends do not arrive steps down
 //! - `quorum`: what a majority of the voters has reached or decided
 //! - `reads`, `transfer` (of leadership), `snapshot`, `membership_change` and [`invariants`]
 //!
@@ -19,6 +20,7 @@
 
 mod access;
 mod candidate;
+mod delivery;
 pub mod event;
 mod follower;
 #[doc(hidden)]

@@ -17,6 +17,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::delivery::Undelivered;
 use super::loss_timer::LossTimer;
 use super::membership_change::CatchUp;
 use crate::types::{Index, Time};
@@ -40,7 +41,7 @@ pub struct Progress {
     /// Whether the follower has answered this leader. Reset when the transport reports that the
     /// follower's process has ended.
     pub(crate) has_answered: bool,
-    /// Whether the other voters find the follower slow.
+    /// Whether the follower is slow or loses messages, while another voter could lead instead.
     pub(crate) is_slow: bool,
     /// The newest heartbeat round that the follower answered. The leader numbers its rounds, and
     /// sends one heartbeat to each follower per round.
@@ -51,6 +52,8 @@ pub struct Progress {
     pub(crate) catch_up: CatchUp,
     /// Tells when appends and snapshot chunks count as lost.
     pub(crate) loss_timer: LossTimer,
+    /// Set while the follower may not be getting our appends.
+    pub(crate) undelivered: Option<Undelivered>,
     /// The appends in flight: the last index and the size in bytes of each.
     inflight: VecDeque<(Index, u64)>,
     inflight_bytes: u64,
@@ -114,6 +117,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             catch_up: CatchUp::new(next.prev(), now),
             loss_timer: LossTimer::default(),
+            undelivered: None,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
         }
@@ -132,6 +136,11 @@ impl Progress {
     /// Records that the append `id` was sent, with entries up to `last`.
     pub(crate) fn record_sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
         self.loss_timer.record_sent(id, bytes, now);
+        self.undelivered.get_or_insert(Undelivered::new(
+            last,
+            self.loss_timer.bytes_in_flight(),
+            now,
+        ));
         self.inflight.push_back((last, bytes));
         self.inflight_bytes += bytes;
         if self.state == ProgressState::Replicate {
@@ -208,6 +217,7 @@ impl Progress {
 
     /// Starts to send a snapshot, because the log no longer contains what the follower needs.
     pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta) {
+        self.undelivered = None;
         self.inflight.clear();
         self.inflight_bytes = 0;
         self.state = ProgressState::Snapshot(SnapshotTransfer {

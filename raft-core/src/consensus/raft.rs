@@ -9,6 +9,7 @@ use std::mem;
 use std::time::Duration;
 
 use super::candidate::Campaign;
+use super::delivery::Resignation;
 use super::event::{
     Effects, Event, Note, PeerStatus, ReadRefusal, RoleName, Status, TransferFailure,
 };
@@ -68,6 +69,8 @@ pub(crate) struct CommonState {
     pub(crate) transfer_deadline: Option<Time>,
     /// When this node was started, if [`Raft::hasten_first_election`] was called.
     started_at: Option<Time>,
+    /// Set once this node has stepped down because its appends did not arrive.
+    pub(crate) resignation: Option<Resignation>,
     /// The id of the last request that this node sent.
     pub(crate) last_request_id: u64,
     /// How many messages were dropped; see [`Status::dropped_messages`].
@@ -119,6 +122,7 @@ impl Raft {
             blocking_position: None,
             transfer_deadline: None,
             started_at: None,
+            resignation: None,
             last_request_id,
             dropped_message_count: 0,
             is_tracing: false,
@@ -631,7 +635,8 @@ impl CommonState {
         if let (Term(1), Some(at)) = (self.hard_state.term, self.started_at) {
             timeout_min = timeout_min.min(self.config.heartbeat_interval + self.now.since(at));
         }
-        self.now + self.random.duration_between(timeout_min, timeout_min * 2)
+        self.now.max(self.abstains_until())
+            + self.random.duration_between(timeout_min, timeout_min * 2)
     }
 
     /// Whether this node is the only voter of its newest membership, committed or not.

@@ -42,7 +42,7 @@ impl Raft {
             return Err(TransferFailure::InProgress);
         }
         let membership = common.membership();
-        // Choose the most up-to-date voter; of several, a fast one that was heard from most recently.
+        // Of the voters that answer and are not slow, choose the most up-to-date one.
         // Voters that are restoring their state from a snapshot (`applied` is 0) rank last, because
         // they cannot serve clients yet.
         let best_voter = leader
@@ -50,9 +50,16 @@ impl Raft {
             .iter()
             .filter(|(id, _)| membership.voters().contains(id))
             .max_by_key(|(_, progress)| {
-                let is_fast = !progress.is_slow
-                    && progress.answered_within(common.now, common.config.election_timeout_min);
-                (progress.applied != Index::ZERO, progress.matched, is_fast, progress.last_contact)
+                let is_up =
+                    progress.answered_within(common.now, common.config.election_timeout_min);
+                let is_fast = is_up && !progress.is_slow;
+                (
+                    progress.applied != Index::ZERO,
+                    is_fast,
+                    is_up,
+                    progress.matched,
+                    progress.last_contact,
+                )
             })
             .map(|(id, _)| *id);
         let to = to.or(best_voter).filter(|to| membership.voters().contains(to));

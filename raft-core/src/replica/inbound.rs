@@ -1,5 +1,5 @@
-//! What happens to a message before the core sees it. A message that is dropped here looks to its
-//! sender like one that the network has lost.
+//! What happens to a message before the core sees it. A message that is dropped here is sent again,
+//! like one that the network has lost.
 
 use super::Replica;
 use crate::consensus::event::Event;
@@ -83,11 +83,14 @@ impl<S: StateMachine> Replica<S> {
         }
     }
 
-    /// A message that is dropped or held back still shows that the leader is alive.
+    /// A message that is dropped or held back still shows that the leader is alive, and that its appends arrive.
     fn note_contact(&mut self, message: &Message) {
         if message.term == self.cx.raft.term() && self.cx.is_for_us(message) {
             self.cx.raft.advance_to(self.cx.now);
-            let _ = self.cx.raft.accept_leader(message.from, message.id);
+            let is_from_leader = self.cx.raft.accept_leader(message.from, message.id).is_ok();
+            if let (true, Body::Append { commit, .. }) = (is_from_leader, &message.body) {
+                self.cx.raft.decline_append(*commit);
+            }
         }
     }
 

@@ -50,6 +50,7 @@ mod support;
 mod thesis;
 mod transports;
 mod typed_state;
+mod undelivered;
 mod value_files;
 mod wal_crash;
 mod wal_format;

@@ -159,3 +159,16 @@ fn a_follower_whose_snapshots_fail_keeps_its_limit_and_delays_nobody() {
         assert!(cluster.replica(follower).log_bytes() < LIMIT + ENTRY_BYTES);
     }
 }
+
+#[test]
+fn a_leader_stays_although_no_follower_has_room_for_its_entries() {
+    let (mut cluster, leader) = limited_cluster();
+    let term = cluster.status(leader).term;
+    for follower in cluster.ids().into_iter().filter(|id| *id != leader) {
+        cluster.node(follower).set_held(&[Hold::Snapshot], true);
+    }
+    let ids = write(&mut cluster, leader);
+    cluster.run(60 * SECOND);
+    assert!(!are_applied(&cluster, &ids));
+    assert_eq!((cluster.leader(), cluster.status(leader).term), (Some(leader), term));
+}

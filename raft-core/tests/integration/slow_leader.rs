@@ -173,27 +173,99 @@ fn the_lead_goes_to_an_equal_priority_and_never_to_a_lower_one() {
     assert_stays(&mut story, "run 30s");
 }
 
+/// Regression: two slow moments stopped all moves, and each slow second renewed that stop.
 #[test]
-fn slowness_that_follows_the_lead_stops_all_moves_until_an_hour_is_calm() {
-    let mut story = start_ten_times_slower();
-    assert_eq!(leader_after(&mut story, "delay 1 500ms; run 100s"), 3);
-    assert_stays(&mut story, "delay 1 0ms; delay 3 500ms; run 4000s");
-    assert_stays(&mut story, "delay 3 0ms; run 3700s");
-    assert_ne!(leader_after(&mut story, "delay 3 500ms; run 110s"), 3);
+fn a_leader_that_stays_slow_hands_over_after_others_were_slow_in_turn() {
+    let mut story = start(3);
+    assert_eq!(leader_after(&mut story, "delay 1 50ms; run 10s; delay 1 0ms"), 3);
+    let leader = leader_after(&mut story, "delay 3 50ms; run 12s; delay 3 0ms; run 60s");
+    assert_ne!(leader_after(&mut story, &format!("delay {leader} 50ms; run 11s")), leader);
 }
 
 #[test]
-fn slowness_that_follows_the_lead_late_stops_the_moves_too() {
-    let (mut story, mut leader, mut move_count) = (start_ten_times_slower(), 1, 0);
-    for _ in 0..10 {
-        let next = leader_after(
-            &mut story,
-            &format!("delay {leader} 500ms; run 700s; delay {leader} 0ms"),
-        );
-        move_count += u32::from(next != leader);
+fn slowness_that_follows_the_lead_moves_it_eight_times_and_then_every_eleven_minutes() {
+    let (mut story, mut leader, mut moved_at) = (start(3), 1, Vec::new());
+    story.cluster.keeps_transcript = false;
+    for second in 0..1400 {
+        let next =
+            leader_after(&mut story, &format!("delay {leader} 50ms; run 1s; delay {leader} 0ms"));
+        moved_at.extend((next != leader).then_some(second));
         leader = next;
     }
-    assert_eq!(move_count, 8);
+    assert_eq!(moved_at.len(), 9, "{moved_at:?}");
+    assert_eq!((moved_at[7] / 60, (moved_at[8] - moved_at[7]) / 10), (11, 64), "{moved_at:?}");
+}
+
+#[test]
+fn silence_does_not_erase_what_was_measured_before() {
+    let mut story = start(3);
+    assert_stays(&mut story, "delay 3 50ms; run 12s; cut 3; run 10s");
+    assert!(slow_nodes(&mut story, 1).is_empty());
+    assert_stays(&mut story, "heal; run 3s");
+    assert_eq!(slow_nodes(&mut story, 1), [3]);
+}
+
+/// Its links lose a quarter of the messages.
+fn lossy(id: u64, seconds: usize) -> String {
+    format!("cut {id}; run 25ms; heal; run 75ms;").repeat(seconds * 10)
+}
+
+#[test]
+fn a_preferred_node_gets_the_lead_only_once_it_is_well() {
+    for ailment in [lossy(2, 10), "delay 2 50ms; run 10s".to_owned()] {
+        let mut story = start(3);
+        assert_stays(&mut story, &ailment);
+        replica(&mut story, 2).set_leader_priority(1);
+        assert_stays(&mut story, &format!("{ailment}; {ailment}"));
+        assert_eq!(leader_after(&mut story, "delay 2 0ms; run 15s"), 2);
+    }
+}
+
+#[test]
+fn a_preferred_node_gets_the_lead_if_it_is_distant_or_has_paused_once() {
+    for (before, after) in
+        [("delay 2 50ms", ""), ("", "cut 2; run 2s; heal"), ("", "cut 2; run 9s; heal")]
+    {
+        let commands = format!("cluster 3; lead 1; {before}; avoid-slow-leaders; run 13s; {after}");
+        let mut story = Story::from_commands(&commands.replace(';', "\n"));
+        replica(&mut story, 2).set_leader_priority(1);
+        assert_eq!(leader_after(&mut story, "run 9s"), 2, "{commands}");
+    }
+}
+
+#[test]
+fn a_preferred_node_that_has_been_slower_for_an_hour_counts_as_distant() {
+    let mut story = start(3);
+    story.cluster.keeps_transcript = false;
+    story.run("delay 2 50ms\nrun 5s");
+    replica(&mut story, 2).set_leader_priority(1);
+    assert_eq!(leader_after(&mut story, "run 3590s"), 1);
+    assert_eq!(leader_after(&mut story, "run 20s"), 2);
+}
+
+#[test]
+fn a_leader_that_is_slow_itself_blames_no_preferred_node() {
+    let mut story = start(3);
+    assert_stays(&mut story, "delay 1 50ms; delay 2 50ms; run 13s");
+    replica(&mut story, 2).set_leader_priority(1);
+    assert_eq!(leader_after(&mut story, "run 8s"), 2);
+}
+
+#[test]
+fn a_leader_that_leaves_avoids_a_lossy_successor_even_if_that_is_ahead() {
+    for (ill, well) in [(2, 3), (3, 2)] {
+        let commands = format!(
+            "{}; hold-sync {well}; put 1 a; run 10ms; transfer 1; free-sync {well}; run 1s",
+            lossy(ill, 5)
+        );
+        assert_eq!(leader_after(&mut start(3), &commands), well);
+    }
+}
+
+#[test]
+fn a_leader_that_leaves_prefers_a_slow_successor_to_one_that_stays_behind() {
+    let commands = "delay 2 50ms; hold-sync 3; put 1 a; run 12s; transfer 1; run 390ms";
+    assert_eq!(leader_after(&mut start(3), commands), 2);
 }
 
 #[test]

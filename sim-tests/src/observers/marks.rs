@@ -561,10 +561,14 @@ described_enum! {
     ChosenSlowLeaderStayed,
     /// a slow leader with the highest priority stayed
     PreferredSlowLeaderStayed,
-    /// slowness followed the lead, which moved only once
+    /// slowness followed the lead, which moved again after a wait
     SlownessFollowedLead,
     /// a slow leader waited for longer because others had handed over
     SlowLeaderInheritedWait,
+    /// a leader whose large messages were lost was replaced
+    BlockedLeaderLeft,
+    /// a leader stayed although a large entry took long on narrow links
+    NarrowLeaderStayed,
 }
 
 /// A bit set of the marks that one or more runs have hit.

@@ -21,6 +21,8 @@ pub(super) struct Network {
     link_qualities: Vec<Option<LinkQuality>>,
     /// For each link with limited bandwidth: the time at which its queue of messages will be empty.
     busy_until: Vec<Time>,
+    /// The links whose connection for appends has lost a message for its size, and so delivers no more.
+    blocked: LinkSet,
     /// The faults in effect, oldest first.
     faults: Vec<LinkFault>,
 }
@@ -43,6 +45,8 @@ pub(super) enum LinkEffect {
     /// Messages get through for now. A flapping (intermittent) cut alternates between `Cut` and
     /// this effect.
     SuspendedCut,
+    /// Requests with more bytes are lost, as with a wrong MTU.
+    SizeLimit(usize),
 }
 
 /// What happens to a message on its way.
@@ -65,7 +69,14 @@ impl Network {
         let link_count = machine_count * machine_count;
         let link_qualities = vec![Some(LinkQuality::GOOD); link_count];
         let busy_until = vec![Time(0); link_count];
-        Network { machine_count, rng, link_qualities, busy_until, faults: Vec::new() }
+        Network {
+            machine_count,
+            rng,
+            link_qualities,
+            busy_until,
+            blocked: LinkSet::default(),
+            faults: Vec::new(),
+        }
     }
 
     /// Decides whether and when a message of `bytes` bytes arrives. With `bytes` 0, the message
@@ -115,6 +126,19 @@ impl Network {
         }
     }
 
+    /// Whether a request on the connection for appends is lost, for its own size or behind one that was.
+    pub(super) fn blocks(&mut self, from: Machine, to: Machine, bytes: usize) -> bool {
+        let mut faults = self.faults.iter().filter(|it| it.links[usize::from(from.0)].contains(to));
+        if faults.any(|it| matches!(it.effect, LinkEffect::SizeLimit(limit) if limit < bytes)) {
+            self.blocked[usize::from(from.0)].insert(to);
+        }
+        self.is_blocked(from, to)
+    }
+
+    pub(super) fn is_blocked(&self, from: Machine, to: Machine) -> bool {
+        self.blocked[usize::from(from.0)].contains(to)
+    }
+
     pub(super) fn has_faults(&self) -> bool {
         !self.faults.is_empty()
     }
@@ -140,6 +164,7 @@ impl Network {
 
     pub(super) fn end_fault(&mut self, number: usize) {
         self.faults.retain(|fault| fault.number != number);
+        self.blocked = LinkSet::default();
         self.update_quality();
     }
 
@@ -183,7 +208,7 @@ impl Network {
             let updated =
                 link_faults.try_fold(LinkQuality::GOOD, |before, fault| match fault.effect {
                     LinkEffect::Quality(quality) => Some(quality),
-                    LinkEffect::SuspendedCut => Some(before),
+                    LinkEffect::SuspendedCut | LinkEffect::SizeLimit(_) => Some(before),
                     LinkEffect::Cut => None,
                 });
             if *quality != updated {

@@ -3,9 +3,10 @@
 //!
 //! 1. A leader that stops, or whose disk or state machine hangs, always leaves. The core chooses its
 //!    successor (`consensus/transfer.rs`). Such a node is not *fit*, and 3 and 4 choose only fit ones:
-//!    healthy voters that are caught up.
+//!    healthy voters that are caught up, and have not lately stepped down for entries that did not arrive.
 //! 2. A node that an operator has made give up the lead tells its successor to *hold* it.
-//! 3. A higher priority gets the lead, even if it is slow (`priority.rs`).
+//! 3. A higher priority gets the lead, even if it is distant (`priority.rs`), but not while it is *ailing*:
+//!    it loses probes, or answers far more slowly than at its best (`probes.rs`).
 //! 4. A slow leader hands over, but never to a lower priority (`slowness.rs`).
 
 mod priority;
@@ -91,7 +92,8 @@ impl Leadership {
         self.send_at = cx.now + SEND_INTERVAL;
         let is_caught_up = self.commit_to_reach <= cx.applied.min(cx.raft.log().durable());
         self.commit_to_reach = cx.raft.leader_commit();
-        self.is_fit = is_caught_up && is_healthy && self.is_willing(cx);
+        self.is_fit =
+            is_caught_up && is_healthy && self.is_willing(cx) && !cx.raft.has_resigned_recently();
         if is_in_force(self.hold_to_send, cx) {
             cx.send(leader, 0, SideMessage::Priority(Signal::Hold));
         }
@@ -184,6 +186,7 @@ impl Leadership {
             && own < priority
             && !is_in_force(self.hold, cx)
             && !cx.raft.is_silent_follower(from)
+            && !self.slowness.iter().any(|it| it.is_ailing(cx.now, from))
             && hand_over(cx, from);
         if has_begun {
             self.offers.record_attempt(cx.now, from);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::probes::{PROBES_PER_PERIOD, Probes};
 use super::verdict::{Evidence, SlowNode};
-use super::{ATTEMPTS_LIFETIME, DOUBLINGS_MAX, SETTLE_TIME, doubled_wait};
+use super::{ATTEMPTS_LIFETIME, SETTLE_TIME, doubled_wait};
 use crate::consensus::random::Random;
 use crate::message::Message;
 use crate::replica::context::Context;
@@ -20,8 +20,8 @@ use crate::types::{NodeId, Term, Time};
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// For how many periods a report counts.
 const REPORT_PERIODS: u32 = 3;
-/// If the successor is found slow within so many periods, it has turned slow with the handover.
-const RELAPSE_PERIODS: u32 = 18;
+/// The shortest wait after a move, in which the measurements from before it expire.
+const MOVE_PERIODS_MIN: u32 = 18;
 /// On a link that loses packets, a transfer often fails. It is repeated after this time, which doubles.
 const RETRY_WAIT: Duration = Duration::from_millis(625);
 const RETRY_DOUBLINGS_MAX: u32 = 10;
@@ -41,8 +41,6 @@ pub(super) struct Slowness {
     attempt: Option<(Time, Attempt)>,
     /// How often this leader has repeated its attempt.
     retry_count: u32,
-    /// Slowness has followed the lead, which stays where it is until then.
-    stopped_until: Time,
     /// The term in which this node leads, and since when.
     leads_since: Option<(Term, Time)>,
     /// Why this slow leader stays, as it was last logged.
@@ -64,7 +62,6 @@ impl Slowness {
             slow_nodes: Vec::new(),
             attempt: None,
             retry_count: 0,
-            stopped_until: Time::default(),
             leads_since: None,
             logged_reason: None,
         }
@@ -77,6 +74,15 @@ impl Slowness {
     /// Whether the reports of this node may count against that voter.
     pub fn complains_of(&self, voter: NodeId) -> bool {
         self.round_trips.iter().any(|(id, it)| *id == voter && self.margin() <= it.typical)
+    }
+
+    /// Whether a voter loses probes, or answers far more slowly than at its best. If several answer and
+    /// all of them look like that, the cause is this node.
+    pub fn is_ailing(&self, now: Time, voter: NodeId) -> bool {
+        let judge = |probes: &Probes| probes.is_ailing(now, self.period, self.margin());
+        let others = self.probes.iter().filter(|(id, _)| **id != voter);
+        let are_all_others = others.filter_map(|(_, it)| judge(it)).min() == Some(true);
+        self.probes.get(&voter).and_then(judge) == Some(true) && !are_all_others
     }
 
     /// Probes have a timer of their own. If they followed heartbeats, they would reach a throttled
@@ -101,6 +107,7 @@ impl Slowness {
             if self.round_trips.iter().any(|(id, _)| self.complains_of(*id)) {
                 self.judge(cx);
             }
+            self.mark_successors(cx);
             return None;
         }
         let measure = |(id, probes): (&NodeId, &mut Probes)| {
@@ -109,7 +116,7 @@ impl Slowness {
         self.round_trips = self.probes.iter_mut().filter_map(measure).collect();
         self.send_probes(cx, stance);
         self.judge(cx);
-        self.review_attempt(cx);
+        self.mark_successors(cx);
         self.decide(cx, stance.priority, is_held)
     }
 
@@ -163,25 +170,20 @@ impl Slowness {
         self.reports.insert(me, (cx.now, report));
     }
 
-    fn judge(&mut self, cx: &mut Context) {
+    fn judge(&mut self, cx: &Context) {
         let (evidence, voters) = (self.evidence(cx), cx.raft.log().membership().voters());
         let verdicts = voters.iter().filter_map(|id| evidence.accusers(*id).next());
         self.slow_nodes = verdicts.map(|(_, it)| it).collect();
-        cx.raft.mark_slow_followers(|id| self.verdict_on(id).is_some());
     }
 
-    /// Finds out whether slowness follows the lead.
-    fn review_attempt(&mut self, cx: &Context) {
-        let (Some(attempt), Some(leader)) = (self.last_attempt(cx.now), cx.raft.leader()) else {
-            return;
-        };
-        // Slowness that builds up, or wears off slowly, shows only by one move after the other.
-        let is_relapse = attempt.age < self.period * RELAPSE_PERIODS
-            || DOUBLINGS_MAX <= attempt.doublings && attempt.age < ATTEMPTS_LIFETIME;
-        let has_followed = is_relapse && self.verdict_on(attempt.leader).is_none();
-        if self.verdict_on(leader).is_some() && (has_followed || cx.now < self.stopped_until) {
-            self.stopped_until = cx.now + ATTEMPTS_LIFETIME;
-        }
+    /// A leader that has to leave avoids slow and ailing voters, if a fit one is neither.
+    fn mark_successors(&self, cx: &mut Context) {
+        let is_bad = |id| self.verdict_on(id).is_some() || self.is_ailing(cx.now, id);
+        let (bad, good): (Vec<NodeId>, Vec<NodeId>) =
+            self.probes.keys().partition(|id| is_bad(**id));
+        let has_choice =
+            good.iter().any(|id| self.reports.get(id).is_some_and(|it| it.1.stance.is_fit));
+        cx.raft.mark_slow_followers(|id| has_choice && bad.contains(&id));
     }
 
     fn decide(&mut self, cx: &mut Context, priority: u32, is_held: bool) -> Option<NodeId> {
@@ -212,17 +214,13 @@ impl Slowness {
         if is_held {
             return Err("stays: an operator has chosen this leader");
         }
-        if cx.now < self.stopped_until {
-            return Err("stays: the slowness follows the lead");
-        }
         // That may fill its links, and a successor would have to begin again.
         if cx.raft.is_sending_snapshot() {
             return Err("stays: it is sending a snapshot");
         }
         let wait_after = |attempt: Attempt| match attempt.term == cx.raft.term() {
             true => RETRY_WAIT * (1 << self.retry_count),
-            // A successor also waits until it is known whether the old leader recovers.
-            false => doubled_wait(attempt.doublings).max(self.period * RELAPSE_PERIODS),
+            false => doubled_wait(attempt.doublings).max(self.period * MOVE_PERIODS_MIN),
         };
         if self.last_attempt(cx.now).is_some_and(|it| it.age < wait_after(it)) {
             return Err("stays: the last handover is too recent");

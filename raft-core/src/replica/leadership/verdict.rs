@@ -8,7 +8,7 @@ use crate::side_message::{Report, RoundTrip};
 use crate::types::{NodeId, Time};
 
 /// How many times faster the others must reach each other.
-const FACTOR_MIN: u32 = 4;
+pub(super) const FACTOR_MIN: u32 = 4;
 
 /// A voter that a majority reaches much more slowly than each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -578,6 +578,12 @@ impl<A: App> World<A> {
         }
         let is_control = StreamKind::of(&message.body) == Some(StreamKind::Control);
         let queued_bytes = if is_control { 0 } else { frame.len() as u64 };
+        // An answer travels on the connection of its request.
+        if !is_control && !message.body.is_reply() && self.network.blocks(machine, to, frame.len())
+        {
+            let why = LossReason::RandomDrop;
+            return self.emit(TraceEvent::Lost { copy: None, from: machine, to, why });
+        }
         match self.network.route(self.now, machine, to, queued_bytes) {
             Delivery::Lost(why) => {
                 if why == LossReason::QueueFull {

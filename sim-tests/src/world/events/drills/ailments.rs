@@ -6,7 +6,7 @@ use super::LINK_QUALITY_FAULT_NUMBER;
 use crate::app::App;
 use crate::plan::{LinkQuality, Links, Machine, MachineSet, Target};
 use crate::world::World;
-use crate::world::network::LinkEffect;
+use crate::world::network::LinkEffect::{self, Quality};
 use crate::world::queue::Event;
 
 /// Pauses begin at multiples of this time.
@@ -22,6 +22,10 @@ pub(super) enum Ailment {
     BadLinkTo(Machine),
     /// Its links lose 15 % of the messages.
     Loss,
+    /// Its links lose messages of more than 500 bytes, and what follows on the same connection.
+    SizeLimit,
+    /// Its links carry 12 kB a second.
+    Narrow,
     /// It does not get the processor.
     Pauses { ms: u32, every_ms: u32 },
     /// Its disk takes 100 ms longer.
@@ -79,16 +83,21 @@ impl<A: App> World<A> {
             ..good
         };
         let around = Links::Around(Target::Machine(machine));
-        let (links, quality) = match ailment {
-            Ailment::Delay { ms } => (around, delayed(ms)),
-            Ailment::BadLinkTo(other) => (Links::OneWay(machine, other), delayed(100)),
-            Ailment::Loss => (around, LinkQuality { loss_ppm: 150_000, ..good }),
+        let (links, effect) = match ailment {
+            Ailment::Delay { ms } => (around, Quality(delayed(ms))),
+            Ailment::BadLinkTo(other) => (Links::OneWay(machine, other), Quality(delayed(100))),
+            Ailment::Loss => (around, Quality(LinkQuality { loss_ppm: 150_000, ..good })),
+            Ailment::SizeLimit => (around, LinkEffect::SizeLimit(500)),
+            Ailment::Narrow => (
+                around,
+                Quality(LinkQuality { bytes_per_second: 12_000, queue_bytes_max: 1 << 30, ..good }),
+            ),
             Ailment::SlowDisk => {
                 return self.hosts[machine].disk.set_extra_delay(millisecond * 100);
             }
             Ailment::Pauses { .. } => return,
         };
         let links = self.network.select_links(links, |_| Some(machine));
-        self.network.begin_fault(LINK_QUALITY_FAULT_NUMBER, links, LinkEffect::Quality(quality));
+        self.network.begin_fault(LINK_QUALITY_FAULT_NUMBER, links, effect);
     }
 }

@@ -157,7 +157,12 @@ impl<A: App> World<A> {
     }
 
     fn begin_write(&mut self, via: Machine) {
-        let (key, size) = (self.rng.below(4) as u16, self.rng.range(8..80) as u32);
+        let size = self.rng.range(8..80) as u32;
+        self.begin_write_of(size, via);
+    }
+
+    fn begin_write_of(&mut self, size: u32, via: Machine) {
+        let key = self.rng.below(4) as u16;
         let (via, kind, timeout) = (Some(via), OpKind::Put, self.a_while());
         self.enqueue_op(ClientOp { client: 0, via, kind, key, size, timeout });
     }

@@ -1,6 +1,7 @@
 //! Nodes are slow. The lead has to leave a slow leader, and to stay wherever a move would not help or
 //! is not wanted. Time is counted in periods of the probes, which are usually seconds.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use raft_core::internal::{ReplicaDriver, SETTLE_TIME};
@@ -41,7 +42,9 @@ impl<A: App> World<A> {
             }
         }
         self.run_story(Self::slow_leader_leaves)?;
-        let stories: [Story<A>; 6] = [
+        let stories: [Story<A>; 8] = [
+            Self::large_messages_are_lost,
+            Self::links_are_narrow,
             Self::all_are_slow,
             Self::leader_is_hardly_slow,
             Self::operator_chooses_slow_node,
@@ -154,14 +157,43 @@ impl<A: App> World<A> {
     }
 
     fn slowness_follows_lead(&mut self, leader: Machine, _: &[Machine]) -> Option<()> {
-        let why = "the slowness follows the lead";
         self.lead_leaves(&[(leader, DELAYED)], MOVE_PERIODS)?;
-        let ill = [(self.settled_leader()?, DELAYED), (leader, DELAYED)];
-        // The old leader may have a backlog to work off.
-        let backlog_periods = self.rng.below(3) as u32;
-        self.lead_stays(why, &ill, backlog_periods)?;
-        self.lead_stays(why, &ill[..1], 2 * MOVE_PERIODS)?;
+        let ill = [(self.settled_leader()?, DELAYED)];
+        self.lead_stays("the last move is too recent", &ill, 12)?;
+        self.lead_leaves(&ill, MOVE_PERIODS)?;
         self.marks.hit_added(AddedMark::SlownessFollowedLead);
+        Some(())
+    }
+
+    fn large_messages_are_lost(&mut self, leader: Machine, others: &[Machine]) -> Option<()> {
+        self.begin_write_of(2000, leader);
+        self.term_stays("only a follower gets no entries", &[(others[0], SizeLimit)])?;
+        self.expect("the writes end", |world| world.clients[0].is_idle())?;
+        self.settle()?;
+        let blocked_at = Cell::new(None);
+        let has_left = |world: &Self| {
+            let is_blocked = others.iter().all(|it| world.network.is_blocked(leader, *it));
+            blocked_at.set(blocked_at.get().or(is_blocked.then_some(world.now)));
+            others.iter().any(|it| world.leadership(*it).is_some())
+        };
+        self.begin_write_of(2000, leader);
+        self.run_with_ailments(&[(leader, SizeLimit)], MOVE_PERIODS, has_left)?;
+        // The application may have sent the value in small parts.
+        let Some(blocked_at) = blocked_at.get() else { return Some(()) };
+        let waited = self.now.since(blocked_at);
+        self.require(waited < self.probe_period() * 10, Rule::Liveness, || {
+            format!("no entry of {leader} has arrived for {waited:?}, and nobody else leads")
+        })?;
+        if has_left(self) {
+            self.marks.hit_added(AddedMark::BlockedLeaderLeft);
+        }
+        Some(())
+    }
+
+    fn links_are_narrow(&mut self, leader: Machine, _: &[Machine]) -> Option<()> {
+        self.begin_write_of(80_000, leader);
+        self.term_stays("its links are only narrow", &[(leader, Narrow)])?;
+        self.marks.hit_added(AddedMark::NarrowLeaderStayed);
         Some(())
     }
 
@@ -211,6 +243,16 @@ impl<A: App> World<A> {
         self.require(successors == MachineSet::default(), Rule::Liveness, || {
             format!("the leader hands over, although {why}: {ill:?}")
         })
+    }
+
+    fn term_stays(&mut self, why: &str, ill: &[(Machine, Ailment)]) -> Option<()> {
+        let election_count = self.cluster_progress[0].election_count;
+        self.run_with_ailments(ill, 10, |_| false)?;
+        self.require(
+            self.cluster_progress[0].election_count == election_count,
+            Rule::Liveness,
+            || format!("the leader is replaced, although {why}: {ill:?}"),
+        )
     }
 
     fn check_named(&mut self, slow: Machine) -> Option<()> {
