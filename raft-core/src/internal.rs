@@ -16,6 +16,7 @@ use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
 pub use crate::replica::jobs::{Jobs, ReplicaDriver};
+pub use crate::replica::lag::Lag;
 pub use crate::replica::leadership::{SETTLE_TIME, SlowNode};
 pub use crate::replica::requests::ReadKind;
 pub use crate::replica::setup::Setup;
@@ -71,6 +72,11 @@ pub fn announce_stop<S: StateMachine>(node: &Handle<S>) {
 /// The voters that are slow, as far as this node knows. A learner knows none.
 pub fn slow_nodes<S: StateMachine>(node: &Handle<S>) -> Vec<SlowNode> {
     lock(&node.shared.slow_nodes).clone()
+}
+
+/// How far the node is behind.
+pub fn lag<S: StateMachine>(node: &Handle<S>) -> Lag {
+    *lock(&node.shared.lag)
 }
 
 /// For how long the log has been waiting for the disk.

@@ -16,6 +16,7 @@ pub use crate::call::admission::Admission;
 pub use crate::call::kind::needs_upload;
 pub use crate::call::read::{failure_of_loading, read_answer};
 pub use crate::call::readiness::{Purpose, Readiness, Unready};
+pub use crate::call::relay::needs_current_store;
 pub use crate::call::view::{Changes, View, Viewer, barrier};
 pub use crate::destination::RANGE_NEEDS_TAG;
 pub use crate::fault::{Fault, ResultOf};
@@ -39,7 +40,7 @@ pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;
-pub use crate::watch::registry::{WatchDispatcher, WatchRegistration, Watches};
+pub use crate::watch::registry::{WatchDispatcher, WatchRegistration, Watches, gets_changes};
 pub use crate::watch::subscription::*;
 
 /// From this level on, voters probe each other, and the lead leaves a slow node.

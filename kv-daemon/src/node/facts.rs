@@ -12,7 +12,7 @@ use kv_service::request::Reason;
 use kv_service::store::pins::Pins;
 use kv_service::store::reservations::Reservations;
 use raft_core::consensus::event::ReadRefusal;
-use raft_core::internal::{Shortage, shortage};
+use raft_core::internal::{Lag, Shortage, lag, shortage};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Time};
@@ -42,6 +42,10 @@ pub struct MemoryUse {
 impl RunningRaft {
     pub fn status(&self) -> Arc<NodeStatus> {
         self.handle.status()
+    }
+
+    pub fn lag(&self) -> Lag {
+        lag(&self.handle)
     }
 
     pub fn now(&self) -> Time {

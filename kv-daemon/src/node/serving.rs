@@ -17,7 +17,8 @@ use kv_service::internal::rights::{
     Principal, probe_to_forward, request_to_forward, user_of, with_user,
 };
 use kv_service::internal::{
-    Admission, Fault, Readiness, failure_of_loading, needs_upload, read_answer, replace_copies,
+    Admission, Fault, Readiness, failure_of_loading, gets_changes, needs_current_store,
+    needs_upload, read_answer, replace_copies,
 };
 use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
@@ -121,7 +122,10 @@ impl KvNode {
             let result = loop {
                 let (step, leader) = {
                     let (ownership, status) = (raft.store.ownership(), raft.handle.status());
-                    let view = self.local_view(raft, &status, ownership.as_deref());
+                    let mut view = self.local_view(raft, &status, ownership.as_deref());
+                    if needs_current_store(call.request()) {
+                        view.last_leader_contact = raft.lag().current_at;
+                    }
                     let mut admission = self.admission(raft, self.readiness_at(&status));
                     admission.readiness.has_unchecked_slots |=
                         !has_come_to_copy && self.has_unchecked_slots();
@@ -275,6 +279,14 @@ impl KvNode {
     pub fn is_cut_off(&self) -> bool {
         self.raft().is_some_and(|raft| {
             is_cut_off(raft.handle.now(), &self.local_view(raft, &raft.handle.status(), None))
+        })
+    }
+
+    /// Whether this node knows a leader, but does not get its entries.
+    pub fn is_stalled(&self) -> bool {
+        self.raft().is_some_and(|raft| {
+            let leader = raft.status().leader();
+            leader.is_some() && !gets_changes(raft.now(), leader, raft.lag())
         })
     }
 

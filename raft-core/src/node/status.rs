@@ -1,6 +1,7 @@
 //! The status of a node, and the events that announce its changes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::events::{NodeEvent, NodeFailure};
 use super::handle::NodeShared;
@@ -92,7 +93,10 @@ impl<S: StateMachine> NodeShared<S> {
             (status.core.term, status.core.role, status.core.leader, status.core.is_ready_leader)
         };
         if leadership_of(before) != leadership_of(after) {
-            if new.leader.is_some() && (old.term, old.leader) != (new.term, new.leader) {
+            // A term has one leader, however often this node loses contact with it.
+            if new.leader.is_some()
+                && self.led_term.swap(new.term.0, Ordering::Relaxed) != new.term.0
+            {
                 self.counters.leader_changes.add(1);
             }
             if new.role == RoleName::Candidate && (old.role, old.term) != (new.role, new.term) {

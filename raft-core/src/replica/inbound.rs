@@ -34,6 +34,9 @@ impl<S: StateMachine> Replica<S> {
         if self.awaits_values(&message) {
             return self.note_contact(&message);
         }
+        if let Body::InstallSnapshot { offset, .. } = message.body {
+            self.lag.note_chunk(offset);
+        }
         let Body::Append { entries, .. } = &message.body else {
             return self.cx.raft.step(self.cx.now, Event::Receive(message));
         };

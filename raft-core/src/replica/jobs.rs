@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::admission::Proposal;
+use super::lag::Lag;
 use super::leadership::SlowNode;
 use super::requests::ReadKind;
 use super::state_job::{StateJob, StateReport, Task};
@@ -56,6 +57,8 @@ pub trait ReplicaDriver<S: StateMachine> {
     fn announce_stop(&mut self);
     /// The voters that are slow, as far as this voter knows.
     fn slow_nodes(&self) -> &[SlowNode];
+    /// How far this node was behind at the end of the last pass.
+    fn lag(&self) -> Lag;
 }
 
 impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
@@ -123,5 +126,9 @@ impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
 
     fn slow_nodes(&self) -> &[SlowNode] {
         self.leadership.slow_nodes()
+    }
+
+    fn lag(&self) -> Lag {
+        self.lag.lag()
     }
 }

@@ -109,6 +109,7 @@ mod context;
 mod healing;
 mod inbound;
 pub(crate) mod jobs;
+pub(crate) mod lag;
 pub(crate) mod leadership;
 mod levels;
 mod log_limit;
@@ -131,6 +132,7 @@ use admission::{Proposal, ProposalQueue};
 use context::Context;
 use healing::Healing;
 use jobs::ReplicaDriver;
+use lag::LagMeter;
 use leadership::Leadership;
 use log_limit::LogLimit;
 use old_copy::RollbackGuard;
@@ -168,6 +170,7 @@ pub struct Replica<S: StateMachine> {
     healing: Healing,
     guard: RollbackGuard,
     leadership: Leadership,
+    lag: LagMeter,
     values: Option<Box<Values>>,
     /// The level that this node's disk is prepared for.
     prepared_level: u32,
@@ -211,6 +214,7 @@ impl<S: StateMachine> Replica<S> {
             healing: Healing::default(),
             guard: RollbackGuard::default(),
             leadership: Leadership::default(),
+            lag: LagMeter::default(),
             values: None,
             prepared_level: 0,
             end_cause: None,
@@ -260,6 +264,7 @@ impl<S: StateMachine> Replica<S> {
                 self.cx.raft.step(now, Event::ChunkToSend { request, data })
             }
             Input::RestorePiece { snapshot, number, piece } => {
+                self.lag.note_progress();
                 self.restore_piece(snapshot, number, piece)
             }
             Input::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
@@ -342,6 +347,7 @@ impl<S: StateMachine> Replica<S> {
             self.requests.expire(self.cx.now, &mut self.work);
             self.read_gauge();
             self.poll_snapshots();
+            self.lag.measure(&self.cx);
         }
         self.requests.membership_changes.drain_answers_into(&mut self.work.membership_results);
     }

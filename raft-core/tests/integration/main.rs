@@ -22,6 +22,7 @@ mod first_election;
 mod full_disk;
 mod golden;
 mod kept_state;
+mod lag;
 mod leader_priority;
 mod levels;
 mod lost_majority;

@@ -240,3 +240,20 @@ fn pitfall_58_a_stalled_disk_does_not_block_replication() {
     wait_until(cluster.node(slow_follower), |status| commit_index <= status.core.durable);
     assert_eq!(read_commands(cluster.node(slow_follower)), "a b c d");
 }
+
+/// Regression: each return of a follower to the same leader counted as a change.
+#[test]
+fn a_term_counts_as_one_leader_change_however_often_contact_is_lost() {
+    let cluster = ThreeNodes::start();
+    let id = cluster.others(cluster.wait_for_leader())[0];
+    let follower = cluster.node(id);
+    for _ in 0..2 {
+        wait_until(follower, |it| it.leader().is_some());
+        cluster.network.isolate(NodeId(id));
+        wait_until(follower, |it| it.leader().is_none());
+        cluster.network.heal();
+    }
+    wait_until(follower, |it| it.leader().is_some());
+    // Term 1 has no leader.
+    assert!(follower.metrics().leader_changes < follower.status().core.term.0);
+}

@@ -23,7 +23,7 @@ use std::time::Duration;
 use kv_service::internal::rights::Principal;
 use kv_service::internal::{
     Batching, Subscription, Viewer, WatchDispatcher, WatchEnd, WatchOptions, WatchRegistration,
-    WatchStep, Watches as Registry,
+    WatchStep, Watches as Registry, gets_changes,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
@@ -32,6 +32,7 @@ use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::{Interruption, Watch};
+use raft_core::internal::ReplicaDriver;
 use raft_core::types::Time;
 
 use super::Inconsistency;
@@ -139,9 +140,12 @@ impl Watches {
         let may_be_late = now < Time(0) + plan.fault_phase;
         let mut is_late = || may_be_late && server.rng.below(3) == 0;
         if !is_late() {
+            // The lag is on the node's own clock.
+            let heard_at = replica.raft().last_contact().unwrap_or_default();
+            let gets_changes = gets_changes(heard_at, replica.raft().leader(), replica.lag());
             match server.store_changed.take() {
                 true => server.dispatcher.on_changes(now, store),
-                false => server.dispatcher.on_idle(now, replica.raft().leader().is_some()),
+                false => server.dispatcher.on_idle(now, gets_changes),
             }
         }
         for open in self.watches.iter_mut().filter(|open| open.machine == machine) {

@@ -58,7 +58,7 @@ pub const CONSISTENCY: &[Param] = &[
     query("consistency", READ_LEVEL, "linearizable by default"),
     query("stale", FLAG, "the same as `consistency=stale`"),
     query("consistent", FLAG, "the same as `consistency=linearizable`"),
-    query("max_stale", DURATION, "fail a stale read if the last leader contact is older"),
+    query("max_stale", DURATION, "fail a stale read if the node was last up to date longer ago"),
     query("rev", NUMBER, "read the store as it was at this revision"),
     response_header("KV-Consistency", READ_LEVEL, "how the read was served"),
     response_header("KV-Last-Contact-Ms", NUMBER, "a stale read's time since leader contact"),

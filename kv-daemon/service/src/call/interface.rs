@@ -35,7 +35,8 @@ pub struct LocalView<'a> {
     /// The current term, if this node is the leader and has committed an entry in that term.
     pub leader_term: Option<Term>,
     /// The time at which this node last heard from the leader. On the leader itself, the time at
-    /// which it last heard from a quorum.
+    /// which it last heard from a quorum. For a client's stale read, only those messages count whose
+    /// commit index the node has applied.
     pub last_leader_contact: Option<Time>,
     /// The requests that the node can serve now.
     pub phase: Phase,

@@ -54,7 +54,7 @@ mod prefix_quota;
 pub(crate) mod read;
 pub(crate) mod readiness;
 mod rehearsal;
-mod relay;
+pub(crate) mod relay;
 pub(crate) mod rights;
 pub(crate) mod view;
 

@@ -29,6 +29,13 @@ pub fn is_cut_off(now: Time, view: &LocalView<'_>) -> bool {
     view.leader.is_none() && cut_off_at(view) <= now
 }
 
+/// Whether [`LocalView::last_leader_contact`] has to mean that the store was up to date then. The
+/// reports for other clusters need only contact.
+pub fn needs_current_store(request: &Request) -> bool {
+    !matches!(request, Request::Shard(_))
+        && matches!(request.read_level(), ReadLevel::Stale { max_stale: Some(_) })
+}
+
 fn cut_off_at(view: &LocalView<'_>) -> Time {
     view.last_leader_contact.unwrap_or_default() + CUT_OFF_AFTER
 }

@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use raft_core::types::Time;
+use raft_core::internal::Lag;
+use raft_core::types::{NodeId, Time};
 
 use super::index::WatchIndex;
 use super::pre_compaction_copies::PreCompactionCopies;
@@ -27,6 +28,8 @@ const CHANGES_PER_LOCK_MAX: usize = 1000;
 /// A node that has had no leader for this long ends its watches, so that their clients look for
 /// another node.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node that has been behind without progress for so long is like one without a leader.
+const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// The open watches of one store.
 #[derive(Debug, Default)]
@@ -168,6 +171,11 @@ impl Drop for WatchRegistration {
     }
 }
 
+/// Whether a node's store gets the changes of its cluster. Knowing a leader is not enough for that.
+pub fn gets_changes(now: Time, leader: Option<NodeId>, lag: Lag) -> bool {
+    leader.is_some() && !lag.is_stalled_for(STALL_TIME, now)
+}
+
 /// Wakes the watches whose keys have changed.
 pub struct WatchDispatcher {
     watches: Arc<Watches>,
@@ -203,9 +211,9 @@ impl WatchDispatcher {
     }
 
     /// Nothing has changed for about a second, perhaps because this node is cut off.
-    pub fn on_idle(&mut self, now: Time, has_leader: bool) {
+    pub fn on_idle(&mut self, now: Time, gets_changes: bool) {
         self.watches.pre_compaction_copies.drop_expired(now);
-        self.leaderless_since = (!has_leader).then(|| self.leaderless_since.unwrap_or(now));
+        self.leaderless_since = (!gets_changes).then(|| self.leaderless_since.unwrap_or(now));
         if self.leaderless_since.is_some_and(|since| since + LEADERLESS_TIMEOUT < now) {
             self.watches.end_all();
         }

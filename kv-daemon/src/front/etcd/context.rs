@@ -248,8 +248,8 @@ impl Context {
         self.needs_leader && self.is_leaderless_too_long()
     }
 
-    /// Whether this node has had no leader for `NO_LEADER_TIMEOUT`, which is longer than an
-    /// election takes.
+    /// Whether this node has had no leader, or none of its entries, for `NO_LEADER_TIMEOUT`, which is
+    /// longer than an election takes.
     fn is_leaderless_too_long(&self) -> bool {
         // A client would give up its watches for good, although the node is only starting.
         let Some(raft) = self.shared.node.raft() else { return !self.method.keeps_stream_alive() };
@@ -257,6 +257,7 @@ impl Context {
         status.leader().is_none()
             && NO_LEADER_TIMEOUT
                 < now.since(raft.last_leader_contact(&status).unwrap_or_default().min(now))
+            || raft.lag().is_stalled_for(NO_LEADER_TIMEOUT, now)
     }
 
     /// The parts of the node that exist once the Raft node has started. Fails if the node is not

@@ -347,8 +347,8 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::TooLarge { bytes_max } => too_large(bytes_max),
         Reason::TooStale { last_contact } => {
             let detail = match last_contact {
-                Some(ago) => format!("The last contact with the leader was {} ms ago.", ago.as_millis()),
-                None => "This node has not heard from a leader yet.".to_owned(),
+                Some(ago) => format!("This node last knew that it was up to date {} ms ago.", ago.as_millis()),
+                None => "This node has not caught up with a leader yet.".to_owned(),
             };
             unavailable("too-stale", "this node's state is older than max_stale allows", detail)
         }

@@ -120,7 +120,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     // The client can resume from this revision if the connection breaks before the first event.
     let resume_revision = start.revision.saturating_sub(1);
     response.headers_mut().insert(&REVISION, HeaderValue::from(resume_revision));
-    if context.node.is_cut_off() {
+    if context.node.is_cut_off() || context.node.is_stalled() {
         response.headers_mut().insert(&CUT_OFF, 1.into());
     }
     Ok(partial.mark(response))

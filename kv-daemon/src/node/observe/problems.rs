@@ -26,6 +26,9 @@ const FAILING_TIME: Duration = Duration::from_secs(3);
 /// Work that is due is tried more often than this. What has failed only on request is forgotten.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(35);
 
+/// After this long, requests have reached their default timeout.
+const COMMIT_WAIT_MAX: Duration = Duration::from_secs(5);
+
 /// Which other field of `/health` shows a problem, if it is the first of its kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
@@ -59,6 +62,7 @@ codes! {
     PrefixQuota, "prefix-quota", Warns, "at 100 %, writes that grow the prefix are refused: delete keys there, or raise its quota; see kv quota list";
     Disk, "disk", Warns, "when the disk runs out, it accepts only deletes: delete keys or other files, or enlarge the disk";
     LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";
+    Uncommitted, "uncommitted", Warns, "writes wait or fail: check the disks of the voters, and the bandwidth and the MTU between them";
     Limit, "limit", Warns, "users that hold much of it are refused: stop or mend the program that holds most; only administrators and the log are told whose it is";
     OldPeer, "old-peer", Warns, "docs/upgrade-from-0.1.0.md has the steps";
     TaskFailing, "task-failing", Warns, "remove that cause";
@@ -110,6 +114,7 @@ pub fn list(node: &KvNode) -> Vec<Problem> {
         add(Code::Rights, &mut missing_certificates(node).into_iter());
         add(Code::Disk, &mut disk::warning(raft).into_iter());
         add(Code::LogFull, &mut disk::full_log(raft).into_iter());
+        add(Code::Uncommitted, &mut uncommitted(raft).into_iter());
         add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
         add(Code::MemberDown, &mut members_down(node, raft).into_iter());
         for (code, message) in slowness::answers(raft) {
@@ -256,6 +261,17 @@ fn failing_tasks(node: &KvNode) -> Vec<String> {
         panicked.map(|task| format!("the node cannot {task} until a restart, because of a bug")),
     );
     messages
+}
+
+/// The leader cannot tell whose link or disk is the cause, so the message names nobody.
+fn uncommitted(raft: &RunningRaft) -> Option<String> {
+    let waited = raft.handle.now().since(raft.lag().uncommitted_since?);
+    (COMMIT_WAIT_MAX <= waited).then(|| {
+        format!(
+            "a majority answers this leader, but has not stored its entries for {} s",
+            waited.as_secs()
+        )
+    })
 }
 
 /// Only the leader hears from all members.

@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::task::Wake;
 use std::time::Duration;
 
+use raft_core::internal::lag;
 use raft_core::node::Handle;
 use tokio::sync::Notify;
 
 pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
 use crate::connection::batched_wake::with_batched_wake;
-use kv_service::internal::{WatchDispatcher, WatchRegistration as Registration, Watches};
+use kv_service::internal::{
+    WatchDispatcher, WatchRegistration as Registration, Watches, gets_changes,
+};
 use kv_service::key_range::KeyRange;
 use kv_service::store::shared::SharedStore;
 
@@ -61,7 +64,10 @@ pub async fn run(
     while !raft.status().is_stop_requested {
         match tokio::time::timeout(Duration::from_secs(1), store_changed.notified()).await {
             Ok(()) => dispatcher.on_changes(raft.now(), &store),
-            Err(_) => dispatcher.on_idle(raft.now(), raft.status().leader().is_some()),
+            Err(_) => {
+                let (now, leader) = (raft.now(), raft.status().leader());
+                dispatcher.on_idle(now, gets_changes(now, leader, lag(&raft)));
+            }
         }
     }
     watches.end_all();

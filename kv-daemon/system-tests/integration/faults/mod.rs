@@ -2,6 +2,8 @@
 
 mod kill_all;
 mod kill_leader;
+#[cfg(target_os = "linux")]
+mod large_packets;
 mod load_check;
 #[cfg(target_os = "linux")]
 mod partial_partition;
