@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::headers::EPOCH;
+use kv_client::internal::RECOVERY_HINT;
 use kv_client::json::status::{ClusterReport, ClusterStatus, Health, MemberStatus};
 use kv_client::pool::HttpRequest;
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
@@ -35,6 +36,11 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
     let nodes = join_all(clusters.iter().map(|cluster| check_nodes(session, cluster))).await;
     let nodes = Vec::from_iter(nodes.into_iter().flatten());
 
+    let has_leader = |cluster: &Option<String>| {
+        let nodes = nodes.iter().filter(|it| it.cluster == *cluster);
+        nodes.filter_map(|it| it.node.as_ref().ok()?.health()).any(|it| it.leader.is_some())
+    };
+
     let mut table = Table::new(&["cluster", "server", "id", "role", "leader", ">term", "status"]);
     let mut nodes_json = Vec::new();
     let (mut answered_count, mut healthy_count) = (0, 0);
@@ -60,6 +66,7 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
             (None, Ok(reply)) => format!("unexpected status {}", reply.status.as_u16()),
             (None, Err(why)) => why.clone(),
         };
+        let status = if has_leader(cluster) { without_recovery(&status) } else { status };
         let health = health.as_ref();
         if let Some(Health { id, warning, damage, .. }) = health {
             warning
@@ -95,6 +102,12 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
             format!("{healthy_count} of {} nodes are healthy", nodes.len()),
         )),
     }
+}
+
+/// What a node says, for a cluster that has a leader. A node that is cut off cannot know of that leader,
+/// beside which a recovery would lose writes.
+pub fn without_recovery(text: &str) -> String {
+    text.replace(RECOVERY_HINT, "; the others have a leader, so check the network of this node")
 }
 
 /// Checks the known servers of a cluster, and then any other members that its status lists.

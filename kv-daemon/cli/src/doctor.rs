@@ -6,7 +6,6 @@ mod usage;
 use std::io::Write as _;
 
 use futures_util::future::join_all;
-use kv_client::internal::RECOVERY_HINT;
 use kv_client::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
 use kv_client::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
@@ -14,7 +13,7 @@ use serde_json::json;
 
 use self::usage::Usage;
 use crate::args::Format;
-use crate::cluster::{clusters_to_diagnose, get_json};
+use crate::cluster::{clusters_to_diagnose, get_json, without_recovery};
 use crate::exit::{CliError, UNHEALTHY};
 use crate::output::{self, count_with_noun};
 use crate::session::Session;
@@ -155,17 +154,13 @@ fn name_slow_nodes_once(examinations: &mut [Examination]) {
     }
 }
 
-/// A node that is cut off cannot know that a majority serves, beside which a recovery would lose writes.
 fn withhold_recovery(examinations: &mut [Examination]) {
     if !examinations.iter().any(|it| it.knows_leader) {
         return;
     }
     for Examination { problems, other_findings, .. } in examinations {
         for text in problems.iter_mut().map(|it| &mut it.message).chain(other_findings) {
-            *text = text.replace(
-                RECOVERY_HINT,
-                "; the others have a leader, so check the network of this node",
-            );
+            *text = without_recovery(text);
         }
     }
 }
@@ -209,23 +204,4 @@ async fn examine(session: &Session, node: &Node) -> Examination {
     let usages = Usage::parse(&String::from_utf8_lossy(&metrics)).collect();
     let (knows_leader, problems) = (health.leader.is_some(), problems.unwrap_or_default());
     Examination { has_health: true, knows_leader, problems, other_findings, usages }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression: the hint of a node that was cut off was shown beside a majority that served.
-    #[test]
-    fn a_recovery_is_advised_only_if_no_node_knows_a_leader() {
-        for knows_leader in [false, true] {
-            let problem = NodeProblem::new("no-leader", &format!("no leader{RECOVERY_HINT}"), "");
-            let mut examinations = [
-                Examination { problems: vec![problem], ..Examination::default() },
-                Examination { knows_leader, ..Examination::default() },
-            ];
-            withhold_recovery(&mut examinations);
-            assert_eq!(examinations[0].problems[0].message.contains("kv recover"), !knows_leader);
-        }
-    }
 }

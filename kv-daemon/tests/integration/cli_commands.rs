@@ -10,6 +10,7 @@ use crate::support::fake_server::{
 use crate::support::kv::{KvOutput, kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::wait_for;
+use kv_client::json::status::Health;
 use serde_json::json;
 
 /// A single node, with a method that runs `kv` against it.
@@ -473,4 +474,26 @@ fn carp_draft_matches_the_published_example() {
     let text = table.text();
     assert!(text.starts_with("Proxy Array Information/1.0\r\n"), "{table:?}");
     assert!(carp::draft::MembershipTable::parse(text.as_bytes()).is_ok());
+}
+
+/// Regression: the hint of a node that was cut off was shown beside a majority that served.
+#[test]
+fn a_recovery_is_advised_only_if_no_node_knows_a_leader() {
+    let node = |health: Health| {
+        let body = serde_json::to_string(&health).unwrap();
+        FakeServer::start(move |request, _| match request.path() {
+            "/health" => answer(if health.is_ok() { 200 } else { 503 }, &body),
+            _ => answer(404, ""),
+        })
+    };
+    let status = format!("no leader{}", kv_client::internal::RECOVERY_HINT);
+    let cut_off = node(Health { status, ..Health::default() });
+    let leader = Some("b".to_owned());
+    let serving = node(Health { status: "ok".to_owned(), leader, ..Health::default() });
+    for command in ["health", "doctor"] {
+        let alone = kv(&["-s", &cut_off.url(), command]);
+        assert!(alone.text().contains("kv recover"), "{alone:?}");
+        let both = kv(&["-s", &format!("{},{}", cut_off.url(), serving.url()), command]);
+        assert!(both.text().contains("no leader; the others have a leader"), "{both:?}");
+    }
 }

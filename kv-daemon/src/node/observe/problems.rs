@@ -54,7 +54,7 @@ codes! {
     NoTokens, "no-tokens", FailsCheck, "start it with the --auth-file of the other members";
     Storage, "storage", FailsCheck, "delete keys or free some space if the disk is full, and otherwise check the disk";
     NoLeader, "no-leader", FailsCheck, "a majority of the voters must run, and reach each other";
-    Behind, "behind", FailsCheck, "wait, or look for a slow disk or network if it lasts";
+    Behind, "behind", FailsCheck, "wait, or look for a slow disk, a slow network or a wrong MTU if it lasts";
     ReplicasDiffer, "replicas-differ", Warns, "test the memory of that machine, and keep its old directory";
     Damage, "damage", Warns, "check the disk, and that all its volumes are mounted; if it does not heal, start the other members, or else delete or write the keys";
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
