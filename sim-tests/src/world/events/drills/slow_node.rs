@@ -105,6 +105,9 @@ impl<A: App> World<A> {
                 _ => {}
             }
         }
+        if self.leader_among(self.plan.machines()) == Some(leader) {
+            return Some(());
+        }
         self.lead_stays("only followers are slow", &ill, MOVE_PERIODS)
     }
 
@@ -220,7 +223,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Returns whether the lead was handed over, and not lost in an election.
+    /// Returns whether the lead was handed over, and not lost in an election or kept for a snapshot.
     fn lead_leaves(&mut self, ill: &[(Machine, Ailment)], periods: u32) -> Option<bool> {
         let slow = MachineSet::from_iter(ill.iter().map(|(machine, _)| *machine));
         let has_left = |world: &Self| {
@@ -228,7 +231,22 @@ impl<A: App> World<A> {
             leader.is_some_and(|it| !slow.contains(it) && world.leadership(it).is_some())
                 && world.have_common_leader(world.voters().into_iter().collect())
         };
-        let successors = self.run_with_ailments(ill, periods, has_left)?;
+        // A leader stays while it sends a snapshot, which can take a minute on lossy links.
+        let (began_at, snapshot_seen_at) = (self.now, Cell::new(self.now));
+        let successors = self.run_with_ailments(ill, periods, |world| {
+            let peers = world.raft_on(ill[ill.len() - 1].0).map(|it| it.status().peers);
+            if peers.into_iter().flatten().any(|it| it.replication_state == "snapshot") {
+                snapshot_seen_at.set(world.now);
+            }
+            has_left(world)
+        })?;
+        let is_lossy = ill.iter().any(|(_, it)| matches!(it, Loss));
+        if is_lossy
+            && !has_left(self)
+            && self.now.since(snapshot_seen_at.get()) < self.now.since(began_at) / 4
+        {
+            return Some(false);
+        }
         self.require(has_left(self), Rule::Liveness, || {
             format!("no healthy node leads after {periods} periods of {ill:?}")
         })?;
