@@ -459,11 +459,8 @@ impl Cluster {
     async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
         match step {
             Step::Survey { members, known_epoch, timeout } => {
-                let mut findings = Vec::new();
-                for member in &members {
-                    findings.push(self.survey(member, known_epoch, timeout).await);
-                }
-                Input::Surveyed(findings)
+                let surveys = members.iter().map(|it| self.survey(it, known_epoch, timeout));
+                Input::Surveyed(self.world.executor.join_all(surveys).await)
             }
             Step::Send { members, map_json, user, .. } => {
                 let mut results = Vec::new();

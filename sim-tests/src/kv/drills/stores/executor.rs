@@ -41,6 +41,21 @@ impl Executor {
         .await;
     }
 
+    /// Runs futures side by side, as a part of the calling task. The results have their order.
+    pub async fn join_all<F: Future>(&self, futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+        let mut running = Vec::from_iter(futures.map(|it| (self.now(), Box::pin(it), None)));
+        while let Some((wake_at, future, result)) =
+            running.iter_mut().filter(|it| it.2.is_none()).min_by_key(|it| it.0)
+        {
+            self.sleep(wake_at.since(self.now())).await;
+            match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Pending => *wake_at = self.wake_at.get(),
+                Poll::Ready(output) => *result = Some(output),
+            }
+        }
+        running.into_iter().filter_map(|it| it.2).collect()
+    }
+
     /// Runs until `main` has ended, or any task has failed.
     pub fn run(&self, main: impl Future<Output = Checked> + 'static) -> Checked {
         let mut tasks: Vec<(Time, Task)> = vec![(self.now(), Box::pin(main))];

@@ -43,6 +43,8 @@ fn a_coordinator_that_gets_its_place_back_waits_for_all_and_skips() -> Checked {
             for member in store.members() {
                 ensure_matches!("the skip", member.store.map_epoch(), Some(it) if *it == epoch + 1 + SKIPPED_EPOCHS);
             }
+            // It confirms the skip before it is lost again.
+            store.world.sleep(Duration::from_secs(3)).await;
         }
         Ok(())
     })
