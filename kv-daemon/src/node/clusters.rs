@@ -90,7 +90,7 @@ pub async fn survey(
             has_rights: node.has_rights_on(),
             has_own_quotas: raft.has_own_quotas(),
             has_unchecked_slots,
-            vouches: false,
+            vouches_for: Duration::ZERO,
         };
     }
     let mut absence = Absence::Down(no_answer());
@@ -107,7 +107,7 @@ pub async fn survey(
             has_own_quotas,
             has_unchecked_slots,
             has_met_stranger,
-            vouches,
+            vouches_for,
             is_from_follower,
             ..
         } = remote.forward(id, urls, (&Principal::Trusted, &request), deadline, deadline, 1).await;
@@ -122,6 +122,8 @@ pub async fn survey(
                 match report {
                     Some(Err(stranger)) => return Finding::absent(stranger),
                     Some(report) => {
+                        // A distant coordinator would miss every short wait.
+                        let is_near = asked_at.elapsed() < COORDINATOR_TIMEOUT / 2;
                         return Finding {
                             report,
                             store_id,
@@ -130,8 +132,7 @@ pub async fn survey(
                             has_rights,
                             has_own_quotas,
                             has_unchecked_slots,
-                            // A distant coordinator would miss every short wait.
-                            vouches: vouches && asked_at.elapsed() < COORDINATOR_TIMEOUT / 2,
+                            vouches_for: if is_near { vouches_for } else { Duration::ZERO },
                         };
                     }
                     None => {}

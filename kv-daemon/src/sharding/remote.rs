@@ -63,7 +63,7 @@ pub static QUOTAS_HEADER: HeaderName = HeaderName::from_static("kv-own-quotas");
 /// Present while the node that answers may have the map of a backup.
 pub static UNCHECKED_HEADER: HeaderName = HeaderName::from_static("kv-slots-unchecked");
 
-/// Present in a report if the node vouches for all clusters.
+/// In a report: for how many more milliseconds the node vouches for all clusters.
 pub static VOUCHES_HEADER: HeaderName = HeaderName::from_static("kv-vouches");
 
 /// Present in a report if the node does not lead, and so cannot vouch.
@@ -90,7 +90,7 @@ pub struct RemoteAnswer {
     pub has_rights: bool,
     pub has_own_quotas: bool,
     pub has_unchecked_slots: bool,
-    pub vouches: bool,
+    pub vouches_for: Duration,
     pub is_from_follower: bool,
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
@@ -110,7 +110,7 @@ impl RemoteAnswer {
             has_rights: false,
             has_own_quotas: false,
             has_unchecked_slots: false,
-            vouches: false,
+            vouches_for: Duration::ZERO,
             is_from_follower: false,
             has_met_stranger: false,
             details: ReadDetails::default(),
@@ -130,7 +130,7 @@ impl RemoteAnswer {
             has_rights: reply.headers.contains_key(&RIGHTS_HEADER),
             has_own_quotas: reply.headers.contains_key(&QUOTAS_HEADER),
             has_unchecked_slots: reply.headers.contains_key(&UNCHECKED_HEADER),
-            vouches: reply.headers.contains_key(&VOUCHES_HEADER),
+            vouches_for: Duration::from_millis(reply.numeric_header(&VOUCHES_HEADER).unwrap_or(0)),
             is_from_follower: reply.headers.contains_key(&FOLLOWS_HEADER),
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
                 && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,

@@ -97,8 +97,8 @@ pub struct MapSync {
     stage: Stage,
     polled_at: Option<Time>,
     polled_all_at: Option<Time>,
-    /// When the last round began, if it has found agreement and nothing to do.
-    calm_at: Option<Time>,
+    /// When the coordinator's vouch ends, if the last round has found one, and nothing to do.
+    vouched_until: Option<Time>,
     is_coordinator: bool,
     lacks_id_since: Option<Time>,
     /// Since when a skip or its confirmation is due, and all members answer that they can follow.
@@ -164,7 +164,7 @@ impl MapSync {
             stage: Stage::Idle,
             polled_at: None,
             polled_all_at: None,
-            calm_at: None,
+            vouched_until: None,
             is_coordinator: false,
             lacks_id_since: None,
             skipping_since: None,
@@ -206,9 +206,9 @@ impl MapSync {
                 let is_calm = (self.relies_on_coordinator()
                     || self.polled_at == self.polled_all_at)
                     && step.is_none()
-                    && self.is_settled(store)
-                    && self.has_found_agreement(store, &found);
-                self.calm_at = self.polled_at.filter(|_| is_calm);
+                    && self.is_settled(store);
+                self.vouched_until =
+                    self.find_vouch(store, &found).filter(|until| is_calm && now < *until);
                 step
             }
             (Stage::Locating(proposal), Input::Located(location)) => {

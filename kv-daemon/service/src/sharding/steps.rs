@@ -80,8 +80,9 @@ pub struct Finding {
     pub has_own_quotas: bool,
     /// Whether it has restored data, and so perhaps an old map, and still waits for the others. Read before the report.
     pub has_unchecked_slots: bool,
-    /// Whether it is the coordinator, and has just found that all clusters agree with it.
-    pub vouches: bool,
+    /// How much longer it vouches for all clusters. Zero unless it is the coordinator, and has just found that
+    /// all agree with it.
+    pub vouches_for: Duration,
 }
 
 /// Why a cluster gives no report. The text is for operators.
@@ -126,7 +127,7 @@ impl Finding {
             has_rights: false,
             has_own_quotas: false,
             has_unchecked_slots: false,
-            vouches: false,
+            vouches_for: Duration::ZERO,
         }
     }
 

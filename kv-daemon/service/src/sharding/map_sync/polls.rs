@@ -2,6 +2,9 @@
 //!
 //! The coordinator asks all others in each round. While they all agree with it, it *vouches* for them, and each
 //! of them asks only the coordinator. Any other asks all, as does one that moves slots, waits or doubts.
+//!
+//! A vouch counts from the start of the coordinator's round, and the others ask again when it runs out. So within
+//! [`POLL_INTERVAL`] of its last answer, each cluster answers the coordinator again, or all others ask it.
 
 use std::time::Duration;
 
@@ -14,9 +17,13 @@ use crate::sharding::serving::State;
 use crate::sharding::steps::{COORDINATOR_TIMEOUT, Finding, REPORT_TIMEOUT, Step};
 use crate::store::Store;
 
-/// How often the other clusters are asked, or the coordinator in their place. With a longer interval, a cluster that has missed a map takes
-/// longer to get it.
+/// How often the other clusters are asked. With a longer interval, a cluster that has missed a map takes
+/// longer to get it, and one that has lost its data accepts writes for longer.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Leaves [`COORDINATOR_TIMEOUT`] of the interval, and 50 ms for the ticks of the driver.
+const VOUCH_TIME: Duration = Duration::from_millis(800);
+/// How often the coordinator asks all. Unless a round ends before the last vouch does, the others ask all too.
+const COORDINATOR_INTERVAL: Duration = Duration::from_millis(600);
 /// While slots move, the coordinator asks their destinations this often, and the others ask the
 /// coordinator. With a longer interval, more requests are forwarded, and moves begin later.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,22 +38,22 @@ impl MapSync {
         };
         has_passed(self.polled_at, MOVING_POLL_INTERVAL, now)
             && (self.must_poll_all(now) || is_moving(ownership))
-            || has_passed(self.polled_at, POLL_INTERVAL, now)
+            || self.relies_on_coordinator() && self.vouched_until <= Some(now)
     }
 
     /// Whether this cluster asks only the coordinator, which vouches for the others.
     pub fn relies_on_coordinator(&self) -> bool {
-        self.calm_at.is_some() && !self.is_coordinator
+        self.vouched_until.is_some() && !self.is_coordinator
     }
 
-    /// Until when this node vouches for all clusters: about as long as its next round may take.
+    /// Until when this node vouches for all clusters.
     pub fn vouches_until(&self) -> Option<Time> {
-        let asked_at = self.calm_at.filter(|_| self.is_coordinator)?;
-        Some(asked_at + POLL_INTERVAL + REPORT_TIMEOUT)
+        self.vouched_until.filter(|_| self.is_coordinator)
     }
 
     fn must_poll_all(&self, now: Time) -> bool {
-        has_passed(self.polled_all_at, POLL_INTERVAL, now) && !self.relies_on_coordinator()
+        let interval = if self.is_coordinator { COORDINATOR_INTERVAL } else { POLL_INTERVAL };
+        has_passed(self.polled_all_at, interval, now) && !self.relies_on_coordinator()
             || self
                 .lacks_id_since
                 .max(self.skipping_since)
@@ -67,26 +74,26 @@ impl MapSync {
             || self.comparisons.values().any(|(_, it)| *it != Comparison::Same)
     }
 
-    /// The coordinator needs the agreement of all, and the others that of a coordinator that vouches.
-    pub(super) fn has_found_agreement(&self, store: &Store, found: &[(&Member, &Finding)]) -> bool {
-        let Some(map) = store.ownership().map(|it| it.shard_map()) else { return false };
+    /// When the vouch ends that this round has found. The coordinator needs the agreement of all, and the
+    /// others that of a coordinator that vouches.
+    pub(super) fn find_vouch(&self, store: &Store, found: &[(&Member, &Finding)]) -> Option<Time> {
+        let map = store.ownership().filter(|_| self.complaints.is_empty())?.shard_map();
         let agrees = |it: &Finding| {
             it.with_map().is_some_and(|it| it.epoch == map.epoch()) && !it.has_unchecked_slots
         };
-        let vouches = |(asked, it): &(&Member, &Finding)| {
-            asked.id == map.coordinator().id && it.vouches && agrees(it)
+        let time = if self.is_coordinator {
+            found.iter().all(|(_, it)| agrees(it)).then_some(VOUCH_TIME)
+        } else {
+            let (_, it) = found.iter().find(|(asked, _)| asked.id == map.coordinator().id)?;
+            agrees(it).then_some(it.vouches_for.min(VOUCH_TIME))
         };
-        self.complaints.is_empty()
-            && match self.is_coordinator {
-                true => found.iter().all(|(_, it)| agrees(it)),
-                false => found.iter().any(vouches),
-            }
+        Some(self.polled_at? + time?)
     }
 
     pub(super) fn begin_round(&mut self, now: Time, store: &Store) -> Option<Step> {
         let is_coordinator = store.ownership().is_some_and(|it| other_coordinator(it).is_none());
         if is_coordinator != self.is_coordinator || !self.is_settled(store) {
-            self.calm_at = None;
+            self.vouched_until = None;
         }
         self.is_coordinator = is_coordinator;
         let polls_all = self.must_poll_all(now) || store.ownership().is_none();

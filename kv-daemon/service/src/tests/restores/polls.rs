@@ -1,5 +1,7 @@
 //! When the coordinator `a` vouches for all clusters, and when `b` relies on that.
 
+use std::time::Duration;
+
 use super::*;
 use crate::internal::rights::ends_poll;
 use crate::internal::serving::{State, Verdict};
@@ -7,16 +9,20 @@ use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
 use crate::store::level::encode_raise;
 
 fn vouching(map: &ShardMap) -> Finding {
-    Finding { vouches: true, ..reporting("a", map) }
+    Finding { vouches_for: Duration::from_millis(600), ..reporting("a", map) }
 }
 
 fn agreeing(cluster: &str) -> Finding {
     if cluster == "a" { vouching(&first_map()) } else { reporting(cluster, &first_map()) }
 }
 
+fn is_due(sync: &MapSync, at_ms: u64, store: &Store) -> bool {
+    sync.is_due(ms(at_ms), store.ownership().map(|it| &**it))
+}
+
 /// Runs a round, and returns how many clusters it asks.
 fn round(sync: &mut MapSync, at_ms: u64, store: &Store, find: impl Fn(&str) -> Finding) -> usize {
-    assert!(sync.is_due(ms(at_ms), store.ownership().map(|it| &**it)));
+    assert!(is_due(sync, at_ms, store));
     let Some(Step::Survey { members, .. }) = sync.step(ms(at_ms), store, Input::Done) else {
         panic!("a round begins with a survey")
     };
@@ -40,9 +46,10 @@ fn the_coordinator_vouches_for_one_round_in_which_all_agree() {
     let stricter = Finding { access: Some(ClientAccess::Tokens), ..agreeing("c") };
     for c in [silent(), emptied(), reporting("c", &newer), unchecked, stricter] {
         let (mut sync, store) = calm("a");
-        assert_eq!(round(&mut sync, 1000, &store, agreeing), 2);
-        assert_eq!(sync.vouches_until(), Some(ms(2500)));
-        round(&mut sync, 2000, &store, |it| if it == "c" { c.clone() } else { agreeing(it) });
+        assert!(!is_due(&sync, 599, &store));
+        assert_eq!(round(&mut sync, 600, &store, agreeing), 2);
+        assert_eq!(sync.vouches_until(), Some(ms(1400)));
+        round(&mut sync, 1200, &store, |it| if it == "c" { c.clone() } else { agreeing(it) });
         assert_eq!(sync.vouches_until(), None, "{c:?}");
     }
 }
@@ -52,10 +59,31 @@ fn all_are_asked_at_once_unless_the_coordinator_vouches_for_our_map() {
     for a in [silent(), reporting("a", &first_map()), vouching(&paced(&first_map(), 1))] {
         let (mut sync, store) = calm("b");
         assert_eq!(round(&mut sync, 1000, &store, agreeing), 1);
-        assert!(!sync.is_due(ms(1900), store.ownership().map(|it| &**it)));
         assert_eq!(round(&mut sync, 2000, &store, |_| a.clone()), 1);
         assert_eq!(round(&mut sync, 2100, &store, agreeing), 2, "{a:?}");
         assert_eq!(round(&mut sync, 3100, &store, agreeing), 1);
+    }
+}
+
+#[test]
+fn the_coordinator_is_asked_again_when_its_vouch_ends() {
+    for (offered_ms, taken_ms) in [(1, 1), (600, 600), (u64::MAX, 800)] {
+        let (mut sync, store) = calm("b");
+        let a = Finding { vouches_for: Duration::from_millis(offered_ms), ..agreeing("a") };
+        assert_eq!(round(&mut sync, 1000, &store, |_| a.clone()), 1);
+        assert!(!is_due(&sync, 1000 + taken_ms - 1, &store), "{offered_ms}");
+        assert_eq!(round(&mut sync, 1000 + taken_ms, &store, agreeing), 1);
+    }
+}
+
+#[test]
+fn a_vouch_counts_from_the_question_and_not_from_the_answer() {
+    for (answered_at_ms, relies) in [(1599, true), (1600, false)] {
+        let (mut sync, store) = calm("b");
+        sync.step(ms(1000), &store, Input::Done);
+        sync.step(ms(answered_at_ms), &store, Input::Surveyed(vec![agreeing("a")]));
+        assert_eq!(sync.relies_on_coordinator(), relies);
+        assert_eq!(round(&mut sync, 1600, &store, agreeing), if relies { 1 } else { 2 });
     }
 }
 

@@ -108,9 +108,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
         add_store_id(response.headers_mut(), raft.store_id());
         if asks_for_report && !raft.status().is_leader() {
             response.headers_mut().insert(&FOLLOWS_HEADER, 1.into());
-        } else if asks_for_report && Some(raft.now()) < context.node.sharding.polls().vouches_until
-        {
-            response.headers_mut().insert(&VOUCHES_HEADER, 1.into());
+        } else if asks_for_report && let Some(until) = context.node.sharding.polls().vouches_until {
+            let time_left_ms = u64::try_from(until.since(raft.now()).as_millis()).unwrap_or(0);
+            response.headers_mut().insert(&VOUCHES_HEADER, time_left_ms.into());
         }
         if raft.has_own_quotas() {
             response.headers_mut().insert(&QUOTAS_HEADER, 1.into());

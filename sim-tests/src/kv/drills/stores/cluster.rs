@@ -396,6 +396,10 @@ impl Cluster {
             true => Some(Rc::clone(self)),
             false => self.reach(member),
         };
+        if other.is_none() && self.world.drops_packets.get() {
+            self.world.sleep(timeout).await;
+            return Finding::absent(Absence::Slow("it is silent".into()));
+        }
         let Some(other) = other else { return Finding::absent(Absence::Down("it is down".into())) };
         if let Err(why) = self.as_sender(member, |it| it.check(&other.store)) {
             self.world.hit(AddedMark::OtherStoreRefused);
@@ -431,7 +435,7 @@ impl Cluster {
             has_rights,
             has_own_quotas: kv_service::internal::rights::has_own_quotas(&other.store),
             has_unchecked_slots,
-            vouches: Some(self.world.now()) < other.vouches_until.get(),
+            vouches_for: other.vouches_until.get().unwrap_or_default().since(self.world.now()),
         }
     }
 

@@ -63,6 +63,8 @@ struct World {
     has_certificates: bool,
     /// The highest level of its programs.
     level_max: Cell<u32>,
+    /// Whether a survey of a cluster that cannot be reached lasts until its timeout.
+    drops_packets: Cell<bool>,
 }
 
 struct Store {
@@ -132,6 +134,7 @@ impl World {
             marks,
             has_certificates,
             level_max: Cell::new(LEVEL_MAX),
+            drops_packets: Cell::new(false),
         })
     }
 

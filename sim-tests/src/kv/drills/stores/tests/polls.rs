@@ -10,10 +10,13 @@ use kv_service::store::level::LEVEL_MAX;
 
 use super::cluster::Cluster;
 use super::executor::Checked;
+use super::restore::copy_of;
 use super::{Store, name, set_map, text, with_certificates};
 
 const CLUSTER_COUNT: usize = 40;
 
+/// No cluster is left unasked for longer.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// One interval of the polls, and the time of a round.
 const ROUND: Duration = Duration::from_millis(1500);
 
@@ -123,24 +126,71 @@ fn a_map_and_rights_reach_all_in_one_round_also_if_the_coordinator_dies_with_the
     })
 }
 
-#[test]
-fn an_emptied_cluster_is_contacted_in_one_round_also_while_the_coordinator_is_down() -> Checked {
-    for (number, is_coordinator_down) in [(9, false), (0, false), (9, true)] {
-        with_forty(async move |store, clusters| {
-            clusters[0].is_cut_off.set(is_coordinator_down);
-            let emptied = empty(store, &clusters[number]);
-            within(store, ROUND, "it knows", || emptied.verdict().is_known_member).await
-        })?;
+/// What happens to the coordinator while the others rely on it.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    None,
+    /// It loses its link to one cluster.
+    LosesLink,
+    /// It goes on to vouch for a moment, and then vanishes.
+    LosesLinkAndVanishes,
+    Vanishes,
+}
+
+/// Runs the test for each fault, at several moments of the coordinator's interval. The test lets it strike
+/// with the given function.
+fn with_each_fault(
+    test: impl AsyncFn(&Store, &[Rc<Cluster>], &dyn Fn(&Cluster)) -> Checked + Copy + 'static,
+) -> Checked {
+    for fault in [Fault::None, Fault::LosesLink, Fault::LosesLinkAndVanishes, Fault::Vanishes] {
+        for delay in [0, 250, 500, 750].map(Duration::from_millis) {
+            with_forty(async move |store, clusters| {
+                store.world.sleep(delay).await;
+                store.world.drops_packets.set(true);
+                let strike = |missed: &Cluster| {
+                    let (world, coordinator) = (Rc::clone(&store.world), Rc::clone(&clusters[0]));
+                    match fault {
+                        Fault::None => return,
+                        Fault::Vanishes => return coordinator.is_cut_off.set(true),
+                        _ => coordinator.unreachable.borrow_mut().extend(missed.member().urls),
+                    }
+                    store.world.executor.spawn(async move {
+                        world.sleep(Duration::from_millis(500)).await;
+                        coordinator.is_cut_off.set(matches!(fault, Fault::LosesLinkAndVanishes));
+                        Ok(())
+                    });
+                };
+                test(store, clusters, &strike).await
+            })
+            .map_err(|why| format!("{fault:?} after {delay:?}: {why}"))?;
+        }
     }
     Ok(())
 }
 
 #[test]
-fn an_emptied_cluster_that_the_coordinator_cannot_reach_is_contacted_in_two_rounds() -> Checked {
+fn an_emptied_cluster_is_contacted_within_a_second_whatever_happens_to_the_coordinator() -> Checked
+{
     with_forty(async |store, clusters| {
+        let emptied = empty(store, &clusters[0]);
+        within(store, INTERVAL, "it knows", || emptied.verdict().is_known_member).await
+    })?;
+    with_each_fault(async |store, clusters, strike| {
         let emptied = empty(store, &clusters[9]);
-        clusters[0].unreachable.borrow_mut().extend(emptied.member().urls);
-        within(store, 2 * ROUND, "it knows", || emptied.verdict().is_known_member).await
+        strike(&emptied);
+        within(store, INTERVAL, "it knows", || emptied.verdict().is_known_member).await
+    })
+}
+
+#[test]
+fn a_restored_cluster_is_contacted_within_a_second_whatever_happens_to_the_coordinator() -> Checked
+{
+    with_each_fault(async |store, clusters, strike| {
+        let backup = copy_of(&clusters[9].store);
+        let restored = Cluster::restored(&store.world, &backup, ClientAccess::Open, None);
+        restored.start_at(clusters[9].url.take().ok_or("it runs")?);
+        strike(&restored);
+        within(store, INTERVAL, "it is asked", || 0 < restored.asked_count.get()).await
     })
 }
 
