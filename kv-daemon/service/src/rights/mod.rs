@@ -32,8 +32,8 @@ pub use self::principal::{Principal, Proof};
 pub use self::quotas::QUOTAS_LEVEL;
 pub use self::refusal::Refusal;
 pub use self::spread::{
-    Announcement, RightsCommand, awaited_members, awaiting_after_restore, conclude_poll, ends_poll,
-    first_rights_for, poll,
+    Announcement, PollTimer, RightsCommand, awaited_members, awaiting_after_restore, conclude_poll,
+    ends_poll, first_rights_for, poll,
 };
 use crate::key_range::KeyRange;
 

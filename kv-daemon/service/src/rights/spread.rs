@@ -10,10 +10,12 @@
 //! transaction's command.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership, ShardMap};
 use raft_core::state_machine::Malformed;
+use raft_core::types::Time;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
@@ -26,6 +28,8 @@ use crate::store::rights::awaits_rights;
 use crate::store::shared::SharedStore;
 
 pub(crate) const RIGHTS_TAG: u8 = 18;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Orders rights: their version, and a hash of their secret, which each restored cluster has renewed.
 type Stamp = (u64, u64);
@@ -69,6 +73,25 @@ pub struct Announcement {
     pub version: u64,
     /// The clusters that still need them, and the request for those.
     pub to_send: Option<(Vec<Member>, Request)>,
+}
+
+/// When a leader polls.
+#[derive(Default)]
+pub struct PollTimer {
+    due_at: Time,
+    has_relied: bool,
+}
+
+impl PollTimer {
+    /// Whether a poll begins now. A cluster that the coordinator misses may depend on the others for its
+    /// first rights ([`first_rights_for`]), so they poll as soon as they cease to rely on the coordinator.
+    pub fn begins_poll(&mut self, now: Time, awaits_rights: bool, relies: bool) -> bool {
+        let is_due = self.due_at <= now || awaits_rights || self.has_relied && !relies;
+        if is_due {
+            *self = PollTimer { due_at: now + POLL_INTERVAL, has_relied: relies };
+        }
+        is_due
+    }
 }
 
 impl RightsCommand {

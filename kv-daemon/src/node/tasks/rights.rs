@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use kv_service::internal::rights::awaits_rights;
+use kv_service::internal::rights::{PollTimer, awaits_rights};
 use raft_core::storage::disk::Disk;
 
 use crate::cluster::transport::PeerServer;
@@ -17,7 +17,7 @@ use crate::spawn;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// While clients wait.
 const SHORT_INTERVAL: Duration = Duration::from_millis(25);
-/// How often a leader looks whether its cluster has begun to wait.
+/// How often a leader looks whether a poll is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn follow(node: Arc<KvNode>, disk: Arc<dyn Disk>, peer_server: PeerServer) {
@@ -54,15 +54,14 @@ pub async fn follow(node: Arc<KvNode>, disk: Arc<dyn Disk>, peer_server: PeerSer
 
 pub async fn spread(node: Arc<KvNode>) {
     let Some(raft) = node.raft() else { return };
-    let mut polled_at: Option<Instant> = None;
+    let mut timer = PollTimer::default();
     while !node.is_stopping() {
         next_tick(CHECK_INTERVAL).await;
-        let is_due =
-            polled_at.is_none_or(|it| INTERVAL <= it.elapsed()) || awaits_rights(&raft.store, true);
-        if !is_due || !raft.handle.status().is_leader() {
-            continue;
+        let relies = node.sharding.polls().relies_on_coordinator;
+        if raft.handle.status().is_leader()
+            && timer.begins_poll(raft.handle.now(), awaits_rights(&raft.store, true), relies)
+        {
+            node.poll_rights(usize::MAX, INTERVAL).await;
         }
-        polled_at = Some(Instant::now());
-        node.poll_rights(usize::MAX, INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::internal::rights::ends_poll;
+use crate::internal::rights::{PollTimer, ends_poll};
 use crate::internal::serving::{State, Verdict};
 use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
 use crate::store::level::encode_raise;
@@ -108,6 +108,23 @@ fn a_cluster_that_moves_waits_doubts_or_complains_asks_all() {
     for at_ms in [1100, 2100] {
         let find = |it: &str| if it == "c" { emptied() } else { agreeing(it) };
         assert_eq!(round(&mut sync, at_ms, &store, find), 2);
+    }
+}
+
+#[test]
+fn rights_are_polled_each_second_while_they_are_awaited_and_when_the_vouch_ends() {
+    let mut timer = PollTimer::default();
+    for (at_ms, awaits, relies, begins) in [
+        (0, false, true, true),
+        (999, false, true, false),
+        (1000, false, true, true),
+        (1200, false, false, true),
+        (1400, false, false, false),
+        (1600, true, false, true),
+        (1800, false, true, false),
+        (2000, false, false, false),
+    ] {
+        assert_eq!(timer.begins_poll(ms(at_ms), awaits, relies), begins, "{at_ms}");
     }
 }
 

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
 use kv_service::internal::rights::{
-    Principal, conclude_poll, ends_poll, poll, request_to_forward, with_rights, with_user,
+    PollTimer, Principal, awaits_rights, conclude_poll, ends_poll, poll, request_to_forward,
+    with_rights, with_user,
 };
 use kv_service::internal::serving::{Event, Record, Serving, State};
 use kv_service::internal::sharding::{
@@ -362,19 +363,19 @@ impl Cluster {
         members: &[Member],
         request: &Request,
     ) -> Vec<Result<Answer, Failure>> {
-        let mut results = Vec::new();
-        for member in members {
-            results.push(self.ask(member, request.clone()).await);
-        }
-        results
+        self.world.executor.join_all(members.iter().map(|it| self.ask(it, request.clone()))).await
     }
 
     async fn spread_rights(self: Rc<Self>) -> Checked {
+        let mut timer = PollTimer::default();
         while self.is_running() {
             self.world.sleep(8 * TICK).await;
-            let due = poll(&self.store, true).filter(|_| !self.misses_rights.get());
+            let relies = self.relies_on_coordinator.get();
+            let is_due =
+                timer.begins_poll(self.world.now(), awaits_rights(&self.store, true), relies);
+            let due = poll(&self.store, true).filter(|_| is_due && !self.misses_rights.get());
             let Some((members, request)) = due else { continue };
-            let first_count = usize::from(self.relies_on_coordinator.get()).min(members.len());
+            let first_count = usize::from(relies).min(members.len());
             let mut results = self.ask_all(&members[..first_count], &request).await;
             if !ends_poll(&results) {
                 results = self.ask_all(&members, &request).await;

@@ -93,9 +93,9 @@ fn empty(store: &Store, cluster: &Cluster) -> Rc<Cluster> {
 #[test]
 fn an_idle_cluster_asks_only_the_coordinator_unless_that_misses_somebody() -> Checked {
     with_forty(async |store, clusters| {
-        // The map once a second and the rights five times, to the coordinator and from it.
+        // The map and the rights, to the coordinator and from it.
         let idle = requests_per_second(store, clusters).await;
-        ensure!(idle <= 12, "{idle} requests a second in an idle store");
+        ensure!(idle <= 6, "{idle} requests a second in an idle store");
         for absent in [&clusters[7], &clusters[0]] {
             absent.is_cut_off.set(true);
             store.world.sleep(2 * ROUND).await;
@@ -108,7 +108,7 @@ fn an_idle_cluster_asks_only_the_coordinator_unless_that_misses_somebody() -> Ch
             absent.is_cut_off.set(false);
             store.world.sleep(3 * ROUND).await;
             let idle = requests_per_second(store, clusters).await;
-            ensure!(idle <= 12, "{idle} requests a second after {} has returned", absent.name);
+            ensure!(idle <= 6, "{idle} requests a second after {} has returned", absent.name);
         }
         Ok(())
     })
@@ -191,6 +191,15 @@ fn a_restored_cluster_is_contacted_within_a_second_whatever_happens_to_the_coord
         restored.start_at(clusters[9].url.take().ok_or("it runs")?);
         strike(&restored);
         within(store, INTERVAL, "it is asked", || 0 < restored.asked_count.get()).await
+    })
+}
+
+#[test]
+fn a_map_and_rights_reach_all_in_one_round_whatever_happens_to_the_coordinator() -> Checked {
+    with_each_fault(async |store, clusters, strike| {
+        strike(&clusters[9]);
+        let has_news = news_for(store, &clusters[0], &clusters[20]).await?;
+        within(store, ROUND, "all have the news", || clusters[1..].iter().all(&has_news)).await
     })
 }
 
