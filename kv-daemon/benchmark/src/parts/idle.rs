@@ -61,7 +61,8 @@ pub async fn measure(run: &Run) -> Result<String> {
 async fn measure_store(run: &Run, cluster_count: usize, uses_tls: bool) -> Result<Cost> {
     let store = start_store(run, cluster_count, uses_tls).await?;
     note(format_args!("{cluster_count} clusters serve"));
-    sleep(run.sizes.idle_time / 3).await;
+    // At the start, each cluster connects to all others. TCP probes those connections until they close after 45 s.
+    sleep(2 * run.sizes.idle_time).await;
 
     let sample = || (Instant::now(), machine::loopback_bytes(), store.thread_times());
     let (started_at, bytes_before, threads_before) = sample();
