@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::rights::{
     Principal, Refusal, Rights, Secret, awaited_members, awaiting_after_restore, conclude_poll,
-    ends_poll, first_rights_for, poll, with_rights,
+    ends_poll, first_rights_for, must_ask_all, poll, with_rights,
 };
 use kv_service::internal::sharding::COORDINATOR_TIMEOUT;
 use kv_service::request::{Failure, Outcome, Reason};
@@ -163,7 +163,9 @@ impl KvNode {
             let deadline = Instant::now() + timeout;
             clusters::send_to_all(self, &Principal::Trusted, members, &request, deadline).await
         };
-        let mut results = match self.sharding.polls().relies_on_coordinator {
+        let relies = self.sharding.polls().relies_on_coordinator
+            && !must_ask_all(&raft.store, self.has_certificates());
+        let mut results = match relies {
             true => ask(&asked[..asked.len().min(1)], COORDINATOR_TIMEOUT).await,
             false => Vec::new(),
         };

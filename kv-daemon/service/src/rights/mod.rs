@@ -33,7 +33,7 @@ pub use self::quotas::QUOTAS_LEVEL;
 pub use self::refusal::Refusal;
 pub use self::spread::{
     Announcement, PollTimer, RightsCommand, awaited_members, awaiting_after_restore, conclude_poll,
-    ends_poll, first_rights_for, poll,
+    ends_poll, first_rights_for, must_ask_all, poll,
 };
 use crate::key_range::KeyRange;
 

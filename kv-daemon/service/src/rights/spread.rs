@@ -79,16 +79,14 @@ pub struct Announcement {
 #[derive(Default)]
 pub struct PollTimer {
     due_at: Time,
-    has_relied: bool,
 }
 
 impl PollTimer {
-    /// Whether a poll begins now. A cluster that the coordinator misses may depend on the others for its
-    /// first rights ([`first_rights_for`]), so they poll as soon as they cease to rely on the coordinator.
-    pub fn begins_poll(&mut self, now: Time, awaits_rights: bool, relies: bool) -> bool {
-        let is_due = self.due_at <= now || awaits_rights || self.has_relied && !relies;
+    /// Whether a poll begins now.
+    pub fn begins_poll(&mut self, now: Time, store: &SharedStore) -> bool {
+        let is_due = self.due_at <= now || awaits_rights(store, true);
         if is_due {
-            *self = PollTimer { due_at: now + POLL_INTERVAL, has_relied: relies };
+            self.due_at = now + POLL_INTERVAL;
         }
         is_due
     }
@@ -208,17 +206,21 @@ pub fn ends_poll(results: &[Result<Answer, Failure>]) -> bool {
     results.iter().flatten().filter_map(Report::of).any(|it| it.is_current)
 }
 
-/// What a leader sends to a cluster that has answered its poll with `result`. Without certificates, a cluster
-/// does not poll before it has rights, so it would never learn of a first quota that it has missed.
+/// Whether each poll has to ask all. Without certificates, a cluster does not poll before it has rights, so it
+/// learns of a first quota that it has missed only by being asked.
+pub fn must_ask_all(store: &SharedStore, has_certificates: bool) -> bool {
+    !has_certificates && store.with_store(|it| it.rights().quotas().next().is_some())
+}
+
+/// What a leader sends to a cluster that has answered its poll with `result`; see [`must_ask_all`].
 pub fn first_rights_for(
     store: &SharedStore,
     has_certificates: bool,
     result: &Result<Answer, Failure>,
 ) -> Option<Request> {
     let rights = store.with_store(|it| Arc::clone(it.rights()));
-    let lacks_quotas = !has_certificates
-        && rights.quotas().next().is_some()
-        && Report::of(result.as_ref().ok()?)?.version == 0;
+    let lacks_quotas =
+        must_ask_all(store, has_certificates) && Report::of(result.as_ref().ok()?)?.version == 0;
     lacks_quotas
         .then(|| RightsCommand::Adopt { rights: Some(rights), ends_wait: false }.into_request())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv_service::internal::rights::{PollTimer, awaits_rights};
+use kv_service::internal::rights::PollTimer;
 use raft_core::storage::disk::Disk;
 
 use crate::cluster::transport::PeerServer;
@@ -57,10 +57,7 @@ pub async fn spread(node: Arc<KvNode>) {
     let mut timer = PollTimer::default();
     while !node.is_stopping() {
         next_tick(CHECK_INTERVAL).await;
-        let relies = node.sharding.polls().relies_on_coordinator;
-        if raft.handle.status().is_leader()
-            && timer.begins_poll(raft.handle.now(), awaits_rights(&raft.store, true), relies)
-        {
+        if raft.handle.status().is_leader() && timer.begins_poll(raft.handle.now(), &raft.store) {
             node.poll_rights(usize::MAX, INTERVAL).await;
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::internal::rights::{PollTimer, ends_poll};
+use crate::internal::rights::{PollTimer, ends_poll, renew_rights};
 use crate::internal::serving::{State, Verdict};
 use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
 use crate::store::level::encode_raise;
@@ -112,20 +112,14 @@ fn a_cluster_that_moves_waits_doubts_or_complains_asks_all() {
 }
 
 #[test]
-fn rights_are_polled_each_second_while_they_are_awaited_and_when_the_vouch_ends() {
+fn rights_are_polled_once_a_second_and_without_a_pause_while_they_are_awaited() {
+    let mut store = cluster("b", &first_map());
     let mut timer = PollTimer::default();
-    for (at_ms, awaits, relies, begins) in [
-        (0, false, true, true),
-        (999, false, true, false),
-        (1000, false, true, true),
-        (1200, false, false, true),
-        (1400, false, false, false),
-        (1600, true, false, true),
-        (1800, false, true, false),
-        (2000, false, false, false),
-    ] {
-        assert_eq!(timer.begins_poll(ms(at_ms), awaits, relies), begins, "{at_ms}");
-    }
+    let begun = [0, 999, 1000, 1200].map(|it| timer.begins_poll(ms(it), &store));
+    assert_eq!(begun, [true, false, true, false]);
+    store.apply(position_at(2), &encode_raise(7));
+    renew_rights(&mut store, [1; 32]);
+    assert!(timer.begins_poll(ms(1400), &store));
 }
 
 #[test]

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
 use kv_service::internal::rights::{
-    PollTimer, Principal, awaits_rights, conclude_poll, ends_poll, poll, request_to_forward,
-    with_rights, with_user,
+    PollTimer, Principal, conclude_poll, ends_poll, first_rights_for, must_ask_all, poll,
+    request_to_forward, with_rights, with_user,
 };
 use kv_service::internal::serving::{Event, Record, Serving, State};
 use kv_service::internal::sharding::{
@@ -178,9 +178,7 @@ impl Cluster {
         self.world.executor.spawn(Rc::clone(self).decide_serving(Rc::clone(&self.world)));
         self.world.executor.spawn(Rc::clone(self).import());
         self.world.executor.spawn(Rc::clone(self).keep_up());
-        if self.world.has_certificates {
-            self.world.executor.spawn(Rc::clone(self).spread_rights());
-        }
+        self.world.executor.spawn(Rc::clone(self).spread_rights());
     }
 
     pub fn is_running(&self) -> bool {
@@ -367,18 +365,24 @@ impl Cluster {
     }
 
     async fn spread_rights(self: Rc<Self>) -> Checked {
-        let mut timer = PollTimer::default();
+        let (mut timer, has_certificates) = (PollTimer::default(), self.world.has_certificates);
         while self.is_running() {
             self.world.sleep(8 * TICK).await;
-            let relies = self.relies_on_coordinator.get();
-            let is_due =
-                timer.begins_poll(self.world.now(), awaits_rights(&self.store, true), relies);
-            let due = poll(&self.store, true).filter(|_| is_due && !self.misses_rights.get());
+            let is_due = timer.begins_poll(self.world.now(), &self.store);
+            let due =
+                poll(&self.store, has_certificates).filter(|_| is_due && !self.misses_rights.get());
             let Some((members, request)) = due else { continue };
+            let relies =
+                self.relies_on_coordinator.get() && !must_ask_all(&self.store, has_certificates);
             let first_count = usize::from(relies).min(members.len());
             let mut results = self.ask_all(&members[..first_count], &request).await;
             if !ends_poll(&results) {
                 results = self.ask_all(&members, &request).await;
+            }
+            for (member, result) in members.iter().zip(&results) {
+                if let Some(request) = first_rights_for(&self.store, has_certificates, result) {
+                    drop(self.ask(member, request).await);
+                }
             }
             if let Some(request) = conclude_poll(&self.store, &results) {
                 drop(self.serve(request, 0).await);

@@ -4,14 +4,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::{Member, ShardMap, SlotBits};
-use kv_service::internal::rights::{Change, Principal, RightsCommand, awaits_rights, with_rights};
+use kv_service::internal::rights::{
+    Change, Principal, RightsCommand, awaits_rights, prefix_quotas, with_rights,
+};
 use kv_service::internal::sharding::ClientAccess;
 use kv_service::store::level::LEVEL_MAX;
 
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::restore::copy_of;
-use super::{Store, name, set_map, text, with_certificates};
+use super::{Store, World, name, run, set_map, text};
 
 const CLUSTER_COUNT: usize = 40;
 
@@ -20,9 +22,16 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// One interval of the polls, and the time of a round.
 const ROUND: Duration = Duration::from_millis(1500);
 
-/// The test gets the clusters, the coordinator first, once they are idle.
 fn with_forty(test: impl AsyncFnOnce(&Store, &[Rc<Cluster>]) -> Checked + 'static) -> Checked {
-    with_certificates(async move |world| {
+    with_forty_in(World::new(0, true), test)
+}
+
+/// The test gets the clusters, the coordinator first, once they are idle.
+fn with_forty_in(
+    world: Rc<World>,
+    test: impl AsyncFnOnce(&Store, &[Rc<Cluster>]) -> Checked + 'static,
+) -> Checked {
+    run(world, async move |world| {
         let mut store = Store::with_access(world, 0, true, ClientAccess::Open);
         let new = Rc::get_mut(&mut store).ok_or("the store is shared")?;
         let member = |it| Member::new(name(&format!("c{it:02}")), vec![format!("http://c{it}:1")]);
@@ -32,8 +41,9 @@ fn with_forty(test: impl AsyncFnOnce(&Store, &[Rc<Cluster>]) -> Checked + 'stati
         let start =
             |it: &Member| store.start_cluster(it.id.clone(), it.urls[0].clone(), LEVEL_MAX, true);
         let clusters = Vec::from_iter(store.first_map.members().iter().map(start));
-        let is_ready =
-            |it: &Rc<Cluster>| it.store.ownership().is_some() && !awaits_rights(&it.store, true);
+        let is_ready = |it: &Rc<Cluster>| {
+            it.store.ownership().is_some() && !awaits_rights(&it.store, world.has_certificates)
+        };
         store.expect("all have the map and the rights", || clusters.iter().all(is_ready)).await?;
         store.await_ids().await?;
         world.sleep(3 * ROUND).await;
@@ -200,6 +210,21 @@ fn a_map_and_rights_reach_all_in_one_round_whatever_happens_to_the_coordinator()
         strike(&clusters[9]);
         let has_news = news_for(store, &clusters[0], &clusters[20]).await?;
         within(store, ROUND, "all have the news", || clusters[1..].iter().all(&has_news)).await
+    })
+}
+
+#[test]
+fn without_certificates_a_first_quota_arrives_although_the_coordinator_only_vouches() -> Checked {
+    with_forty_in(World::new(0, false), async |store, clusters| {
+        let (coordinator, absent) = (&clusters[0], &clusters[9]);
+        let has_quota = |it: &Cluster| !prefix_quotas(&it.store).is_empty();
+        let change = Change::SetQuota { prefix: "a/".into(), limit: 1000 };
+        coordinator.misses_rights.set(true);
+        coordinator.must(RightsCommand::Change(vec![change]).into_request()).await?;
+        let rights = Some(with_rights(&coordinator.store, Clone::clone));
+        clusters[20].must(RightsCommand::Adopt { rights, ends_wait: false }.into_request()).await?;
+        ensure!(!has_quota(absent), "it has the quota at once");
+        within(store, ROUND, "it has the quota", || has_quota(absent)).await
     })
 }
 
