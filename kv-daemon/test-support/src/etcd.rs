@@ -153,6 +153,8 @@ impl Etcd {
         let mut command = Command::new("etcd");
         add_etcd_member_flags(&mut command, "node1", &client_url, &peer_url);
         command.args([&format!("--initial-cluster=node1={peer_url}"), "--unsafe-no-fsync"]);
+        // While a batch is open, etcd 3.5 may read an old record of a user from its buffer, and deny even `root`.
+        command.arg("--backend-batch-limit=1");
         let flags = flags.iter().map(|it| it.replace("{port}", &port.to_string()));
         let process = Process::start("etcd", command.args(flags).current_dir(sandbox.root()));
         let etcd = Etcd { port, _process: process, _sandbox: sandbox };
