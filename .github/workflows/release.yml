@@ -1,4 +1,4 @@
-# Publishes a release when its tag, such as v0.7.0, is pushed: archives and Debian packages on the page
+# Publishes a release when its tag, such as v0.8.0, is pushed: archives and Debian packages on the page
 # of releases, and the images and the chart in this repository's container registry. Only the last job
 # may write, and it begins when everything has been built and checked.
 name: Release

@@ -93,7 +93,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: kv
-          image: kv-daemon:0.7.0
+          image: kv-daemon:0.8.0
           ports:
             - {name: http, containerPort: 8001}
             # Stays plain HTTP when the nodes get certificates and tokens.

@@ -1,5 +1,5 @@
 # The image that kv-daemon/operator/Dockerfile builds.
-image: kv-operator:0.7.0
+image: kv-operator:0.8.0
 imagePullSecrets: []
 
 # The only namespace in which the operator works and has rights. If empty, it works in all of them.

@@ -75,7 +75,7 @@ def images(flags):
     dockerfile = ROOT / "kv-daemon/deploy/Dockerfile"
     current = Image(dockerfile, [flags.programs / "kv-daemon", flags.programs / "kv"])
     return {
-        "kv-operator:0.7.0": Image(ROOT / "kv-daemon/operator/Dockerfile", [flags.operator]),
+        "kv-operator:0.8.0": Image(ROOT / "kv-daemon/operator/Dockerfile", [flags.operator]),
         CURRENT: current,
         NEXT: current,
         OLD: flags.old_daemon and Image(dockerfile, [flags.old_daemon]),

@@ -10,7 +10,7 @@ from control_plane import CommandError, kubectl, run, wait_until
 from kubelet import claim_directory
 from stage import ROOT
 
-OLD, CURRENT, NEXT = "kv-daemon:0.2.0", "kv-daemon:0.7.0", "kv-daemon:next"
+OLD, CURRENT, NEXT = "kv-daemon:0.2.0", "kv-daemon:0.8.0", "kv-daemon:next"
 MISSING = "kv-daemon:missing"
 ALL = {"kv-0", "kv-1", "kv-2"}
 

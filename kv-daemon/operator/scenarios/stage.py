@@ -53,7 +53,7 @@ class Stage:
         kubectl("apply", "-f", "-", stdin=json.dumps(manifest))
 
     def manifest(self, **spec):
-        defaults = {"replicas": 3, "image": "kv-daemon:0.7.0", "storage": {"size": "1Gi"}}
+        defaults = {"replicas": 3, "image": "kv-daemon:0.8.0", "storage": {"size": "1Gi"}}
         return {
             "apiVersion": "raft-kv.dev/v1alpha1",
             "kind": "KvCluster",
