@@ -141,9 +141,12 @@ impl Meter {
         if bytes < self.limit() {
             self.reserve.reset();
         }
-        let fits = |refused| (bytes.saturating_add(refused) < self.limit()).then_some(0);
-        #[allow(deprecated, reason = "Rust 1.89 does not have the new name, `try_update`")]
-        let _ = self.refused_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits);
+        let order = Ordering::Relaxed;
+        let refused_bytes = self.refused_bytes.load(order);
+        if bytes.saturating_add(refused_bytes) < self.limit() {
+            // A write that was refused meanwhile is left to the next call.
+            let _ = self.refused_bytes.compare_exchange(refused_bytes, 0, order, order);
+        }
     }
 
     /// Whether a quota has no room for the last write that it refused, or less than 1 % left.

@@ -36,8 +36,13 @@ impl HeldRoom {
     pub fn hold(&mut self, held: &Arc<Held>, bytes: u64, bytes_max: u64) -> Option<u64> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let add = |held: u64| Some(held + u64::from(bytes)).filter(|it| *it <= bytes_max);
-        #[allow(deprecated, reason = "Rust 1.89 does not have the new name, `try_update`")]
-        let taken_bytes = held.bytes.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).ok()?;
+        let order = Ordering::SeqCst;
+        let mut taken_bytes = held.bytes.load(order);
+        while let Err(current) =
+            held.bytes.compare_exchange(taken_bytes, add(taken_bytes)?, order, order)
+        {
+            taken_bytes = current;
+        }
         let hold = Hold { held: Arc::clone(held), bytes, may_be_in_log: false };
         if let Some(earlier) = self.first.replace(hold) {
             self.others.get_or_insert_default().push(earlier);
