@@ -32,12 +32,6 @@ STREAMS = {"watch", "stream_events"}
 # After these, generated requests would get no further than the check of their token.
 LOCKING = {"enable_auth"}
 
-# The fields for programs of the release ac9c422, which the document leaves out.
-OLD_FIELDS = (
-    "^(meta|table|least|above|served_by|array|settled|said|epoch_then"
-    "|slots_(owned|coming|in_use|now|then))$"
-)
-
 
 @contextlib.contextmanager
 def node(program, cluster):
@@ -76,7 +70,7 @@ def forbid_unlisted_fields(document):
     """Clients must accept the fields of newer servers, but this server must list all of its own."""
     for schema in document["components"]["schemas"].values():
         if "properties" in schema and "additionalProperties" not in schema:
-            schema.update(additionalProperties=False, patternProperties={OLD_FIELDS: {}})
+            schema["additionalProperties"] = False
 
 
 def check_client(url):

@@ -34,16 +34,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use crate::compat::with_current_fields;
+use crate::legacy::with_current_fields;
 use crate::shard_map::{
     ClusterName, Epoch, MEMBERS_MAX, Member, MemberError, MemberState, NAME_BYTES_MAX, Pace,
     ShardMap, excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
-
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::ArrayFault;
 
 /// The version of the JSON format, stored in the field `carp`.
 pub const VERSION: u32 = 2;

@@ -59,11 +59,11 @@
 //! a hint. If the copy is outdated, the request goes to the wrong cluster and is redirected. Each
 //! cluster decides which slots it serves from the [`Ownership`] in its own Raft log.
 
-mod compat;
 pub mod draft;
 #[doc(hidden)]
 pub mod internal;
 pub mod json;
+mod legacy;
 pub mod moves;
 pub mod ownership;
 pub mod plan;
@@ -78,10 +78,6 @@ pub use plan::{Change, Plan, PlanError};
 pub use router::{Moved, Router};
 pub use shard_map::{ClusterName, Epoch, Member, MemberState, Pace, Route, ShardMap};
 pub use slots::{Slot, SlotBits};
-
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::{ArrayFault, array, array::Array, array::MemberId};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

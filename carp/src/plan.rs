@@ -20,10 +20,6 @@ use serde::{Deserialize, Serialize};
 use crate::shard_map::{ClusterName, Epoch, Member, ShardMap};
 use crate::slots::{Contender, Slot, SlotBits, best_contender};
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::assign;
-
 /// A change of the members of a shard map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {

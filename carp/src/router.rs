@@ -17,10 +17,6 @@ use crate::json::ShardMapError;
 use crate::shard_map::{ClusterName, Epoch, MEMBERS_MAX, ShardMap, URLS_MAX, is_valid_url};
 use crate::slots::Slot;
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::{MOVED_BYTES_MAX, Target};
-
 /// The maximum length of a redirect as JSON, in bytes.
 pub const REDIRECT_BYTES_MAX: usize = 8 << 10;
 

@@ -18,10 +18,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::best;
-
 /// Identifies the placement algorithm: the hashing in this file, and the quotas (each member's
 /// share of the slots) in [`crate::plan`]. Each shard map stores this name. A reader that does not
 /// know the scheme must not route by the map.

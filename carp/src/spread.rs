@@ -4,10 +4,6 @@
 //!
 //! For tests, reports and charts. Routing does not use this module, so floating point is fine here.
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::{Family, chi2_tail};
-
 /// How the number of keys of each member (a cluster in the shard map) compares with the number
 /// expected from its weight.
 #[derive(Clone, Copy, Debug, PartialEq)]

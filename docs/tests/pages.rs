@@ -91,7 +91,6 @@ fn every_file_promises_the_same_version_of_rust() {
         ("kv-daemon/proto/README.md", "Rust "),
         ("kv-daemon/service/README.md", "Rust "),
         ("kv-daemon/operator/Cargo.toml", "rust-version = \""),
-        ("raft-core/compat/Cargo.toml", "rust-version = \""),
         ("sim-tests/fuzz/Cargo.toml", "rust-version = \""),
     ] {
         let text = fs::read_to_string(repository_root().join(file)).unwrap();

@@ -17,7 +17,6 @@
 //! checks its flags in `config`, and runs the node in `run`. The Raft logic is in `raft-core`, and
 //! the logic for serving a request is in `kv-service`.
 
-mod compat;
 pub mod config;
 mod connection;
 mod flag_files;
@@ -42,7 +41,6 @@ pub mod cluster {
 
 #[doc(hidden)]
 pub use {
-    compat::{client, kv, units},
     config::preflight,
     kv_cli::version,
     offline::{inspect, recover},

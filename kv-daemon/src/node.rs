@@ -257,11 +257,6 @@ impl KvNode {
         self.comes_from_ac9c422.store(is_old, Ordering::Relaxed);
     }
 
-    /// See [`legacy::map_refusal`].
-    pub fn legacy_map_refusal(&self, map_json: &[u8]) -> Option<String> {
-        self.admission(self.raft()?, self.readiness()).map_refusal(map_json)
-    }
-
     /// Like `require_serving`, but without checking whether it is safe to use this node's data.
     fn require_raft(&self) -> Result<&RunningRaft, Reason> {
         let reason = if self.cluster().is_some() { Reason::Restoring } else { Reason::Forming };

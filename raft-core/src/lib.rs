@@ -34,7 +34,6 @@ pub mod bootstrap;
 pub mod buffer;
 pub mod cluster;
 pub mod codec;
-mod compat;
 pub mod config;
 pub mod consensus;
 #[doc(hidden)]

@@ -24,10 +24,6 @@ use std::fmt;
 
 pub use table::{MembershipTable, TableError, TableMember};
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::{Draft, DraftFault, TableFault, combine};
-
 /// The constant that `member_hash` and `combined_hash` multiply by. The draft writes the product as
 /// `h + h * 0x62531965`, which equals `h * 0x62531966`.
 const HASH_FACTOR: u32 = 0x6253_1966;

@@ -19,10 +19,6 @@ use std::fmt;
 
 use super::{DraftError, MEMBERS_MAX, ProxyArray};
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "names of an earlier release")]
-pub use crate::compat::TableFault;
-
 /// The maximum length of a table's text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1 << 20;
 

@@ -332,17 +332,21 @@ proptest! {
 const MAP_OF_AC9C422: &[u8] = include_bytes!("../data/map_of_ac9c422.json");
 
 #[test]
-fn a_map_of_ac9c422_is_read_whole_and_written_with_all_its_fields() {
+fn a_map_of_ac9c422_is_read_whole() {
     let old: Value = serde_json::from_slice(MAP_OF_AC9C422).unwrap();
     let map = ShardMap::create_from_json(MAP_OF_AC9C422).unwrap();
     assert_eq!(map.update_from_json(MAP_OF_AC9C422).as_ref(), Ok(&map));
 
-    let mut written = map.to_json_for_all_releases();
-    assert_eq!(ShardMap::from_json(written.to_string().as_bytes()), Ok(map));
-    written.as_object_mut().unwrap().remove("slot_owners");
-    let epochs = written["slot_epochs"].as_object_mut().unwrap();
-    epochs.retain(|name, _| name != "min" && name != "above_min");
-    assert_eq!(written, old);
+    let written: Value = serde_json::from_str(&map.to_json()).unwrap();
+    assert_eq!(written["slot_owners"], old["table"]);
+    assert_eq!(written["members"], old["members"]);
+    let epochs = &old["slot_epochs"];
+    let renamed =
+        json!({ "min": epochs["least"], "bits": epochs["bits"], "above_min": epochs["above"] });
+    assert_eq!(written["slot_epochs"], renamed);
+    for field in ["name", "epoch", "seed", "slot_bits", "ttl_s"] {
+        assert_eq!(written[field], old[field], "{field}");
+    }
 }
 
 /// Every release must treat a map in the log in the same way.
@@ -358,7 +362,7 @@ fn the_form_for_the_log_has_no_fields_of_ac9c422_and_needs_the_current_ones() {
 #[test]
 fn the_current_fields_win_over_those_of_ac9c422() {
     let map = ShardMap::create_from_json(MAP_OF_AC9C422).unwrap();
-    let mut both = map.to_json_for_all_releases();
+    let mut both: Value = serde_json::from_str(&map.to_json()).unwrap();
     both["table"] = "outdated".into();
     assert_eq!(ShardMap::create_from_json(both.to_string().as_bytes()), Ok(map));
 }

@@ -24,7 +24,6 @@ mod batch;
 mod bench;
 mod check;
 mod cluster;
-mod compat;
 mod data;
 mod delete;
 mod dev;

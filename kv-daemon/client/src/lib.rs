@@ -75,7 +75,6 @@ mod backup;
 mod budget;
 mod classify;
 mod cluster_ids;
-mod compat;
 #[doc(hidden)]
 pub mod connect;
 mod detour;

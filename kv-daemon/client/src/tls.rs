@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::ClientConfig;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -149,16 +149,6 @@ fn client_config(files: &TlsFiles, protocol: &[u8]) -> Result<ClientConfig, Stri
 #[doc(hidden)]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
-}
-
-/// Reads a file of CA certificates.
-///
-/// # Errors
-/// The file cannot be read, or contains no certificate.
-#[doc(hidden)]
-#[allow(clippy::ptr_arg, reason = "the signature of a release")]
-pub fn read_authorities(path: &PathBuf) -> Result<RootCertStore, String> {
-    Ok(Trust::read(path)?.roots().clone())
 }
 
 /// Reads a certificate and its key.

@@ -132,20 +132,6 @@ pub struct NodeAnswer {
     pub body: Bytes,
 }
 
-/// Sends a small JSON request with all the rights of a node.
-#[deprecated = "it names no client; use `kv_client::Client`"]
-pub async fn send_request(
-    address: &str,
-    tls: Option<&ClientTls>,
-    method: Method,
-    path: &str,
-    body: Bytes,
-    headers: HeaderMap,
-    time_limit: Duration,
-) -> Result<NodeAnswer, SendError> {
-    send_as(&Principal::Trusted, address, tls, (method, path), body, headers, time_limit).await
-}
-
 /// Sends a small JSON request of `user` to the node at `host:port`, adding `headers`. Gives up after
 /// `time_limit`.
 pub(crate) async fn send_as(

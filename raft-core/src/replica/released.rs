@@ -45,11 +45,6 @@ impl<S: StateMachine> Replica<S> {
         self.end_if_old_copy();
     }
 
-    /// How far each member has acknowledged the log, if the file `ACKED` has to be rewritten with that.
-    pub fn take_acknowledged(&mut self) -> Option<Acknowledged> {
-        self.guard.take_unstored()
-    }
-
     /// Whether the replica still waits for the tables of its peers.
     pub fn is_in_quarantine(&self) -> bool {
         self.guard.is_in_quarantine()

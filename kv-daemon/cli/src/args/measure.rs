@@ -65,7 +65,7 @@ pub struct DistributionArgs {
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
     /// The chart to draw
-    #[arg(long, alias = "picture", value_enum, default_value_t = Chart::Bars, requires = "svg")]
+    #[arg(long, value_enum, default_value_t = Chart::Bars, requires = "svg")]
     pub chart: Chart,
 }
 

@@ -377,7 +377,7 @@ fn latency_row(name: &str, latencies: &Latencies, elapsed: Duration) -> [String;
 }
 
 fn print_json(args: &BenchArgs, finished_run: &FinishedRun) -> Result<(), CliError> {
-    output::print_json(&crate::compat::bench(json!({
+    output::print_json(&json!({
         "clients": args.clients,
         "size": args.size,
         "keys": args.keys,
@@ -390,7 +390,7 @@ fn print_json(args: &BenchArgs, finished_run: &FinishedRun) -> Result<(), CliErr
         "errors": finished_run.results.errors,
         "not_started": finished_run.not_started_count,
         "cpu_us_per_request": finished_run.cpu_micros_per_request(),
-    })))?;
+    }))?;
     Ok(())
 }
 

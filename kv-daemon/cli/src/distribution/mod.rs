@@ -47,9 +47,7 @@ pub fn distribution(session: &Session, args: &DistributionArgs) -> Result<(), Cl
     }
     let mut out = output::stdout();
     match session.format {
-        Format::Json => {
-            writeln!(out, "{}", crate::compat::distribution(as_json(&placements, &counts)))?
-        }
+        Format::Json => writeln!(out, "{}", as_json(&placements, &counts))?,
         Format::Plain => summary_table(&counts).write_as(Format::Plain, &mut out)?,
         Format::Table => {
             write_bars(&placements, &counts[0], &mut out)?;

@@ -212,7 +212,7 @@ async fn confirm(
     let InstalledMap { epoch, changed } = make_change().await?;
     if is_json {
         let change = json!({ "plan": plan, "moving": moving, "changed": changed, "epoch": epoch });
-        output::print_json(&crate::compat::map_change(change, plan))?;
+        output::print_json(&change)?;
     }
     Ok(Some(epoch))
 }

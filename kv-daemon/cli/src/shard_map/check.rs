@@ -59,7 +59,7 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     }
     let document =
         json!({ "epoch": newest.epoch(), "agree": mismatch_count == 0, "nodes": nodes_json });
-    output::print_data(session.format, &table, &crate::compat::map_check(document))?;
+    output::print_data(session.format, &table, &document)?;
     if mismatch_count == 0 {
         session.print_note(format!(
             "all {} nodes have the {} of epoch {}",

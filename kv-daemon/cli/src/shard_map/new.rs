@@ -4,6 +4,7 @@
 use std::io::Write;
 
 use carp::{ShardMap, SlotBits};
+use serde_json::Value;
 
 use super::ring::place_on_ring;
 use crate::args::NewArgs;
@@ -41,5 +42,6 @@ pub fn new(args: NewArgs) -> Result<(), CliError> {
 
 /// The shard map as JSON, indented for people.
 pub fn pretty_json(map: &ShardMap) -> String {
-    format!("{:#}\n", map.to_json_for_all_releases())
+    let json: Value = serde_json::from_str(&map.to_json()).expect("`to_json` writes JSON");
+    format!("{json:#}\n")
 }

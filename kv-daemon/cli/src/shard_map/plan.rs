@@ -19,7 +19,7 @@ pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
     changed_map.start_plan(&plan).map_err(super::plan_error)?;
     let planned_change = PlannedChange::between(Some(&current_map), &changed_map);
     match session.format {
-        Format::Json => output::print_json(&planned_change.to_json_for_all_releases())?,
+        Format::Json => output::print_json(&planned_change)?,
         Format::Plain | Format::Table => {
             let preview = match args.map {
                 Some(_) => Preview::new(planned_change.clone(), Vec::new()),

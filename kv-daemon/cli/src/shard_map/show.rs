@@ -15,7 +15,7 @@ pub async fn show(session: &Session, args: &ShowArgs) -> Result<(), CliError> {
     let map = super::load_map(session, args.map.path.as_deref()).await?;
     let mut out = output::stdout();
     match session.format {
-        Format::Json => writeln!(out, "{}", map.to_json_for_all_releases())?,
+        Format::Json => writeln!(out, "{}", map.to_json())?,
         Format::Plain | Format::Table => {
             session.print_note(format!(
                 "shard map {}, epoch {}, {} slots",

@@ -3,7 +3,6 @@
 
 pub(crate) mod coalesced;
 pub(crate) mod keys;
-mod unvectored;
 
 use bytes::{Bytes, BytesMut};
 use h2::client::{Builder, ResponseFuture, SendRequest};
@@ -12,8 +11,6 @@ use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 
 use self::coalesced::Coalesced;
-#[doc(hidden)]
-pub use self::unvectored::Unvectored;
 use crate::pool::ConnectionTask;
 use crate::tls_errors::Side;
 use crate::{Client, ServerUrl};

@@ -1,7 +1,8 @@
 //! The requests that change the shard map, and their answers.
 
 use carp::{Change, ClusterName, Member, MemberState, ShardMap};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
 
 use super::shard_map::PlannedChange;
 
@@ -40,7 +41,7 @@ pub struct Plan {
     /// The share of all slots that would move.
     pub moved_fraction: f64,
     /// The map after the change.
-    #[serde(serialize_with = "crate::compat::serialize_map")]
+    #[serde(serialize_with = "serialize_map")]
     pub map: ShardMap,
 }
 
@@ -108,6 +109,11 @@ impl From<AddClusterRequest> for Change {
     fn from(AddClusterRequest { id, urls, weight }: AddClusterRequest) -> Change {
         Change::Add(Member { weight, ..Member::new(id, urls) })
     }
+}
+
+fn serialize_map<S: Serializer>(map: &ShardMap, out: S) -> Result<S::Ok, S::Error> {
+    let json: Value = serde_json::from_str(&map.to_json()).expect("`to_json` writes JSON");
+    json.serialize(out)
 }
 
 fn default_weight() -> u32 {

@@ -42,31 +42,14 @@ pub(super) enum PeerError {
     /// The peer cannot be reached, the connection failed, or the answer is not valid.
     Failed(String),
     /// The peer refuses messages of this node, for example because it belongs to another cluster.
-    Refused(Refusal),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
-    /// The reason that the peer gave.
-    Given(String),
-    /// The peer runs release ac9c422.
-    OldRelease,
-}
-
-impl Refusal {
-    pub(super) fn explanation(&self) -> &str {
-        match self {
-            Refusal::Given(why) => why,
-            Refusal::OldRelease => crate::compat::PEER_PROBLEM,
-        }
-    }
+    Refused(String),
 }
 
 impl PeerError {
     /// Converts a response that is not a success. `detail` is the reason given in its body.
     pub(super) fn from_response(status: StatusCode, detail: String) -> PeerError {
         match status {
-            StatusCode::CONFLICT => PeerError::Refused(Refusal::Given(detail)),
+            StatusCode::CONFLICT => PeerError::Refused(detail),
             StatusCode::SERVICE_UNAVAILABLE => PeerError::NotReady(detail),
             _ => PeerError::Failed(unexpected_status_message(status, &detail)),
         }

@@ -16,6 +16,7 @@ use futures_util::future::try_join;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
 use kv_client::tls_errors::NEEDS_TLS;
+use raft_core::bootstrap::PROTOCOL_VERSION;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
@@ -28,14 +29,13 @@ use crate::cluster::transport::headers::{
     KV_ADDRESS, PROBLEM_CONTENT_TYPE, UPGRADE_PROTOCOL, insert_peer_headers,
 };
 use crate::cluster::transport::http1::{
-    OpenConnection, PeerError, Refusal, drive_connection, error_text, full_body, open_to_peer,
+    OpenConnection, PeerError, drive_connection, error_text, full_body, open_to_peer,
     read_refusal_reason,
 };
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
-use crate::compat;
 use crate::spawn;
 
 /// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
@@ -205,16 +205,19 @@ async fn upgrade(
         let proxy_refusal = proxy_refusal(status, response.headers());
         let detail =
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
-        // Release ac9c422 has no such path, and says so before it looks at the protocol version.
+        // A peer with another protocol may have other paths, and then never looks at our headers.
         if status == StatusCode::NOT_FOUND
             && let Ok(hello) = fetch_hello(&address, shared.config.tls.as_deref()).await
-            && compat::is_old_peer(&hello)
+            && hello.protocol != PROTOCOL_VERSION
         {
-            return Err(PeerError::Refused(Refusal::OldRelease));
+            return Err(PeerError::Refused(format!(
+                "it uses protocol {}, this node protocol {PROTOCOL_VERSION}: run the same version on both",
+                hello.protocol
+            )));
         }
         let detail = detail.unwrap_or_default();
         return Err(match proxy_refusal.filter(|_| detail != NEEDS_TLS) {
-            Some(why) => PeerError::Refused(Refusal::Given(why)),
+            Some(why) => PeerError::Refused(why),
             None => PeerError::from_response(status, detail),
         });
     }

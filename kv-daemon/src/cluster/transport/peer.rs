@@ -201,10 +201,7 @@ impl Peer {
                 + sum_over_streams(MessageWriter::dropped_messages),
             is_up: self.reachability.is_up(),
             failure_reason: self.reachability.failure_reason(),
-            refusal_reason: self
-                .reachability
-                .refusal_reason()
-                .map(|it| it.explanation().to_owned()),
+            refusal_reason: self.reachability.refusal_reason(),
         }
     }
 

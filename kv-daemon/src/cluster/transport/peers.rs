@@ -17,7 +17,6 @@ use raft_core::types::{ClusterId, NodeId};
 
 use crate::cluster::transport::config::{PeerThreads, PeersConfig};
 use crate::cluster::transport::forwarding;
-use crate::cluster::transport::http1::Refusal;
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::PeerStats;
 use crate::cluster::transport::shared::{Shared, lock};
@@ -127,12 +126,6 @@ impl Peers {
     /// Counters and state of every peer this node has had contact with, in the order of their ids.
     pub fn stats(&self) -> Vec<PeerStats> {
         lock(&self.shared.peers).values().map(|peer| peer.stats()).collect()
-    }
-
-    /// A peer that runs release ac9c422.
-    pub(crate) fn old_peer(&self) -> Option<NodeId> {
-        let (peers, old) = (lock(&self.shared.peers), Some(Refusal::OldRelease));
-        peers.iter().find(|(_, peer)| peer.reachability.refusal_reason() == old).map(|(id, _)| *id)
     }
 
     /// The id of another cluster that has mistaken this node for one of its members in the last 5

@@ -11,7 +11,6 @@ use log::{info, warn};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::http1::Refusal;
 use crate::cluster::transport::shared::lock;
 
 /// The delay between attempts after the first failure. It doubles with each further failure, up to
@@ -27,9 +26,6 @@ const UNLOGGED_NOT_READY_ANSWERS_MAX: u32 = 5;
 /// empty. An empty peer forms a new cluster unless a node of the existing cluster contacts it
 /// within `--form-after`.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(750);
-/// How long after the last attempt a peer is still reported to run an old release. A follower makes
-/// no attempts to reach other followers, so it does not see their upgrade.
-const OLD_RELEASE_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// What is known about the connections to one peer.
 pub(super) struct Reachability {
@@ -50,7 +46,7 @@ struct State {
     attempt_started_at: Instant,
     retry_at: Option<Instant>,
     /// The reason that the peer gave for refusing this node's messages.
-    refusal_reason: Option<Refusal>,
+    refusal_reason: Option<String>,
     /// Whether any attempt has succeeded.
     has_connected: bool,
     /// Set whenever this node hears from the peer. Cleared when a probe finds the peer dead.
@@ -173,8 +169,6 @@ impl Reachability {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
             state.is_outage_logged = true;
         }
-        // An old program that no longer answers may have been stopped for its upgrade.
-        state.refusal_reason.take_if(|reason| *reason == Refusal::OldRelease);
         state.last_attempt = LastAttempt::Failed(error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
         state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
@@ -191,10 +185,10 @@ impl Reachability {
     }
 
     /// Records that the peer refuses this node's messages, with the peer's explanation.
-    pub(super) fn record_refusal(&self, refusal: Refusal) {
+    pub(super) fn record_refusal(&self, refusal: String) {
         let mut state = lock(&self.state);
         if state.refusal_reason.as_ref() != Some(&refusal) {
-            warn!("peer {} refuses this node: {}", state.peer_name, refusal.explanation());
+            warn!("peer {} refuses this node: {refusal}", state.peer_name);
         }
         state.refusal_reason = Some(refusal);
         state.retry_at = Some(Instant::now() + REFUSED_BACKOFF);
@@ -235,10 +229,8 @@ impl Reachability {
         }
     }
 
-    pub(super) fn refusal_reason(&self) -> Option<Refusal> {
-        let state = lock(&self.state);
-        let is_outdated = OLD_RELEASE_REPORTED_FOR < state.attempt_started_at.elapsed();
-        state.refusal_reason.clone().filter(|reason| !is_outdated || *reason != Refusal::OldRelease)
+    pub(super) fn refusal_reason(&self) -> Option<String> {
+        lock(&self.state).refusal_reason.clone()
     }
 }
 

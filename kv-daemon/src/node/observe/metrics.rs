@@ -184,7 +184,6 @@ fn add_carp_families(text: &mut MetricsWriter, node: &KvNode, store: &Store) {
     text.gauge("kv_carp_epoch", "Epoch of the current shard map; 0 without one.", epoch);
     let slots_serving = ownership.map_or(0, |ownership| ownership.slots_serving());
     text.gauge("kv_carp_slots_serving", "Slots that this cluster serves.", slots_serving);
-    crate::compat::add_metrics(text, ownership.map(|it| &**it));
     text.start_family("kv_carp_slots", "gauge", "Slots by their state in this cluster.");
     for state in SlotState::ALL {
         let count = ownership.map_or(0, |ownership| ownership.slot_count_in(state));

@@ -66,7 +66,6 @@ codes! {
     LogFull, "log-full", Warns, "remove the cause that the entry task-failing names";
     Uncommitted, "uncommitted", Warns, "writes wait or fail: check the disks of the voters, and the bandwidth and the MTU between them";
     Limit, "limit", Warns, "users that hold much of it are refused: stop or mend the program that holds most; only administrators and the log are told whose it is";
-    OldPeer, "old-peer", Warns, "docs/upgrade-from-0.1.0.md has the steps";
     TaskFailing, "task-failing", Warns, "remove that cause";
     Certificate, "certificate", Warns, "replace the file, which the node then loads by itself, or correct the clock";
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
@@ -137,7 +136,6 @@ fn list_naming(node: &KvNode, visible: Vec<PrefixQuota>) -> Vec<Problem> {
         add(Code::Disk, &mut disk::warning(raft).into_iter());
         add(Code::LogFull, &mut disk::full_log(raft).into_iter());
         add(Code::Uncommitted, &mut uncommitted(raft).into_iter());
-        add(Code::OldPeer, &mut status::old_peer_warning(raft).into_iter());
         add(Code::MemberDown, &mut members_down(node, raft).into_iter());
         for (code, message) in slowness::answers(raft) {
             add(code, &mut std::iter::once(message));

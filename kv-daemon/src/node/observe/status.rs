@@ -18,7 +18,6 @@ use raft_core::types::NodeId;
 use twox_hash::XxHash64;
 
 use super::problems::{self, Code, Effect};
-use crate::compat;
 use crate::lifecycle::Stage;
 use crate::node::admin::members::status::{member_statuses, role_name};
 use crate::node::{KvNode, RunningRaft};
@@ -240,20 +239,13 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
     let has_majority =
         failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
     let has_proxy = peer_problems.iter().any(|it| it.contains("): a proxy "));
-    let advice = match has_majority || has_proxy || old_peer_warning(raft).is_some() {
+    let advice = match has_majority || has_proxy {
         true => String::new(),
         false => format!(
             "; a majority is needed: if the others have new addresses, name them with --peers{RECOVERY_HINT}"
         ),
     };
     format!("{no_leader_text}; {}{advice}", peer_problems.join("; "))
-}
-
-/// Names a member that runs a release with which this node cannot work.
-pub(super) fn old_peer_warning(raft: &RunningRaft) -> Option<String> {
-    let status = raft.handle.status();
-    let member = status.core.membership.member(raft.peers.old_peer()?)?;
-    Some(format!("{} ({}): {}", member.name, member.address, compat::PEER_PROBLEM))
 }
 
 /// The failure that makes this node exit, if its storage or one of its threads has failed.

@@ -14,7 +14,7 @@ use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::releases::{Fixture, call, key_state, unpack};
 use crate::support::sandbox::Sandbox;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_for;
 
 fn path_of(sandbox: &Sandbox, name: &str) -> String {
     sandbox.path(name).display().to_string()
@@ -146,19 +146,11 @@ fn a_peer_that_runs_ac9c422_is_named_with_the_remedy() {
     };
     let _peers = [&setups[1], &setups[2]].map(start_old_peer);
     let node = setups[0].start();
-    let remedy = "runs release ac9c422 (protocol 1), which cannot work with this version: stop all";
+    let remedy = "it uses protocol 1, this node protocol 3: run the same version on both";
     node.wait_for_log_text(remedy);
     let status = wait_for("/health names both peers", || {
         let status = node.health()?["status"].as_str()?.to_owned();
         (status.matches(remedy).count() == 2).then_some(status)
     });
-    assert!(!status.contains("unreachable") && !status.contains("kv recover"), "{status}");
-    node.wait_problem("old-peer", "ac9c422");
-    for command in ["health", "doctor"] {
-        wait_until(&format!("kv {command} gives the remedy, and no other advice"), || {
-            let output = kv(&["-p", &setups[0].port.to_string(), command]);
-            let text = output.text();
-            text.contains(remedy) && !text.contains("kv recover") && !text.contains("start more")
-        });
-    }
+    assert!(!status.contains("unreachable"), "{status}");
 }

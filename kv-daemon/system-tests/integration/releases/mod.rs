@@ -4,7 +4,6 @@
 mod ac9c422;
 mod in_process;
 mod levels;
-mod release_ac9c422;
 mod upgrade;
 
 use crate::support::releases::check_release;

@@ -518,8 +518,7 @@ fn the_map_can_be_read_in_several_formats() {
     let store = start(2);
     let map = shard_map_at(store.port(A));
     let full_map = store.get(A, "/carp");
-    // The owners are in it twice, once for programs of the release ac9c422.
-    assert!(full_map.body.len() <= 96 << 10, "{}", full_map.body.len());
+    assert!(full_map.body.len() <= 48 << 10, "{}", full_map.body.len());
     assert_eq!(full_map.header("etag"), "\"1\"");
     assert_eq!(full_map.header("carp-cluster"), "a");
     let unchanged = store.call(A, &Request::get("/carp").with_headers(&["If-None-Match: \"1\""]));

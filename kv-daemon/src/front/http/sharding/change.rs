@@ -44,7 +44,7 @@ pub async fn plan(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let example = r#"{"add":{"id":"c","urls":["http://127.0.0.1:8003"]}} or {"drain":"c"}"#;
     let change: PlanRequest = parse_json(&text, example)?;
     let plan = shard_map::plan(context.local_admin()?, change.into()).await?;
-    Ok(context.json(&plan.to_json_for_all_releases()))
+    Ok(context.json(&plan))
 }
 
 /// `POST /carp/leases`: the request body is a shard map, such as that of a plan.
@@ -61,5 +61,5 @@ pub async fn check(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
     let check = shard_map::compare(context.node, &context.client, &ownership).await;
-    Ok(context.json(&check.to_json_for_all_releases()))
+    Ok(context.json(&check))
 }

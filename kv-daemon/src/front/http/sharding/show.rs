@@ -3,10 +3,10 @@
 
 use carp::draft::table::{MembershipTable, TableMember};
 use carp::{MemberState, Ownership, ShardMap, Slot, SlotState};
+use serde_json::value::RawValue;
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
-use crate::compat;
 use crate::front::http::condition;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
@@ -112,7 +112,7 @@ pub async fn get_route(mut context: RequestContext<'_>) -> Result<Response, Http
     let key = key.filter(|key| !key.is_empty());
     let key = key.ok_or_else(|| bad_param("give the `key` to look up".to_owned()))?;
     let ownership = require_shard_map(&context)?;
-    let body = SlotOwner::of_key(&ownership, &key).to_json_for_all_releases();
+    let body = SlotOwner::of_key(&ownership, &key);
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
@@ -131,7 +131,7 @@ pub async fn get_slot(mut context: RequestContext<'_>) -> Result<Response, HttpE
         let detail = format!("Slots are numbered from 0 to {last_slot}.");
         Problem::new(StatusCode::NOT_FOUND, "no-slot", "there is no such slot", detail)
     })?;
-    let body = SlotOwner::of_slot(&ownership, slot).to_json_for_all_releases();
+    let body = SlotOwner::of_slot(&ownership, slot);
     Ok(reply::json(StatusCode::OK, &body, context.pretty))
 }
 
@@ -180,8 +180,7 @@ pub async fn get_stats(mut context: RequestContext<'_>) -> Result<Response, Http
         members: MapMember::all_of(map),
         top: top_slots,
     };
-    let body = stats.to_json_for_all_releases(compat::slots_coming(&ownership));
-    Ok(reply::json(StatusCode::OK, &body, context.pretty))
+    Ok(context.json(&stats))
 }
 
 /// Adds the headers that identify the map and the cluster that answers.
@@ -189,11 +188,11 @@ fn add_headers(headers: &mut HeaderMap, ownership: &Ownership) {
     headers.insert(ETAG, condition::etag(ownership.shard_map().epoch().0));
     let cluster = HeaderValue::from_str(ownership.cluster().as_str());
     headers.insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
-    compat::add_map_headers(headers, ownership);
 }
 
 fn whole_map(map: &ShardMap) -> Response {
-    reply::json(StatusCode::OK, &map.to_json_for_all_releases(), false)
+    let json = RawValue::from_string(map.to_json()).expect("`to_json` writes JSON");
+    reply::json(StatusCode::OK, &json, false)
 }
 
 /// The changes since the map of epoch `since`, or the whole current map if this node no longer has
