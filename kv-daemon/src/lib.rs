@@ -35,13 +35,7 @@ mod telemetry;
 pub mod cluster {
     pub mod discovery;
     pub mod transport;
-
-    pub use crate::node::tasks::membership as addresses;
 }
 
 #[doc(hidden)]
-pub use {
-    config::preflight,
-    kv_cli::version,
-    offline::{inspect, recover},
-};
+pub use {config::preflight, kv_cli::version};

@@ -16,14 +16,12 @@ use futures_util::future::try_join;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
 use kv_client::tls_errors::NEEDS_TLS;
-use raft_core::bootstrap::PROTOCOL_VERSION;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::discovery::fetch_hello;
 use crate::cluster::transport::config::PeersConfig;
 use crate::cluster::transport::headers::{
     KV_ADDRESS, PROBLEM_CONTENT_TYPE, UPGRADE_PROTOCOL, insert_peer_headers,
@@ -205,16 +203,6 @@ async fn upgrade(
         let proxy_refusal = proxy_refusal(status, response.headers());
         let detail =
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
-        // A peer with another protocol may have other paths, and then never looks at our headers.
-        if status == StatusCode::NOT_FOUND
-            && let Ok(hello) = fetch_hello(&address, shared.config.tls.as_deref()).await
-            && hello.protocol != PROTOCOL_VERSION
-        {
-            return Err(PeerError::Refused(format!(
-                "it uses protocol {}, this node protocol {PROTOCOL_VERSION}: run the same version on both",
-                hello.protocol
-            )));
-        }
         let detail = detail.unwrap_or_default();
         return Err(match proxy_refusal.filter(|_| detail != NEEDS_TLS) {
             Some(why) => PeerError::Refused(why),

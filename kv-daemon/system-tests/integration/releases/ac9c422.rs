@@ -5,16 +5,13 @@ use std::collections::BTreeMap;
 use carp::{Change, ClusterName, ShardMap};
 use kv_service::codec::encode_request;
 use kv_service::request::Request::SetMap;
-use serde_json::json;
 
 use crate::support::budget;
-use crate::support::daemon::{Daemon, Exit, Setup};
-use crate::support::fake_server::{FakeServer, answer};
+use crate::support::daemon::{Exit, Setup};
 use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::releases::{Fixture, call, key_state, unpack};
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_for;
 
 fn path_of(sandbox: &Sandbox, name: &str) -> String {
     sandbox.path(name).display().to_string()
@@ -119,38 +116,4 @@ fn kv_recover_keeps_the_keys_and_the_map() {
         let status = call(&node, &Request::get("/cluster/status")).json();
         assert_eq!(status["carp_epoch"] == 1, name == "map-only-clean", "{status}");
     }
-}
-
-/// The fake peers answer as ac9c422 does: it has `/raft/hello`, but not the paths of the streams.
-#[test]
-fn a_peer_that_runs_ac9c422_is_named_with_the_remedy() {
-    budget::reserve(3);
-    let sandbox = Sandbox::new();
-    let mut setups =
-        ["n1", "n2", "n3"].map(|it| Setup::new(sandbox.root(), it, sandbox.reserve_port()));
-    let addresses = setups.each_ref().map(Setup::address);
-    for setup in &mut setups {
-        setup.peers = addresses.iter().filter(|it| **it != setup.address()).cloned().collect();
-    }
-    setups.each_ref().map(Setup::start).iter_mut().for_each(Daemon::wait_ready);
-    let start_old_peer = |&Setup { ref name, port, .. }: &Setup| {
-        let hello = json!({
-            "node_id": "0000000000000001", "name": name, "address": format!("127.0.0.1:{port}"),
-            "state": "formed", "cluster": "0000000000000001", "set": [], "peers": [],
-            "protocol": 1, "version": "0.1.0",
-        });
-        FakeServer::start_on(port, move |request, _| match request.path() {
-            "/raft/hello" => answer(200, hello.to_string()),
-            path => answer(404, json!({ "detail": format!("there is no {path}") }).to_string()),
-        })
-    };
-    let _peers = [&setups[1], &setups[2]].map(start_old_peer);
-    let node = setups[0].start();
-    let remedy = "it uses protocol 1, this node protocol 3: run the same version on both";
-    node.wait_for_log_text(remedy);
-    let status = wait_for("/health names both peers", || {
-        let status = node.health()?["status"].as_str()?.to_owned();
-        (status.matches(remedy).count() == 2).then_some(status)
-    });
-    assert!(!status.contains("unreachable"), "{status}");
 }
