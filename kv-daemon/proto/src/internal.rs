@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{FRAME_HEADER_BYTES, next_length_delimited};
 
-/// [`AuthUserAddRequest`](crate::AuthUserAddRequest), which as a released type cannot get another field.
+/// [`AuthUserAddRequest`](crate::AuthUserAddRequest) with the field `hashed_password`.
 #[derive(Clone, prost::Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddUserRequest {

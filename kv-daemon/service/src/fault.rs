@@ -1,5 +1,5 @@
-//! Why a request has failed, inside a node. [`Reason`] cannot get a variant for a damaged value, because
-//! programs match it exhaustively and older nodes decode it.
+//! Why a request has failed, inside a node. [`Reason`] has no variant for a damaged value, because
+//! nodes of the last release could not decode one.
 
 use bytes::Bytes;
 
@@ -57,8 +57,8 @@ impl Fault {
         Fault::DamagedValue { key, outcome: None }
     }
 
-    /// The error of a released function that reads files, such as `Records::load`. For a valid request,
-    /// they use [`Reason::Invalid`] for nothing but damage.
+    /// The error of a function that reads files, such as `Records::load`. For a valid request,
+    /// it uses [`Reason::Invalid`] for nothing but damage.
     pub fn of_reading(reason: Reason) -> Fault {
         match reason {
             Reason::Invalid { .. } => Fault::damaged(None),

@@ -1,5 +1,4 @@
-//! The flags that are not in [`Flags`]. Programs can name every field of that struct, so it cannot
-//! grow.
+//! The flags that are not in [`Flags`].
 
 use std::path::PathBuf;
 use std::time::Duration;

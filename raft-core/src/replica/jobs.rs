@@ -1,5 +1,5 @@
 //! What a node and the simulator exchange with a replica beside [`Input`](super::Input) and
-//! [`Work`](super::Work), which are released and cannot grow.
+//! [`Work`](super::Work).
 
 use std::mem;
 

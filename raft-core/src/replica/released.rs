@@ -1,4 +1,4 @@
-//! Methods that earlier releases have offered, though hidden.
+//! Hidden methods that set up and inspect a replica's log limit, disk space, healing and value files.
 
 use super::Replica;
 use super::healing::Healing;

@@ -293,8 +293,7 @@ described_enum! {
 }
 
 described_enum! {
-    /// A rare situation that only a [`Script`](crate::plan::Script) can reach. New marks belong here,
-    /// because [`CoverageMark`] is exhaustive.
+    /// A rare situation that only a [`Script`](crate::plan::Script) can reach.
     #[non_exhaustive]
     pub enum AddedMark;
 

@@ -1,5 +1,4 @@
-//! A [`Plan`], together with the settings and faults for which it has no room: `Plan`, [`Fault`]
-//! and [`Moment`](super::Moment) are exhaustive, so they cannot grow without breaking programs.
+//! A [`Plan`], together with the settings and faults for which it has no room.
 
 use super::app_drills::add_app_drills;
 use super::damage::add_damage;

@@ -43,7 +43,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The longest wait for slow clusters, however much time the request has.
 const SLOW_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// What an operator wants. [`MapChange`] cannot grow, because programs match it exhaustively.
+/// What an operator wants: a [`MapChange`], or one of the changes that it cannot express.
 #[derive(Clone, Debug)]
 pub enum Intent {
     /// One of those changes.

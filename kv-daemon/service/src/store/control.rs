@@ -1,5 +1,5 @@
-//! The commands that concern the store as a whole, from level 2 on. [`LogCommand`] cannot hold
-//! them, because programs match it exhaustively.
+//! The commands that concern the store as a whole, from level 2 on. They are encoded apart from
+//! [`LogCommand`].
 //!
 //! | bytes | field |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! The body of `PUT /api/v1/kv/{key}`: JSON with the value in base64, which is the format that
-//! older clients send. The paths under `/api/v1` have no handlers of their own:
+//! The body of `PUT /api/v1/kv/{key}`: JSON with the value in base64.
+//! The paths under `/api/v1` have no handlers of their own:
 //! [`super::routes::find`] maps them to the normal routes.
 
 use base64::Engine;

@@ -570,8 +570,8 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
     predicates.map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate }).collect()
 }
 
-/// From level 9 on, a single key has no time to live of its own. Programs match `Predicate` exhaustively, so
-/// this is a bound that no version reaches, and that etcd's API never produces. Older servers and lower levels
+/// From level 9 on, a single key has no time to live of its own. Logs store
+/// this as a bound that no version reaches, and that etcd's API never produces. Older servers and lower levels
 /// take it literally, so there it always holds.
 pub(crate) const HAS_NO_TTL: Predicate =
     Predicate::Number(RecordField::Version, Relation::Less, u64::MAX - 1);
@@ -582,7 +582,7 @@ impl Predicate {
     /// The key does not exist.
     pub const ABSENT: Predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
 
-    /// Nothing has happened to a deleted key after this revision. Programs match `Predicate` exhaustively, so this is a
+    /// Nothing has happened to a deleted key after this revision. Logs store this as a
     /// list that begins with an impossible revision. Below level 8, it holds for every deleted key.
     pub(super) fn unchanged_since(revision: u64) -> Predicate {
         Predicate::RevisionNotAmong(vec![u64::MAX, revision])

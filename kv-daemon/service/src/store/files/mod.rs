@@ -39,8 +39,7 @@ use crate::rights::Principal;
 /// The level that values in files need.
 pub const FILES_LEVEL: u32 = 3;
 
-/// The reply to a command that lacks chunks, or the order of some values. `Reply` cannot get a variant for it, because programs match it
-/// exhaustively.
+/// The reply to a command that lacks chunks, or the order of some values.
 pub const UNPREPARED: Reply = Reply::ImportStep { changed: false };
 
 /// What has become of a client's command.
