@@ -42,6 +42,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use carp::ClusterName;
+use raft_core::internal::Deadlines;
 use raft_core::node::{Handle, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Time};
 use tokio::sync::{mpsc, watch};
@@ -76,10 +77,14 @@ use raft_core::cluster::{Driver, Settings};
 const RECHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// How long clients wait for a restarted node to catch up.
 const START_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a request may take, unless it says otherwise.
+pub(crate) const REQUEST_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+
 /// The state of this node, from the start of the process to its end.
 pub struct KvNode {
     /// This node's name and id, and the address at which clients and other nodes reach it.
     pub me: Identity,
+    pub election_timeout: Duration,
     pub value_bytes_max: u64,
     pub quota: Quota,
     /// The limits that the users of this node share.
@@ -188,7 +193,7 @@ impl KvNode {
     /// Creates a node that does not belong to a cluster yet.
     pub fn new(
         me: Identity,
-        cluster_settings: Settings,
+        (cluster_settings, election_timeout): (Settings, Duration),
         value_bytes_max: u64,
         shares: Shares,
         sharding: ShardingState,
@@ -196,12 +201,14 @@ impl KvNode {
         settings: serde_json::Value,
     ) -> KvNode {
         let pools = Pools::default();
+        let driver = Driver::new(me.clone(), cluster_settings, Time(0));
         KvNode {
             scatter_permits: pools.add("lists across clusters", scatter::LISTS),
             pools,
             load: Load::new(settings["encrypted"] == true),
-            driver: Mutex::new(Driver::new(me.clone(), cluster_settings, Time(0))),
+            driver: Mutex::new(driver.with_election_timeout(election_timeout)),
             me,
+            election_timeout,
             value_bytes_max,
             quota: Quota::new(&shares),
             shares,
@@ -232,6 +239,21 @@ impl KvNode {
             comes_from_ac9c422: AtomicBool::new(false),
             leadership_changes: watch::channel(()).0,
         }
+    }
+
+    /// How long this node waits for other nodes in work of its own.
+    pub(crate) fn deadlines(&self) -> Deadlines {
+        Deadlines::new(self.election_timeout)
+    }
+
+    /// The same, for a client that waits until `deadline`.
+    pub(crate) fn deadlines_until(&self, deadline: Instant) -> Deadlines {
+        self.deadlines().within(deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// The same, for a client whose deadline is not known.
+    pub(crate) fn deadlines_for_client(&self) -> Deadlines {
+        self.deadlines().within(REQUEST_TIMEOUT_DEFAULT)
     }
 
     /// The Raft node; `None` if it has not started yet.
@@ -371,9 +393,10 @@ impl RunningRaft {
         store: SharedStore,
         peers: Peers,
         shares: Shares,
+        repair_timeout: Duration,
     ) -> RunningRaft {
         RunningRaft {
-            reader: ValueReader::new(store.values().clone(), shares),
+            reader: ValueReader::new(store.values().clone(), shares, repair_timeout),
             uploads: Mutex::new(Turns::new(Layout::STANDARD.chunk_bytes, usize::MAX)),
             cluster,
             handle,

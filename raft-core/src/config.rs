@@ -21,7 +21,8 @@ pub struct Config {
     /// The shortest election timeout. Each timeout is chosen at random between this value and twice
     /// this value. Default 400 ms. With a shorter timeout, leaders with slow disks or long pauses
     /// are replaced needlessly. With a longer timeout, a crashed leader is replaced later, unless a
-    /// closed connection reveals the crash.
+    /// closed connection reveals the crash. Above the default, the other deadlines between members
+    /// grow in proportion.
     pub election_timeout_min: Duration,
     /// The maximum total size of the entries in one append message. Default 1 MiB; can be set to at
     /// most 32 MiB. An entry above the limit is sent alone. A smaller limit means more messages; a

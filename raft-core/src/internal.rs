@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub use crate::bootstrap::option_names::FLAGS_WITH_TLS;
+pub use crate::deadlines::Deadlines;
 use crate::integrity::Findings;
 pub use crate::node::recover::{form_from_backup, packs_for_backup};
 pub use crate::node::sources::{Exclusion, Sources};

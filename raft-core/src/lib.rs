@@ -36,6 +36,7 @@ pub mod cluster;
 pub mod codec;
 pub mod config;
 pub mod consensus;
+mod deadlines;
 #[doc(hidden)]
 pub mod integrity;
 #[doc(hidden)]

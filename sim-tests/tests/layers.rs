@@ -24,6 +24,7 @@ const LAYERS: [Layers; 4] = [
             ("membership", 0),
             ("yielding", 0),
             ("bootstrap", 1),
+            ("deadlines", 1),
             ("level", 1),
             ("message", 1),
             ("side_message", 1),

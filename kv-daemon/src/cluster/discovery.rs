@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Method, Request, StatusCode};
+use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 use tokio::time::timeout;
 
@@ -19,11 +20,8 @@ use kv_client::tls::ClientTls;
 use kv_service::internal::rights::Principal;
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Hello, Identity};
 
-/// How long a peer may take to answer, including the time to connect, but not to look up its name.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of a node that has no cluster yet.
 pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
@@ -38,6 +36,7 @@ pub async fn run(
     now: impl Fn() -> Time,
 ) -> BootstrapDecision {
     let lock = || bootstrap.lock().expect("no code panics while it holds this lock");
+    let deadlines = Deadlines::default();
     while matches!(lock().decision(), BootstrapDecision::Wait(_)) {
         let pause = lock().deadline().since(now());
         tokio::time::sleep(pause).await;
@@ -45,12 +44,13 @@ pub async fn run(
         caller.into_iter().for_each(|member| lock().record_member_contact(now(), member));
         let requests = lock().wake(now());
         for request in requests {
-            let hello = fetch_hello(&request.address, tls.as_deref()).await;
+            let hello = fetch_hello(&request.address, tls.as_deref(), deadlines).await;
             lock().handle_answer(now(), request.id, hello);
         }
         let Some(member) = lock().member_to_ask().map(str::to_owned) else { continue };
         let me = lock().hello().identity;
-        if let Err(why) = request_admission(&member, &me, wants_to_vote, tls.as_deref()).await {
+        let admission = request_admission(&member, &me, wants_to_vote, tls.as_deref(), deadlines);
+        if let Err(why) = admission.await {
             lock().record_refusal(now(), why);
         }
     }
@@ -63,18 +63,13 @@ pub(crate) async fn request_admission(
     me: &Identity,
     voter: bool,
     tls: Option<&ClientTls>,
+    deadlines: Deadlines,
 ) -> Result<(), String> {
     // Send our id too. Otherwise, if our `--advertise` address is wrong, the member might add a
     // different node that listens at that address.
     let (id, address) = (Some(format!("{:016x}", me.node_id.0)), me.address.clone());
-    request_change(
-        member,
-        tls,
-        Method::POST,
-        "/cluster/nodes",
-        AddMemberRequest { id, address, voter },
-    )
-    .await
+    let request = AddMemberRequest { id, address, voter };
+    request_change(member, tls, (Method::POST, "/cluster/nodes"), request, deadlines).await
 }
 
 /// Asks a member to record this node's address.
@@ -82,18 +77,19 @@ pub(crate) async fn announce_address(
     member: &str,
     me: &Identity,
     tls: Option<&ClientTls>,
+    deadlines: Deadlines,
 ) -> Result<(), String> {
     let path = format!("/cluster/nodes/{:016x}", me.node_id.0);
     let request = UpdateMemberRequest { address: Some(me.address.clone()), voter: None };
-    request_change(member, tls, Method::PATCH, &path, request).await
+    request_change(member, tls, (Method::PATCH, &path), request, deadlines).await
 }
 
 async fn request_change(
     member: &str,
     tls: Option<&ClientTls>,
-    method: Method,
-    path: &str,
+    (method, path): (Method, &str),
     request: impl serde::Serialize,
+    deadlines: Deadlines,
 ) -> Result<(), String> {
     let body = serde_json::json!(request).to_string().into();
     let answer = send_as(
@@ -103,7 +99,7 @@ async fn request_change(
         (method, path),
         body,
         HeaderMap::new(),
-        CHANGE_TIMEOUT,
+        deadlines.change,
     )
     .await?;
     if answer.status.is_success() { Ok(()) } else { Err(problem_detail(&answer.body)) }
@@ -167,7 +163,12 @@ pub(crate) async fn send_as(
 }
 
 /// Asks the node at `host:port` for its identity and state. The error is a human-readable reason.
-pub async fn fetch_hello(address: &str, tls: Option<&ClientTls>) -> Result<Hello, String> {
+/// The deadline includes the time to connect, but not to look up the name.
+pub async fn fetch_hello(
+    address: &str,
+    tls: Option<&ClientTls>,
+    deadlines: Deadlines,
+) -> Result<Hello, String> {
     look_up(address).await?;
     let (path, headers) = ("/raft/hello", HeaderMap::new());
     let answer = send_as(
@@ -177,7 +178,7 @@ pub async fn fetch_hello(address: &str, tls: Option<&ClientTls>) -> Result<Hello
         (Method::GET, path),
         Bytes::new(),
         headers,
-        HELLO_TIMEOUT,
+        deadlines.call,
     );
     let NodeAnswer { status, body } = answer.await?;
     if status != StatusCode::OK {

@@ -20,7 +20,7 @@ use kv_service::internal::{Purpose, Unready};
 use sha2::{Digest, Sha256};
 
 use super::client::Client;
-use super::rights::{CATCH_UP_TIMEOUT, digest_of, unix_time};
+use super::rights::{digest_of, unix_time};
 use super::{KvNode, RECHECK_INTERVAL};
 use crate::connection::accept::REMOTE_IP;
 use crate::connection::pool::Users;
@@ -98,7 +98,7 @@ impl KvNode {
                 }
                 EntryStep::AskLeader => {
                     waits.has_caught_up =
-                        Some(self.catch_up_with_leader(false, CATCH_UP_TIMEOUT).await);
+                        Some(self.catch_up_with_leader(false, self.catch_up_timeout()).await);
                 }
                 EntryStep::AwaitRights => {
                     self.await_rights_of_store().await;

@@ -9,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::ClusterId;
 
 use crate::node::client::Client;
-use crate::node::{KvNode, RequestOrigin, RunningRaft};
+use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RequestOrigin, RunningRaft};
 use crate::sharding::remote::RemoteAnswer;
 use kv_service::call::ForwardResult;
 use kv_service::internal::rights::Principal;
@@ -153,6 +153,11 @@ pub async fn survey(
     Finding::absent(absence)
 }
 
+/// How long each node of `member` may take for a report, if a client has `time_left`.
+fn report_timeout(node: &KvNode, member: &Member, time_left: Duration) -> Duration {
+    node.deadlines().within_for_each(time_left, member.urls.len()).brief
+}
+
 fn report_of(id: &ClusterName, answer: Answer) -> Option<Result<Option<Report>, Absence>> {
     let Answer::Shard(ShardAnswer::Report(report)) = answer else { return None };
     Some(match report {
@@ -189,7 +194,7 @@ pub async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<Clu
     let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
     let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
     for _ in urls {
-        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let deadline = Instant::now() + report_timeout(node, member, REQUEST_TIMEOUT_DEFAULT);
         let answer =
             remote.forward(id, urls, (&Principal::Trusted, &request), deadline, deadline, 1).await;
         if let Some(cluster) = answer.raft_cluster {
@@ -201,7 +206,7 @@ pub async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<Clu
 
 /// The level of a cluster; `None` if no node answers.
 pub async fn fetch_level(node: &KvNode, member: &Member) -> Option<u64> {
-    let finding = survey(node, member, Epoch(u64::MAX), REPORT_TIMEOUT).await;
+    let finding = survey(node, member, Epoch(u64::MAX), node.deadlines().brief).await;
     finding.report.is_ok().then_some(finding.level)
 }
 
@@ -212,8 +217,12 @@ pub async fn fetch_reports<'a>(
     user: &Principal,
     members: impl IntoIterator<Item = &'a Member>,
     known_epoch: Epoch,
+    deadline: Instant,
 ) -> Vec<Result<Report, String>> {
-    let surveys = members.into_iter().map(|it| survey(node, it, known_epoch, REPORT_TIMEOUT));
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let surveys = members
+        .into_iter()
+        .map(|it| survey(node, it, known_epoch, report_timeout(node, it, time_left)));
     let findings = join_all(Vec::from_iter(surveys)).await.into_iter();
     // A request for a report cannot carry a user, so this node checks for the other cluster.
     let is_unchecked =
@@ -230,8 +239,8 @@ pub async fn fetch_reports<'a>(
 
 /// Asks several clusters at once for a report with their map.
 pub async fn survey_maps(node: &KvNode, members: &[Member]) -> Vec<Finding> {
-    join_all(Vec::from_iter(members.iter().map(|it| survey(node, it, Epoch(0), REPORT_TIMEOUT))))
-        .await
+    let timeout = |member| report_timeout(node, member, REQUEST_TIMEOUT_DEFAULT);
+    join_all(Vec::from_iter(members.iter().map(|it| survey(node, it, Epoch(0), timeout(it))))).await
 }
 
 pub async fn fetch_newest_map(node: &KvNode, raft: &RunningRaft, own: &Ownership) -> ShardMap {

@@ -7,7 +7,7 @@ use kv_service::internal::Unready;
 use kv_service::internal::serving::Event;
 
 use super::KvNode;
-use super::admin::own_urls::{PROBE_TIMEOUT, find_targets, names};
+use super::admin::own_urls::{find_targets, names, probe_timeout};
 
 impl KvNode {
     pub(super) async fn check_way_in(
@@ -21,7 +21,7 @@ impl KvNode {
         if let Some((raft, listed)) = self.raft().zip(listed) {
             let asked_at = Instant::now();
             let targets = find_targets(self, raft, &listed).await;
-            let has_timed_out = PROBE_TIMEOUT <= asked_at.elapsed();
+            let has_timed_out = probe_timeout(self) <= asked_at.elapsed();
             serving.tell(Event::WayInChecked { connection_count, targets, has_timed_out });
         }
         let hosts = [HOST.as_str(), "x-forwarded-host"].map(|it| headers.get(it)?.to_str().ok());

@@ -29,9 +29,6 @@ use crate::flag_files::{has_file, store_files};
 pub const ON_FILE: &str = "RIGHTS-ON";
 pub const UNKNOWN_FILE: &str = "RIGHTS-UNKNOWN";
 
-/// How long a client waits while its node catches up.
-pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-
 #[derive(Default)]
 pub struct RightsState {
     /// Whether rights are or may be on, and this node has not caught up since its start.
@@ -98,9 +95,14 @@ impl KvNode {
         self.has_rights_on() || self.rights.is_unsure.load(Ordering::Relaxed)
     }
 
+    /// How long a client waits while its node catches up.
+    pub(super) fn catch_up_timeout(&self) -> Duration {
+        self.deadlines_for_client().call
+    }
+
     /// Tries to get all acknowledged changes of the rights into that copy, and returns whether it has them.
     pub async fn catch_up(&self, waits_for_leader: bool) -> bool {
-        self.catch_up_within(waits_for_leader, CATCH_UP_TIMEOUT).await
+        self.catch_up_within(waits_for_leader, self.catch_up_timeout()).await
     }
 
     pub async fn catch_up_within(&self, waits_for_leader: bool, timeout: Duration) -> bool {
@@ -110,8 +112,8 @@ impl KvNode {
 
     /// Without the coordinator, any member of the map will do. A store without rights works without both.
     async fn catch_up_with_store(&self) -> bool {
-        self.poll_rights(1, CATCH_UP_TIMEOUT).await
-            || self.poll_rights(usize::MAX, CATCH_UP_TIMEOUT).await
+        self.poll_rights(1, self.catch_up_timeout()).await
+            || self.poll_rights(usize::MAX, self.catch_up_timeout()).await
             || !self.has_rights_on()
     }
 

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use carp::Ownership;
 use futures_util::FutureExt;
 use kv_service::call::{
-    Call, ForwardResult, HOPS_MAX, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step,
-    is_cut_off,
+    Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
 use kv_service::internal::rights::{
     Principal, probe_to_forward, request_to_forward, user_of, with_user,
@@ -383,8 +382,9 @@ impl KvNode {
         }
         let timeout = tokio::time::sleep(REPLACED_LEADER_TIMEOUT);
         // It learns the outcome of a write only with the first commit of its successor.
-        if request.is_write() && Box::pin(is_answering(raft, leader)).await {
-            tokio::time::sleep(LEADER_WAIT_MAX).await;
+        if request.is_write() && Box::pin(is_answering(raft, leader, self.deadlines().brief)).await
+        {
+            tokio::time::sleep(self.deadlines().work).await;
         }
         timeout.await;
         // A leader that has left because it is slow answers late, but it does.
@@ -472,13 +472,13 @@ impl Service for ForwardedRequests {
 }
 
 /// Sends a read whose time is over, which a node refuses at once.
-async fn is_answering(raft: &RunningRaft, node: NodeId) -> bool {
+async fn is_answering(raft: &RunningRaft, node: NodeId, timeout: Duration) -> bool {
     let read = Request::Get {
         key: "\0".into(),
         revision: None,
         level: ReadLevel::Stale { max_stale: None },
     };
-    let give_up = tokio::time::sleep(REPLACED_LEADER_TIMEOUT.max(raft.peers.answer_timeout()));
+    let give_up = tokio::time::sleep(timeout);
     matches!(
         raft.peers.forward(node, &read, Instant::now(), give_up, HOPS_MAX).await,
         ForwardResult::Answered(_)

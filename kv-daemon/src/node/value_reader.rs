@@ -25,9 +25,6 @@ const SORTERS_MAX: usize = 2;
 /// How long a request waits for a reader, or for memory.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a request waits for a peer's copy of a damaged value.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Clones share the threads and the memory.
 #[derive(Clone)]
 pub struct ValueReader {
@@ -38,14 +35,16 @@ pub struct ValueReader {
     kib_max: u32,
     shares: Shares,
     sorters: Arc<Semaphore>,
+    /// How long a request waits for a peer's copy of a damaged value.
+    repair_timeout: Duration,
 }
 
 impl ValueReader {
-    pub fn new(values: ValueStore, shares: Shares) -> ValueReader {
+    pub fn new(values: ValueStore, shares: Shares, repair_timeout: Duration) -> ValueReader {
         let kib_max = u32::try_from(shares.values >> 10).unwrap_or(u32::MAX);
         let [readers, sorters, memory] =
             [READERS_MAX, SORTERS_MAX, kib_max as usize].map(Semaphore::new).map(Arc::new);
-        ValueReader { values, readers, memory, kib_max, shares, sorters }
+        ValueReader { values, readers, memory, kib_max, shares, sorters, repair_timeout }
     }
 
     /// The reader for work that orders values.
@@ -124,12 +123,12 @@ impl ValueReader {
             let result;
             (result, state, work) = task.await.map_err(|_| Reason::ShuttingDown)?;
             if !matches!(result, Err(Fault::DamagedValue { .. }))
-                || REPAIR_TIMEOUT <= damaged_since.get_or_insert_with(Instant::now).elapsed()
+                || self.repair_timeout <= damaged_since.get_or_insert_with(Instant::now).elapsed()
             {
                 return Ok((state, result?));
             }
             sleep(pause).await;
-            pause = (2 * pause).min(REPAIR_TIMEOUT / 8);
+            pause = (2 * pause).min(self.repair_timeout / 8);
         }
     }
 }

@@ -16,6 +16,7 @@ use kv_service::internal::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
+use raft_core::internal::Deadlines;
 use raft_core::internal::{Merge, Survivors};
 use raft_core::membership::Member;
 use raft_core::node::{
@@ -250,7 +251,7 @@ impl StoppedCluster for StoppedNodes {
 /// accepts connections but does not identify itself: that program might be a member that requires
 /// TLS, or a member that is not responding at the moment.
 async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
-    if let Ok(hello) = discovery::fetch_hello(address, None).await {
+    if let Ok(hello) = discovery::fetch_hello(address, None, Deadlines::default()).await {
         return Ok(Some(hello));
     }
     let candidates = kv_client::connect::look_up(address).await.unwrap_or_default();

@@ -121,7 +121,9 @@ impl NodeTask {
         }
         handle.set_leader_priority(self.added.leader_priority);
         self.node.set_raising_level(founder.is_some());
-        self.node.set_raft(RunningRaft::new(cluster, handle.clone(), store, peers, shares));
+        let repair_timeout = self.node.deadlines_for_client().work;
+        let raft = RunningRaft::new(cluster, handle.clone(), store, peers, shares, repair_timeout);
+        self.node.set_raft(raft);
         if let Some(founder) = founder {
             spawn::task(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
         }

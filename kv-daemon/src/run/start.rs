@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft_core::bootstrap::Identity;
+use raft_core::internal::Deadlines;
 use tokio::runtime;
 use tokio::task::JoinSet;
 use warp::Filter;
@@ -98,7 +99,7 @@ impl Server {
         let value_bytes_max = config.flags.max_value_size;
         let mut node = KvNode::new(
             me,
-            cluster_settings(&config, damaged_dir.is_some()),
+            (cluster_settings(&config, damaged_dir.is_some()), config.flags.election_timeout),
             value_bytes_max,
             added.shares(&config),
             sharding,
@@ -237,7 +238,7 @@ async fn listen_error(config: &Config, error: &io::Error) -> Exit {
     if error.kind() != io::ErrorKind::AddrInUse {
         return Exit::other(format!("cannot listen on {address}: {error}; see --host and --port"));
     }
-    let owner = match discovery::fetch_hello(&address, None).await {
+    let owner = match discovery::fetch_hello(&address, None, Deadlines::default()).await {
         Ok(hello) => format!("kv-daemon {}", hello.identity.name),
         Err(_) => "another process".to_owned(),
     };

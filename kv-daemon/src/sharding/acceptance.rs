@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{ClusterName, ShardMap};
+use carp::{ClusterName, Member, ShardMap};
 use futures_util::future::join_all;
 use hyper::Method;
 
@@ -16,17 +16,14 @@ use kv_client::json::problem::ProblemJson;
 use kv_client::pool::HttpRequest;
 use kv_service::internal::rights::Principal;
 
-/// How long to wait for the answer of a node of another cluster. That node might have to scan all
-/// its keys.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Asks every cluster in the map except `own_cluster` whether it would accept the map. The error
 /// message names each cluster that refuses. A cluster that does not answer is skipped: that cluster
-/// checks the map later, when the map reaches it.
+/// checks the map later, when the map reaches it. `timeout` is for each node, which may have to scan all its keys.
 pub async fn check_with_other_clusters(
     remote: &RemoteClusters,
     own_cluster: &ClusterName,
     map: &ShardMap,
+    timeout: impl Fn(&Member) -> Duration,
 ) -> Result<(), String> {
     let mut call = HttpRequest::new(Method::PUT, "/carp?dry_run");
     call.body = Bytes::from(map.to_json());
@@ -34,7 +31,7 @@ pub async fn check_with_other_clusters(
     let checks = others.map(|other| async {
         // Clusters share no users before their first map.
         let call = (&Principal::Trusted, &call);
-        let answer = remote.send_to_any_node(&other.id, &other.urls, call, ANSWER_TIMEOUT).await;
+        let answer = remote.send_to_any_node(&other.id, &other.urls, call, timeout(other)).await;
         match answer {
             Some(reply) if reply.status.is_success() => match reply.header(&CLUSTER) {
                 Some(name) if name == other.id.as_str() => Ok(()),

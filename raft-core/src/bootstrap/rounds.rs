@@ -35,6 +35,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::deadlines::Deadlines;
 use crate::membership::{MEMBERS_MAX, Membership};
 use crate::types::{ClusterId, NodeId, Time};
 
@@ -44,8 +45,6 @@ use super::{
     Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION, PeerSpec, cluster_formed_by, explain,
 };
 
-/// A question without an answer after this time counts as failed.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The shortest time between two rounds, unless the set of nodes has changed.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(150);
 
@@ -65,6 +64,8 @@ pub struct Bootstrap {
     /// Whether this node forms a single-node cluster if it knows no peer.
     may_form_alone: bool,
     pub(super) option_names: OptionNames,
+    /// A question without an answer after this time counts as failed.
+    answer_timeout: Duration,
     /// The node does not agree to form a cluster before this time, because a member of an existing
     /// cluster may still contact it.
     form_not_before: Time,
@@ -187,6 +188,11 @@ impl Bootstrap {
         Bootstrap { option_names, ..self }
     }
 
+    /// Lets peers take longer to answer, if the election timeout is longer than its default.
+    pub fn with_election_timeout(self, election_timeout: Duration) -> Bootstrap {
+        Bootstrap { answer_timeout: Deadlines::new(election_timeout).call, ..self }
+    }
+
     fn start(
         me: Identity,
         peers: Vec<PeerSpec>,
@@ -205,6 +211,7 @@ impl Bootstrap {
             must_join,
             may_form_alone: false,
             option_names: OptionNames::FLAGS,
+            answer_timeout: Deadlines::default().call,
             form_not_before,
             damaged_dir: None,
             origin: Origin::Empty,
@@ -227,8 +234,8 @@ impl Bootstrap {
     /// Each address gets the next question only after the previous one was answered or has failed.
     pub fn wake(&mut self, now: Time) -> Vec<HelloRequest> {
         for peer in &mut self.peers {
-            if peer.pending.is_some_and(|pending| pending.sent_at + ANSWER_TIMEOUT <= now) {
-                peer.record_error(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+            if peer.pending.is_some_and(|pending| pending.sent_at + self.answer_timeout <= now) {
+                peer.record_error(format!("no answer within {} s", self.answer_timeout.as_secs()));
             }
         }
         if self.is_round_over() && self.round_started_at + ROUND_INTERVAL_MIN <= now {
@@ -334,7 +341,8 @@ impl Bootstrap {
             return Time(0);
         }
         let pending_requests = self.peers.iter().filter_map(|peer| peer.pending);
-        let first_timeout = pending_requests.map(|pending| pending.sent_at + ANSWER_TIMEOUT).min();
+        let first_timeout =
+            pending_requests.map(|pending| pending.sent_at + self.answer_timeout).min();
         first_timeout.unwrap_or(self.round_started_at + ROUND_INTERVAL_MIN)
     }
 

@@ -7,12 +7,11 @@ use std::time::Duration;
 use super::io::RaftView;
 use crate::bootstrap::{Hello, Identity, MissingMajority, admit, check_removal, hex_id};
 use crate::consensus::event::{MembershipChange, MembershipRefusal, RoleName};
+use crate::deadlines::Deadlines;
 use crate::level::LevelReport;
 use crate::membership::{LearnerGoal, Member};
 use crate::types::{ClusterId, NodeId, Time};
 
-/// How long the remaining voters may take to answer before a voter is removed.
-const VOTER_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What an operator or a joining node asks for.
@@ -91,6 +90,8 @@ pub struct Change {
     level: u32,
     asked_at: Time,
     deadline: Time,
+    /// How long the remaining voters may take to answer before a voter is removed.
+    voter_timeout: Duration,
     /// The hello of the node to add, while that node prepares the level.
     joining: Option<Hello>,
 }
@@ -104,8 +105,14 @@ impl Change {
         now: Time,
         deadline: Time,
     ) -> Change {
-        let deadline = deadline.min(now + VOTER_ANSWER_TIMEOUT);
-        Change { request, cluster, level, asked_at: now, deadline, joining: None }
+        let voter_timeout = Deadlines::default().call;
+        Change { request, cluster, level, asked_at: now, deadline, voter_timeout, joining: None }
+    }
+
+    /// Lets voters take longer to answer, if the election timeout is longer than its default.
+    pub fn with_election_timeout(self, election_timeout: Duration) -> Change {
+        let deadlines = Deadlines::new(election_timeout).within(self.deadline.since(self.asked_at));
+        Change { voter_timeout: deadlines.call, ..self }
     }
 
     /// Takes the result of the last step, and returns the next.
@@ -203,7 +210,9 @@ impl Change {
         match check_removal(&status.membership, id, has_answered) {
             Ok(()) => Ok(propose(MembershipChange::Remove(id), LevelReport::default())),
             Err(_) if status.role != RoleName::Leader => Err(not_leader(status.leader)),
-            Err(_) if now < self.deadline => Ok(ChangeStep::Wait(POLL_INTERVAL)),
+            Err(_) if now < self.deadline.min(self.asked_at + self.voter_timeout) => {
+                Ok(ChangeStep::Wait(POLL_INTERVAL))
+            }
             Err(MissingMajority { voters, needed, answered: reachable }) => {
                 Err(ChangeError::Refused(MembershipRefusal::NoQuorum { voters, needed, reachable }))
             }

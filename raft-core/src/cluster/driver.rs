@@ -68,6 +68,12 @@ impl Driver {
         }
     }
 
+    /// Lets peers take longer to answer, if the election timeout is longer than its default.
+    pub fn with_election_timeout(mut self, election_timeout: Duration) -> Driver {
+        self.search.bootstrap = self.search.bootstrap.with_election_timeout(election_timeout);
+        self
+    }
+
     /// Reports what the data directory says: at the start, or after the decision was stored.
     pub fn set_cluster(&mut self, now: Time, cluster: ClusterId, founding: Founding) {
         let is_at_first_address =

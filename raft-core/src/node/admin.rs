@@ -10,6 +10,7 @@ use super::member::{RunningMember, STATUS_POLL_INTERVAL};
 use super::open::Node;
 use super::upgrade::finish_on_leader;
 use crate::cluster::{Rivalry, Standing};
+use crate::deadlines::Deadlines;
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
@@ -122,9 +123,11 @@ impl<S: StateMachine> Admin<S> {
             let result = match (&self.member, self.node.status().leader()) {
                 (_, None) => Err(UpgradeError::Unknown("there is no leader".to_owned())),
                 (Some(member), Some(leader)) => member.request_upgrade(leader),
-                (None, Some(_)) => finish_on_leader(&self.node, |_, _| {
-                    Err("start this node with Node::open_member".to_owned())
-                }),
+                (None, Some(_)) => {
+                    finish_on_leader(&self.node, Deadlines::default().change, |_, _| {
+                        Err("start this node with Node::open_member".to_owned())
+                    })
+                }
             };
             match result {
                 Err(UpgradeError::Unknown(_))

@@ -11,9 +11,6 @@ use crate::proposals::Outcome;
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
-/// How long the leader may take for one attempt.
-pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-
 impl<S: StateMachine> Node<S> {
     /// Called on a node that has decided to form a cluster. The cluster works at level 0 too, so a
     /// failure is only logged.
@@ -30,10 +27,11 @@ impl<S: StateMachine> Node<S> {
 /// report. Preparing level 0 changes nothing.
 pub(super) fn finish_on_leader<S: StateMachine>(
     node: &Handle<S>,
+    timeout: Duration,
     ask: impl Fn(NodeId, u32) -> Result<LevelReport, String>,
 ) -> Result<u32, UpgradeError> {
     let unknown = |why: &dyn ToString| UpgradeError::Unknown(why.to_string());
-    let deadline = Some(Instant::now() + ATTEMPT_TIMEOUT);
+    let deadline = Some(Instant::now() + timeout);
     let mut level_to_prepare = 0;
     loop {
         let query = |state: &S| state.cluster_level();

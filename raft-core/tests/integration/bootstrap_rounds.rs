@@ -256,6 +256,18 @@ fn the_cluster_id_of_a_set_of_nodes_never_changes() {
 const GOLDEN_CLUSTER_ID: &str = "72e84c514234e149";
 
 #[test]
+fn a_longer_election_timeout_lets_a_peer_take_longer_to_answer() {
+    let gives_up_after = |election_timeout| {
+        let peers = vec![peer_spec("host:8002")];
+        let mut bootstrap = Bootstrap::new(identity(1, 1), peers, Duration::ZERO, "test", Time(0))
+            .with_election_timeout(Duration::from_millis(election_timeout));
+        assert_eq!(bootstrap.wake(Time(0)).len(), 1);
+        bootstrap.deadline().since(Time(0)).as_millis()
+    };
+    assert_eq!([150, 400, 3000].map(gives_up_after), [1000, 1000, 7500]);
+}
+
+#[test]
 fn no_cluster_forms_before_all_nodes_have_answered() {
     let mut world = World::three_machines();
     for _ in 0..20 {

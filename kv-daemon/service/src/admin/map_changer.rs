@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, MemberState, ShardMap};
+use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::map_change::{
@@ -29,7 +30,7 @@ use crate::sharding::own_urls::{Target, after_change};
 use crate::sharding::place::{has_new_place, is_forgotten, is_occupied, other_place};
 use crate::sharding::restored::count_dropped_keys;
 use crate::sharding::steps::{
-    ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
+    Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
 };
 use crate::sharding::verdict::COPY_ADVICE;
 use crate::store::Store;
@@ -74,6 +75,8 @@ pub struct Requester {
     pub access: ClientAccess,
     /// Whether its clients use TLS.
     pub clients_use_tls: bool,
+    /// How long it waits for other nodes.
+    pub deadlines: Deadlines,
 }
 
 /// A change that is in force at the coordinator.
@@ -192,7 +195,7 @@ impl MapChanger {
             Err(Stop::Needs(step)) => return ControlFlow::Continue(step),
             Err(Stop::GaveUp(failure)) => return ControlFlow::Break(Err(failure)),
             Err(Stop::Failed(failure)) => (failure, Duration::ZERO),
-            Err(Stop::Refused(failure)) => (failure, LEADER_WAIT_MAX),
+            Err(Stop::Refused(failure)) => (failure, self.deadlines(now).work),
         };
         if self.is_first || failure.outcome == Some(Outcome::Unknown) || self.deadline <= now {
             return ControlFlow::Break(Err(failure));
@@ -251,13 +254,10 @@ impl MapChanger {
                 && current.member(&it.id).is_some()
         };
         let others = next.members().iter().chain(&leaving).filter(|it| !has_lost_map(it));
-        self.send(
-            store,
-            Vec::from_iter(others.cloned()),
-            (&next, Principal::Trusted),
-            ANNOUNCE_TIMEOUT,
-        )?;
-        let last = self.skip_epochs(store, &next)?;
+        // A cluster that is slower to take the map fetches it later.
+        let (others, timeout) = (Vec::from_iter(others.cloned()), self.deadlines(now).brief);
+        self.send(store, others, (&next, Principal::Trusted), timeout)?;
+        let last = self.skip_epochs(now, store, &next)?;
         Ok(self.changed(last.as_ref().unwrap_or(&next)))
     }
 
@@ -276,7 +276,12 @@ impl MapChanger {
 
     /// Lets a successor skip at once if all members have taken `next`, so that the operator learns the final epoch.
     /// Otherwise its leader does that later.
-    fn skip_epochs(&mut self, store: &Store, next: &ShardMap) -> Progress<Option<ShardMap>> {
+    fn skip_epochs(
+        &mut self,
+        now: Time,
+        store: &Store,
+        next: &ShardMap,
+    ) -> Progress<Option<ShardMap>> {
         let has_taken = |attempt: &Attempt, member: &Member, map: &ShardMap| {
             attempt.findings.get(&member.id).is_some_and(|it| u64::from(LINEAGE_LEVEL) <= it.level)
                 && matches!(attempt.sent.get(&(member.id.clone(), map.epoch())), Some(Ok(())))
@@ -286,9 +291,9 @@ impl MapChanger {
         {
             return Ok(None);
         }
-        let map = skipped(next);
+        let (map, timeout) = (skipped(next), self.deadlines(now).brief);
         for members in [&next.members()[..1], next.members()] {
-            self.send(store, members.to_vec(), (&map, Principal::Trusted), ANNOUNCE_TIMEOUT)?;
+            self.send(store, members.to_vec(), (&map, Principal::Trusted), timeout)?;
             if !self.attempt.has_spread_skip && !has_taken(&self.attempt, next.coordinator(), &map)
             {
                 return Ok(None);
@@ -302,7 +307,7 @@ impl MapChanger {
                 store,
                 vec![next.coordinator().clone()],
                 (&map, Principal::Trusted),
-                ANNOUNCE_TIMEOUT,
+                timeout,
             )?;
         }
         Ok(Some(map))
@@ -387,7 +392,8 @@ impl MapChanger {
             self.order(now, store, member, next)?.map_err(Stop::GaveUp)?;
         }
         let others = Vec::from_iter(next.members().iter().filter(|it| self.has_map(it)).cloned());
-        self.send(store, others, (next, Principal::Trusted), ANNOUNCE_TIMEOUT)?;
+        let timeout = self.deadlines(now).brief;
+        self.send(store, others, (next, Principal::Trusted), timeout)?;
         Ok(self.changed(next))
     }
 
@@ -420,9 +426,8 @@ impl MapChanger {
         // The others tell which slots have left a lost cluster. One that does not answer may be electing a
         // leader, or may be lost too.
         let lost = self.lost().to_vec();
-        if !lost.is_empty()
-            && now < self.started_at + LEADER_WAIT_MAX.min(self.deadline.since(self.started_at) / 2)
-        {
+        let wait = self.requester.deadlines.work.min(self.deadline.since(self.started_at) / 2);
+        if !lost.is_empty() && now < self.started_at + wait {
             let is_missed =
                 |id: &ClusterName, it: &Finding| !lost.contains(id) && it.report.is_err();
             if self.attempt.findings.iter().any(|(id, it)| is_missed(id, it)) {
@@ -670,6 +675,10 @@ impl MapChanger {
         Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch(), is_lost)?)
     }
 
+    fn deadlines(&self, now: Time) -> Deadlines {
+        self.requester.deadlines.within(self.deadline.since(now))
+    }
+
     fn lost(&self) -> &[ClusterName] {
         match &self.intent {
             Intent::Forget(ids) => ids,
@@ -700,10 +709,11 @@ impl MapChanger {
         if members.is_empty() {
             return Ok(());
         }
-        let node_count = members.iter().map(|it| it.urls.len() as u32).fold(1, u32::max);
+        let node_count = members.iter().map(|it| it.urls.len()).fold(1, usize::max);
+        let deadlines = self.requester.deadlines;
         let timeout = match self.attempt.slow_wait_ends_at.filter(|it| now < *it) {
-            Some(end) => LEADER_WAIT_MAX.min(end.since(now) / node_count),
-            None => REPORT_TIMEOUT,
+            Some(end) => deadlines.work.min(end.since(now) / node_count as u32),
+            None => deadlines.within_for_each(self.deadline.since(now), node_count).brief,
         };
         self.attempt.awaited.0.clone_from(&members);
         Err(Stop::Needs(Step::Survey { members, known_epoch, timeout }))

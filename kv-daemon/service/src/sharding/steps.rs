@@ -12,7 +12,8 @@ use crate::request::Failure;
 use crate::rights::Principal;
 use crate::store::store_id::StoreId;
 
-/// How long a node may take for a report.
+/// How long a node may take for a report in a poll. Like the other timeouts here, it is a constant,
+/// because a new map has to spread within a second.
 pub const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait for the coordinator in the place of all clusters. If it is slower, all are asked.

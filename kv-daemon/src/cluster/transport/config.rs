@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::internal::Deadlines;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::{ClusterId, NodeId};
 use tokio::runtime;
@@ -40,6 +41,10 @@ impl PeersConfig {
             body_timeout: Duration::from_secs(10),
             tls: None,
         }
+    }
+
+    pub(super) fn deadlines(&self) -> Deadlines {
+        Deadlines::new(self.answer_timeout)
     }
 }
 

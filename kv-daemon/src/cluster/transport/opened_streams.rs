@@ -36,9 +36,6 @@ use crate::cluster::transport::shared::{Shared, lock};
 use crate::cluster::transport::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
 use crate::spawn;
 
-/// How long a peer may take to accept a stream. A larger value delays reconnecting after a network
-/// failure.
-const ACCEPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// If the streams break within this time after they were opened, that counts as a failed connection
 /// attempt, so the next attempt is delayed by a backoff.
 const STABLE_DURATION_MIN: Duration = Duration::from_secs(1);
@@ -153,7 +150,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
 
 async fn open_stream(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Socket, PeerError> {
     let connection = open_to_peer(shared, peer).await?;
-    match timeout(ACCEPT_TIMEOUT, upgrade(shared, peer, kind, connection)).await {
+    match timeout(shared.config.deadlines().brief, upgrade(shared, peer, kind, connection)).await {
         Ok(result) => result,
         Err(_) => Err(PeerError::Failed("no answer in time".to_owned())),
     }

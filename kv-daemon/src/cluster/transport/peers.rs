@@ -101,10 +101,6 @@ impl Peers {
         lock(&peer.program).clone()
     }
 
-    pub(crate) fn answer_timeout(&self) -> Duration {
-        self.shared.config.answer_timeout
-    }
-
     /// Forwards a request to the leader, and asks the leader to answer by `deadline`. Waits for the
     /// answer until `give_up` resolves. Returns `NothingSent` only if no byte of the request has
     /// left this node.

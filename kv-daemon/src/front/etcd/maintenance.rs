@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -32,9 +32,6 @@ use kv_service::store::pins::Pinned;
 /// should fit into `SHORT_MESSAGE_BYTES_MAX`, because a larger response has to be encoded on a
 /// background thread. The 100 bytes are for the response's header.
 const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
-
-/// Without an answer of the leader in this time, a follower lists its own alarm.
-const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn status(
     context: Arc<Context>,
@@ -74,7 +71,9 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
         return Err(Status::new(Code::Unimplemented, "only the node itself raises alarms"));
     }
     let request = AlarmRequest { action: action.into(), alarm: alarm.into(), ..request };
-    let mut alarms = match ask_leader(&context, &request, Instant::now() + ALARM_TIMEOUT).await {
+    // Without an answer of the leader in time, a follower lists its own alarm.
+    let deadline = Instant::now() + node.deadlines_for_client().work;
+    let mut alarms = match ask_leader(&context, &request, deadline).await {
         Ok(Some(AlarmResponse { alarms, .. })) => alarms,
         Err(status) if action == AlarmAction::Deactivate => return Err(status),
         _ => Vec::new(),

@@ -18,6 +18,7 @@ use super::{
     admin, backup, digest, events, history, keys, leases, lists, members, openapi, quotas, rights,
     top, transaction, ui, upgrade, usage, watch,
 };
+use crate::node::REQUEST_TIMEOUT_DEFAULT;
 use crate::node::access::{Exemption, Role};
 use crate::node::observe::status;
 use kv_service::admin::map_change::MapChange;
@@ -513,14 +514,13 @@ impl Route {
         while prefix_len < path.len() && path.as_bytes()[prefix_len] != b'{' {
             prefix_len += 1;
         }
-        let default_timeout = Duration::from_secs(5);
         Route {
             path,
             alias: path,
             prefix_len,
             methods,
             description,
-            default_timeout,
+            default_timeout: REQUEST_TIMEOUT_DEFAULT,
             accesses_keys: false,
             allowed_users: AllowedUsers::ClientsReadAdminsWrite,
             exempt: ("", Exemption::None),

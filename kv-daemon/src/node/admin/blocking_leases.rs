@@ -1,8 +1,6 @@
 //! Finds the leases, in all clusters, that would keep slots from moving as a shard map plans it, and
 //! counts the keys that would move.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use carp::ShardMap;
 use futures_util::future::join_all;
@@ -21,7 +19,6 @@ use super::{Admin, compute};
 use crate::cluster::discovery::NodeAnswer;
 
 const LISTED_LEASES_MAX: usize = 100;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A forwarded call covers only this cluster.
 pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, AdminError> {
@@ -59,8 +56,10 @@ pub async fn find(admin: Admin<'_>, map_json: Bytes) -> Result<BlockingLeases, A
         ownership.iter().filter(|_| !admin.arrival.is_forwarded).flat_map(|it| it.other_clusters());
     let (others, remote) = (Vec::from_iter(others), &admin.node.sharding.remote_clusters);
     let call = (admin.arrival.client.principal(), &call);
-    let asks =
-        others.iter().map(|it| remote.send_to_any_node(&it.id, &it.urls, call, ANSWER_TIMEOUT));
+    let asks = others.iter().map(|it| {
+        let timeout = admin.deadlines_for_each(it).work;
+        remote.send_to_any_node(&it.id, &it.urls, call, timeout)
+    });
     let replies = join_all(Vec::from_iter(asks)).await;
     for (other, reply) in others.into_iter().zip(replies) {
         if let Some(HttpResponse {

@@ -37,7 +37,8 @@ pub async fn begin(
     }
     check(node).map_err(refuse)?;
     let tls = node.tls.between_nodes.as_deref();
-    let hellos = join_all(members.iter().map(|it| fetch_hello(&it.address, tls))).await;
+    let deadlines = node.deadlines_until(deadline);
+    let hellos = join_all(members.iter().map(|it| fetch_hello(&it.address, tls, deadlines))).await;
     let (cluster, members) =
         choose_target(&node.me, members.into_iter().zip(hellos)).map_err(refuse)?;
     node.check_role(client, Role::Admin).map_err(super::not_applied)?;

@@ -59,7 +59,7 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
     // Only the file of `--carp` may tell a restored copy where the newest map is.
     let file = node.sharding.initial_map.as_ref().filter(|_| is_copy);
     let unknown = file.map(|it| it.unknown_members(&store)).unwrap_or_default();
-    let reports = fetch_reports(node, &user, &unknown, map.epoch()).await;
+    let reports = fetch_reports(node, &user, &unknown, map.epoch(), deadline).await;
     if let Some((Member { id, .. }, Err(why))) = unknown.iter().zip(&reports).next()
         && reports.iter().all(Result::is_err)
     {
@@ -68,7 +68,9 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
         )));
     }
     let map = newest_map_of(map, reports.iter().flatten());
-    let requester = Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls };
+    let deadlines = node.deadlines();
+    let requester =
+        Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls, deadlines };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
     drop(store);

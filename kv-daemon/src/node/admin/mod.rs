@@ -19,6 +19,7 @@ pub mod upgrade;
 
 use std::time::Instant;
 
+use carp::Member;
 use hyper::header::HeaderValue;
 use kv_service::admin::AdminError;
 use kv_service::internal::rights::Role;
@@ -29,6 +30,7 @@ use kv_service::store::Store;
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use raft_core::internal::Deadlines;
 
 /// A call as it has arrived, with all that is needed to pass it on to the leader.
 #[derive(Clone, Copy)]
@@ -65,6 +67,12 @@ impl<'a> Admin<'a> {
         let raft = node.require_serving().map_err(not_applied)?;
         node.check_role(client, Role::Admin).map_err(not_applied)?;
         Ok(Admin { node, raft, deadline, arrival })
+    }
+
+    /// How long this call waits for each node of a cluster, when they are asked in turn.
+    fn deadlines_for_each(self, cluster: &Member) -> Deadlines {
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
+        self.node.deadlines().within_for_each(time_left, cluster.urls.len())
     }
 
     /// Checks the client by all acknowledged rights. Every change does so after its other waits.

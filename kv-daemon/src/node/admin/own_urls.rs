@@ -20,7 +20,10 @@ use crate::node::clusters::fetch_raft_cluster_id;
 use crate::node::{KvNode, RunningRaft};
 use crate::sharding::remote::RemoteAnswer;
 
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a probe waits. A client's request may be waiting for it.
+pub fn probe_timeout(node: &KvNode) -> Duration {
+    node.deadlines_for_client().work
+}
 
 /// Where the URLs of `own`, this cluster's entry in a map, lead, and which nodes they leave out.
 pub async fn locate(node: &KvNode, raft: &RunningRaft, own: &Member) -> Location {
@@ -92,7 +95,7 @@ async fn is_restored_there(node: &KvNode, raft: &RunningRaft, own: &Member, url:
 
 async fn probe(node: &KvNode, own: &Member, url: &String) -> RemoteAnswer {
     let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
-    let (urls, deadline) = (std::slice::from_ref(url), Instant::now() + PROBE_TIMEOUT);
+    let (urls, deadline) = (std::slice::from_ref(url), Instant::now() + probe_timeout(node));
     let remote = &node.sharding.remote_clusters;
     remote.forward(&own.id, urls, (&Principal::Trusted, &request), deadline, deadline, 1).await
 }
@@ -100,7 +103,8 @@ async fn probe(node: &KvNode, own: &Member, url: &String) -> RemoteAnswer {
 /// Whether the process at `url` is another one that runs on a copy of this node's directory.
 async fn is_twin(node: &KvNode, url: &str) -> bool {
     let Ok(url) = url.parse::<ServerUrl>() else { return false };
-    let hello = fetch_hello(url.authority(), node.tls.between_nodes.as_deref()).await;
+    let tls = node.tls.between_nodes.as_deref();
+    let hello = fetch_hello(url.authority(), tls, node.deadlines_for_client()).await;
     hello.is_ok_and(|it| {
         it.identity.node_id == node.me.node_id && it.identity.address != node.me.address
     })

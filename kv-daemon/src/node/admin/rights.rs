@@ -14,8 +14,6 @@ use crate::node::client::Client;
 use crate::node::rights::{digest_of, random_secret, unix_time};
 use crate::node::{KvNode, RequestOrigin, clusters};
 
-/// How long the other clusters may take, which is enough for an election.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A change that is in force at the coordinator.
@@ -46,7 +44,7 @@ pub async fn change(
     let announcement = Announcement::of(&answer).ok_or(malformed)?;
     let (version, mut unreached) = (announcement.version, Vec::new());
     if let Some((members, request)) = &announcement.to_send {
-        let until = deadline.min(Instant::now() + ANNOUNCE_TIMEOUT);
+        let until = deadline.min(Instant::now() + node.deadlines_until(deadline).election);
         unreached.clone_from(members);
         while !unreached.is_empty() && Instant::now() < until {
             let mut results =

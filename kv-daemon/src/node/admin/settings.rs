@@ -1,7 +1,5 @@
 //! Asks another node for the settings that should be the same everywhere.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_service::internal::rights::Principal;
@@ -9,8 +7,6 @@ use serde_json::Value;
 
 use crate::cluster::discovery::send_as;
 use crate::node::KvNode;
-
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// With `needs_tokens`, a program that cannot tell its settings is asked whether it has tokens.
 pub async fn fetch_settings(node: &KvNode, address: &str, needs_tokens: bool) -> Option<Value> {
@@ -23,7 +19,7 @@ pub async fn fetch_settings(node: &KvNode, address: &str, needs_tokens: bool) ->
             (method, path),
             Bytes::new(),
             HeaderMap::new(),
-            REQUEST_TIMEOUT,
+            node.deadlines().call,
         )
     };
     let answer = send(Method::POST, "/raft/settings").await.ok()?;

@@ -17,7 +17,6 @@ use kv_service::admin::map_change::{
     MapChange, explain_map_error, map_refused_failure, newest_map_of,
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
-use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::sharding::{
     Intent, REPORT_TIMEOUT, check_access, check_quotas, check_rights,
 };
@@ -52,11 +51,15 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     }
     admin.node.check_may_have_peers().map_err(AdminError::Failed)?;
     let remote = &admin.node.sharding.remote_clusters;
-    check_with_other_clusters(remote, &cluster, &map).await.map_err(map_refused_failure)?;
+    let timeout = |other: &Member| admin.deadlines_for_each(other).change;
+    check_with_other_clusters(remote, &cluster, &map, timeout)
+        .await
+        .map_err(map_refused_failure)?;
     // A cluster that does not answer passes the checks, so a slow one gets up to half of the time left.
     let wait = admin.deadline.saturating_duration_since(Instant::now()) / 2;
     let surveys = map.members().iter().map(|it| {
-        let timeout = (wait / it.urls.len().max(1) as u32).clamp(REPORT_TIMEOUT, LEADER_WAIT_MAX);
+        let timeout =
+            (wait / it.urls.len().max(1) as u32).clamp(REPORT_TIMEOUT, admin.node.deadlines().work);
         survey(admin.node, it, Epoch(u64::MAX), timeout)
     });
     let findings = join_all(Vec::from_iter(surveys)).await;
@@ -141,7 +144,12 @@ pub async fn plan(admin: Admin<'_>, change: Change) -> Result<Plan, AdminError> 
 }
 
 /// Asks a node of every other cluster for its map, and compares it with ours.
-pub async fn compare(node: &KvNode, client: &Client, ownership: &Ownership) -> MapCheck {
+pub async fn compare(
+    node: &KvNode,
+    client: &Client,
+    ownership: &Ownership,
+    deadline: Instant,
+) -> MapCheck {
     let ours = ownership.shard_map();
     let compare_one = |id: &ClusterName, map: Result<&ShardMap, &String>| {
         let state = map.map_or("unknown", |map| match map.epoch().cmp(&ours.epoch()) {
@@ -160,9 +168,14 @@ pub async fn compare(node: &KvNode, client: &Client, ownership: &Ownership) -> M
         }
     };
     let mut clusters = vec![compare_one(ownership.cluster(), Ok(ours))];
-    let reports =
-        clusters::fetch_reports(node, client.principal(), ownership.other_clusters(), Epoch(0))
-            .await;
+    let reports = clusters::fetch_reports(
+        node,
+        client.principal(),
+        ownership.other_clusters(),
+        Epoch(0),
+        deadline,
+    )
+    .await;
     for (other, report) in ownership.other_clusters().zip(reports) {
         let map = report.and_then(|it| it.shard_map().ok_or("it sent no valid shard map".into()));
         clusters.push(compare_one(&other.id, map.as_ref()));
@@ -171,10 +184,20 @@ pub async fn compare(node: &KvNode, client: &Client, ownership: &Ownership) -> M
 }
 
 /// The slots that still have to move, and what each cluster is doing.
-pub async fn progress(node: &KvNode, client: &Client, local_map: &ShardMap) -> MovesProgress {
-    let reports =
-        clusters::fetch_reports(node, client.principal(), local_map.members(), local_map.epoch())
-            .await;
+pub async fn progress(
+    node: &KvNode,
+    client: &Client,
+    local_map: &ShardMap,
+    deadline: Instant,
+) -> MovesProgress {
+    let reports = clusters::fetch_reports(
+        node,
+        client.principal(),
+        local_map.members(),
+        local_map.epoch(),
+        deadline,
+    )
+    .await;
     let newest_map = newest_map_of(local_map.clone(), reports.iter().flatten());
     let moves = newest_map.moves();
     let progress_of_cluster = |(member, report): (&Member, &Result<Report, String>)| match report {

@@ -1,6 +1,6 @@
 //! Asks the other members of this cluster who loads them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -12,12 +12,11 @@ use kv_client::internal::top::TopReport;
 use super::Admin;
 use crate::cluster::discovery::send_as;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// A report for each other member; none if a member asks.
 pub async fn of_other_members(admin: Admin<'_>) -> Vec<TopReport> {
     let Admin { node, raft, deadline, arrival } = admin;
-    let timeout = ANSWER_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+    let time_left = deadline.saturating_duration_since(Instant::now());
+    let timeout = node.deadlines().within(time_left).work.min(time_left);
     let mut headers = HeaderMap::new();
     headers.insert(&FORWARDED, 1.into());
     headers.insert(&CLUSTER_ID, cluster_id_value(Some(raft.cluster.0)));

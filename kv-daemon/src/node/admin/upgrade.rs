@@ -14,6 +14,7 @@ use kv_service::internal::rights::Principal;
 use kv_service::request::Reason;
 use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
 use raft_core::consensus::event::ProposalRefusal;
+use raft_core::internal::Deadlines;
 use raft_core::level::{UpgradeStep, next_step};
 use raft_core::membership::Membership;
 use raft_core::node::random_bits;
@@ -31,8 +32,6 @@ use crate::node::{KvNode, RunningRaft};
 
 const FINISH_PATH: &str = "/cluster/upgrade/finish";
 
-/// How long a member may take to answer, which can include two syncs of its disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The level of the cluster, and the levels that its members support.
@@ -40,14 +39,14 @@ pub async fn status(node: &KvNode, deadline: Instant) -> Result<UpgradeStatus, A
     let raft = node.require_serving().map_err(AdminError::not_applied)?;
     // A node that is catching up knows neither the members nor the level.
     raft.read_barrier(deadline).await.map_err(|_| Reason::NoLeader)?;
-    Ok(survey(node, raft, 0).await.to_status())
+    Ok(survey(node, raft, 0, deadline).await.to_status())
 }
 
 /// Raises the level to the highest that the members support.
 pub async fn finish(admin: Admin<'_>) -> Result<UpgradeStatus, AdminError> {
     // Ask the members before forwarding, because the leader may be too old to know this request.
     if !admin.raft.handle.status().is_leader() {
-        survey(admin.node, admin.raft, 0).await.unless_blocked()?;
+        survey(admin.node, admin.raft, 0, admin.deadline).await.unless_blocked()?;
     }
     match admin.forward(Method::POST, FINISH_PATH, Bytes::new()).await? {
         Some(answer) => decode(&answer),
@@ -69,11 +68,13 @@ pub(in crate::node) async fn survey(
     node: &KvNode,
     raft: &RunningRaft,
     level_to_prepare: u32,
+    deadline: Instant,
 ) -> Survey {
+    let deadlines = node.deadlines_until(deadline);
     let membership = raft.handle.status().core.membership.clone();
     let ask = async |(id, address): (NodeId, String)| match id == node.me.node_id {
         true => (id, NodeLevels::prepare(raft.handle.level_mark(), level_to_prepare).await),
-        false => (id, ask_node(node, &address, id, level_to_prepare).await),
+        false => (id, ask_node(node, &address, id, level_to_prepare, deadlines).await),
     };
     let members = Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));
     let answers = BTreeMap::from_iter(join_all(members.into_iter().map(ask)).await);
@@ -135,7 +136,7 @@ impl Survey {
 async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<Survey, AdminError> {
     let mut level_to_prepare = 0;
     while Instant::now() < deadline {
-        let survey = survey(node, raft, level_to_prepare).await;
+        let survey = survey(node, raft, level_to_prepare, deadline).await;
         match survey.next_step {
             UpgradeStep::Done | UpgradeStep::TooOld(_) | UpgradeStep::Silent(_) => {
                 return Ok(survey);
@@ -168,7 +169,9 @@ pub(in crate::node) async fn finish_on_leader(
     if status.is_leader() {
         let _ = raise(node, raft, deadline).await;
     } else if let Some(leader) = status.leader().and_then(|id| status.core.membership.member(id)) {
-        let _ = post(node, &leader.address, FINISH_PATH, Bytes::new()).await;
+        let _ =
+            post(node, &leader.address, FINISH_PATH, Bytes::new(), node.deadlines_until(deadline))
+                .await;
     }
 }
 
@@ -178,14 +181,16 @@ pub(in crate::node) async fn ask_node(
     address: &str,
     id: NodeId,
     level: u32,
+    deadlines: Deadlines,
 ) -> Result<NodeLevels, String> {
     let request = encode(&PrepareLevel { node_id: id, level });
-    let NodeAnswer { status, body } = post(node, address, "/raft/level", request).await?;
+    let NodeAnswer { status, body } =
+        post(node, address, "/raft/level", request, deadlines).await?;
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
         // A program without levels.
         StatusCode::NOT_FOUND => {
-            match fetch_hello(address, node.tls.between_nodes.as_deref()).await? {
+            match fetch_hello(address, node.tls.between_nodes.as_deref(), deadlines).await? {
                 hello if hello.identity.node_id == id => {
                     Ok(NodeLevels { version: hello.version, max_level: 0, prepared_level: 0 })
                 }
@@ -203,7 +208,13 @@ pub(in crate::node) async fn ask_node(
 pub static OWN_ACCORD: hyper::header::HeaderName =
     hyper::header::HeaderName::from_static("kv-own-accord");
 
-async fn post(node: &KvNode, address: &str, path: &str, body: Bytes) -> Result<NodeAnswer, String> {
+async fn post(
+    node: &KvNode,
+    address: &str,
+    path: &str,
+    body: Bytes,
+    deadlines: Deadlines,
+) -> Result<NodeAnswer, String> {
     let (tls, headers) =
         (node.tls.between_nodes.as_deref(), HeaderMap::from_iter([(OWN_ACCORD.clone(), 1.into())]));
     Ok(send_as(
@@ -213,7 +224,7 @@ async fn post(node: &KvNode, address: &str, path: &str, body: Bytes) -> Result<N
         (Method::POST, path),
         body,
         headers,
-        ANSWER_TIMEOUT,
+        deadlines.work,
     )
     .await?)
 }

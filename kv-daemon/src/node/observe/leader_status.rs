@@ -15,8 +15,6 @@ use crate::node::{KvNode, RunningRaft};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
 const CACHE_DURATION: Duration = Duration::from_millis(200);
-/// How long an event stream waits for the leader's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// When the leader's status was last fetched, and that status, which is empty if the request failed.
 #[derive(Default)]
@@ -65,7 +63,7 @@ async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterReport> {
         (Method::GET, path),
         body,
         headers,
-        ANSWER_TIMEOUT,
+        node.deadlines_for_client().brief,
     );
     serde_json::from_slice(&response.await.ok()?.body).ok()
 }

@@ -26,7 +26,6 @@ use crate::spawn;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member is asked that has not finished yet.
 const POLLS_MAX: usize = 60;
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// Hashing takes a quarter of a core.
 const REST_TO_WORK_RATIO: u32 = 3;
 
@@ -48,7 +47,9 @@ pub async fn until_outvoted(
                 { Compare::if_due(&raft.store.view(), compared_at.elapsed(), interval) }
         {
             compared_at = Instant::now();
-            raft.handle.propose(command.encode(), Some(compared_at + TIMEOUT)).await;
+            raft.handle
+                .propose(command.encode(), Some(compared_at + node.deadlines().change))
+                .await;
         }
         let Some(view) = raft.store.take_comparison() else { continue };
         let Ok(Some(own)) = spawn::blocking(move || hash(&view)).await else {
@@ -96,7 +97,7 @@ async fn collect(
             (Method::POST, path),
             Bytes::new(),
             headers,
-            TIMEOUT,
+            node.deadlines().change,
         );
         Some((to, poll_count + 1, answer.await.ok().filter(|it| it.status.is_success())?.body))
     };

@@ -16,7 +16,6 @@ use crate::node::KvNode;
 use crate::node::ticks::next_tick;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, history_bytes_max: u64) {
     let Some(raft) = node.raft() else { return };
@@ -45,7 +44,7 @@ pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, history_bytes_max: 
                 (Method::POST, path),
                 body,
                 headers,
-                REPORT_TIMEOUT,
+                node.deadlines().call,
             )
             .await;
         }

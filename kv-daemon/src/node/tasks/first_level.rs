@@ -11,9 +11,7 @@ use crate::node::KvNode;
 use crate::node::admin::upgrade::{RETRY_INTERVAL, finish_on_leader, survey};
 
 /// How long a new cluster waits for its first election, and then tries to rise by itself.
-const RISE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node that came late to the forming waits for the others to raise the level.
-const LATE_FOUNDER_TIMEOUT: Duration = Duration::from_secs(5);
+const RISE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 const SILENT_MEMBER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How this process took part in forming its cluster.
@@ -39,11 +37,14 @@ impl Founder {
 /// ready until then, except if a member does not answer.
 pub async fn raise_new_cluster(node: Arc<KvNode>, founder: Founder) {
     let Some(raft) = node.raft() else { return };
-    node.wait_for_leader_change(raft, None, RISE_TIMEOUT).await;
+    let rise_timeout = RISE_TIMEOUT_MIN.max(node.deadlines().change);
+    node.wait_for_leader_change(raft, None, rise_timeout).await;
     let is_first = founder == Founder::First;
-    let deadline = Instant::now() + if is_first { RISE_TIMEOUT } else { LATE_FOUNDER_TIMEOUT };
+    // A node that came late to the forming only waits for the others to raise the level.
+    let patience = if is_first { rise_timeout } else { node.deadlines().change };
+    let deadline = Instant::now() + patience;
     while Instant::now() < deadline && !node.is_stopping() {
-        let pause = match survey(&node, raft, 0).await.next_step {
+        let pause = match survey(&node, raft, 0, deadline).await.next_step {
             // The leader's upkeep is about to start value files.
             UpgradeStep::Done if raft.store.view().can_start_files() => RETRY_INTERVAL,
             UpgradeStep::Done => break,

@@ -33,13 +33,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// shard map lists for this cluster really lead to this cluster.
 const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 
-/// The timeout for any step except copying a piece (a batch of keys). A step that times out is
-/// retried. A request to the source cluster is retried on another of its nodes.
-const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The timeout for fetching or committing a piece. It is long because a piece can contain a very
+/// The timeout for fetching or committing a piece (a batch of keys). It is long because a piece can contain a very
 /// large value. Also, once per move, the source has to scan all its keys before it sends a piece.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(15);
+const PIECE_TIMEOUT_MIN: Duration = Duration::from_secs(15);
 
 const TASK: &str = "import slots";
 
@@ -87,7 +83,7 @@ fn is_ready_leader(raft: &RunningRaft) -> bool {
 }
 
 async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
-    let mut timeout = STEP_TIMEOUT;
+    let mut timeout = node.deadlines().work;
     match MoveCommand::decode(&command) {
         Ok(MoveCommand::BeginImport(id, _)) => {
             if let Some(ownership) = raft.store.ownership()
@@ -106,7 +102,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
             if !node.quota.meter.has_room_for_piece(&piece, &raft.store) {
                 return Input::Refused(ImportError::NoRoom);
             }
-            timeout = PIECE_TIMEOUT;
+            timeout = timeout.max(PIECE_TIMEOUT_MIN);
         }
         _ => {}
     }
@@ -147,14 +143,14 @@ async fn check_import(
 }
 
 async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
-    let mut timeout = STEP_TIMEOUT;
+    let mut timeout = node.deadlines().work;
     match &request {
         ShardRequest::Export(id, ExportStep::Begin { .. }) => log::debug!("{id}: export"),
         ShardRequest::Export(id, ExportStep::Freeze) => log::debug!("{id}: freeze"),
         ShardRequest::Export(id, ExportStep::Release) => log::debug!("{id}: release"),
         ShardRequest::Piece { id, .. } => {
             log::debug!("{id}: copy");
-            timeout = PIECE_TIMEOUT;
+            timeout = timeout.max(PIECE_TIMEOUT_MIN);
         }
         // Ask a different node each time: a node that lags behind does not know the outcome of the
         // move yet.

@@ -1,7 +1,7 @@
 //! Carries out what [`raft_core::cluster`] decides: sends its requests, and reads the clock.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::ServerUrl;
@@ -14,8 +14,6 @@ use crate::cluster::discovery::{announce_address, fetch_hello, request_admission
 use crate::cluster::transport::PeerServer;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
-
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Drives a running node until it stops.
 pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, disk: Arc<dyn Disk>) {
@@ -49,24 +47,24 @@ pub(crate) async fn drive_until(
 }
 
 async fn carry_out(node: &KvNode, disk: &Arc<dyn Disk>, action: Action) -> Option<Input> {
-    let tls = node.tls.between_nodes.as_deref();
+    let (tls, deadlines) = (node.tls.between_nodes.as_deref(), node.deadlines());
     match action {
         Action::Call(call) => {
-            let answer = fetch_hello(&call.address, tls).await;
+            let answer = fetch_hello(&call.address, tls, deadlines).await;
             return Some(Input::Answer(call, answer));
         }
         Action::AskToJoin(member) => {
             let wants_to_vote = node.driver().wants_to_vote();
-            let result = request_admission(&member, &node.me, wants_to_vote, tls).await;
+            let result = request_admission(&member, &node.me, wants_to_vote, tls, deadlines).await;
             return Some(Input::Admission(result));
         }
         Action::Announce(member) => {
-            announce_address(&member, &node.me, tls).await.ok()?;
+            announce_address(&member, &node.me, tls, deadlines).await.ok()?;
             log::info!("the cluster has recorded this node's new address, {}", node.me.address);
         }
         Action::Route(id, address) => node.raft()?.peers.set_address(id, address),
         Action::Propose(change) => {
-            let deadline = Some(Instant::now() + PROPOSAL_TIMEOUT);
+            let deadline = Some(Instant::now() + deadlines.change);
             drop(node.raft()?.handle.change_membership(change, deadline));
         }
         Action::Fence(by) => {

@@ -9,7 +9,7 @@ use kv_service::internal::TokenGate;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
-use crate::node::admin::settings::{REQUEST_TIMEOUT, fetch_settings};
+use crate::node::admin::settings::fetch_settings;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, token_gate};
 use crate::spawn;
@@ -17,6 +17,7 @@ use crate::spawn;
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// While clients wait for the answer.
 const ASKING_PAUSE: Duration = Duration::from_millis(50);
+const ASKING_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The settings that are compared, each with its flag.
 const COMPARED: [(&str, &str); 8] = [
@@ -66,7 +67,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
         }
         if node.token_gate() == TokenGate::Asking {
             tokio::time::sleep(asking_pause).await;
-            asking_pause = (asking_pause + ASKING_PAUSE / 5).min(REQUEST_TIMEOUT);
+            asking_pause = (asking_pause + ASKING_PAUSE / 5).min(ASKING_PAUSE_MAX);
         } else {
             next_tick(ROUND_INTERVAL).await;
         }

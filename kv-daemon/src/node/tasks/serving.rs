@@ -23,8 +23,6 @@ use crate::sharding::serving::store;
 use crate::spawn;
 
 const FOLLOW_TASK: &str = "list the new nodes in the shard map";
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
     let Some(raft) = node.raft() else { return };
@@ -73,7 +71,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
                 )
             }
             Step::CatchUp => {
-                Input::Done(raft.read_barrier(Instant::now() + BARRIER_TIMEOUT).await.is_ok())
+                Input::Done(raft.read_barrier(Instant::now() + node.deadlines().work).await.is_ok())
             }
             Step::AskPeers => Input::Done(has_serving_peer(&node, raft).await),
             Step::Survey(members) => Input::Surveyed(survey_maps(&node, &members).await),
@@ -120,6 +118,7 @@ async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
 
 async fn follow_nodes(node: &KvNode) -> Result<(), Failure> {
     let client = Client::trusted();
-    let admin = Admin::new(Arrival::local(node, &client, Instant::now() + CHANGE_TIMEOUT))?;
+    let deadline = Instant::now() + node.deadlines().change;
+    let admin = Admin::new(Arrival::local(node, &client, deadline))?;
     change_map(admin, Intent::Change(MapChange::FollowNodes)).await.map(drop)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_service::internal::rights::Principal;
 
@@ -29,8 +29,10 @@ async fn find_obstacle(node: &KvNode) -> Option<String> {
     let moves = map.moves();
     let names = BTreeSet::from_iter(moves.iter().flat_map(|it| [&it.from, &it.to]));
     let members = Vec::from_iter(names.into_iter().filter_map(|name| map.member(name)));
+    let deadline = Instant::now() + node.deadlines().change;
     let reports =
-        clusters::fetch_reports(node, &Principal::Trusted, members.clone(), map.epoch()).await;
+        clusters::fetch_reports(node, &Principal::Trusted, members.clone(), map.epoch(), deadline)
+            .await;
     members.iter().zip(reports).find_map(|(member, report)| match report {
         Err(why) => {
             Some(format!("slots cannot move, because cluster {} gives no report: {why}", member.id))

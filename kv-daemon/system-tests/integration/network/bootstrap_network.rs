@@ -9,6 +9,7 @@ use crate::support::wait_until;
 use kv_daemon::cluster::discovery::{self, fetch_hello};
 use kv_daemon::cluster::transport::PeerServer;
 use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Formation, Identity, PeerSpec};
+use raft_core::internal::Deadlines;
 use raft_core::types::{NodeId, Time};
 
 #[test]
@@ -64,7 +65,7 @@ fn a_node_without_a_cluster_answers_only_hello() {
     let expected = peers::hello_of(NodeId(1), &address);
     let answer = expected.clone();
     peers::serve(&runtime, listener, PeerServer::new(move || answer.clone()));
-    assert_eq!(runtime.block_on(fetch_hello(&address, None)), Ok(expected));
+    assert_eq!(runtime.block_on(fetch_hello(&address, None, Deadlines::default())), Ok(expected));
     for kind in ["heartbeat", "request-vote", "append-entries", "propose"] {
         let request_head = format!("POST /raft/{kind} HTTP/1.1\nkv-from: 2");
         let (status, text) = peers::send_http(&address, &request_head, b"");
@@ -85,13 +86,16 @@ fn an_invalid_hello_and_a_refused_connection_are_different_errors() {
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
         drop(listener);
     });
-    let error =
-        runtime.block_on(fetch_hello(&address, None)).expect_err("`hi` is not a valid hello");
+    let error = runtime
+        .block_on(fetch_hello(&address, None, Deadlines::default()))
+        .expect_err("`hi` is not a valid hello");
     assert!(error.contains("not a hello"), "{error}");
     server.join().expect("no panic");
     // If another test forks, the child inherits the listener and keeps it open until `exec`.
     wait_until("the error says that the connection was refused", || {
-        let error = runtime.block_on(fetch_hello(&address, None)).expect_err("nobody answers");
+        let error = runtime
+            .block_on(fetch_hello(&address, None, Deadlines::default()))
+            .expect_err("nobody answers");
         error.contains("connection refused")
     });
 }

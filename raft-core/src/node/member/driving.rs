@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Instant;
 
+use super::MemberNode;
 use super::protocol::{Answer, Caller, Request};
-use super::{MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode};
 use crate::bootstrap::BootstrapDecision;
 use crate::cluster::{Action, Call, Contact, Input, RaftView, Standing};
 use crate::node::{Handle, NodeFailure, OpenError, lock};
@@ -97,7 +97,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             // Calls name the caller, and the transport asks for each address when it connects.
             Action::Announce(_) | Action::Route(..) => {}
             Action::Propose(change) => {
-                let deadline = Some(Instant::now() + MEMBER_CHANGE_TIMEOUT);
+                let deadline = Some(Instant::now() + self.deadlines().work);
                 drop(self.node.get().map(|node| node.change_membership(change, deadline)));
             }
             Action::Fence(by) => {
@@ -124,7 +124,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     fn ask_to_join(&self, address: &str) -> Result<(), String> {
         let wants_to_vote = lock(&self.driver).wants_to_vote();
         let request = Request::Admit { node: self.me.clone(), wants_to_vote, is_forwarded: false };
-        match self.ask(address, &request, &[], MEMBER_CHANGE_ANSWER_TIMEOUT) {
+        match self.ask(address, &request, &[], self.member_change_answer_timeout()) {
             Ok(Answer::Done) => Ok(()),
             Ok(other) => Err(lock(&self.last_refusal).insert(other.into_error_text()).clone()),
             // The members are asked in turn. A silent one must not hide what the others say.

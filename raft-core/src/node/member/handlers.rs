@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use super::MemberNode;
 use super::protocol::{Answer, Request};
-use super::{MEMBER_CHANGE_ANSWER_TIMEOUT, MEMBER_CHANGE_TIMEOUT, MemberNode};
 use crate::bootstrap::Identity;
 use crate::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
 use crate::consensus::event::MembershipRefusal;
@@ -85,7 +85,8 @@ fn add_member<S: StateMachine, T: MemberTransport>(
         Some(leader) if leader == node.id() => {}
         Some(leader) if !is_forwarded => {
             let request = Request::Admit { node: new_node, wants_to_vote, is_forwarded: true };
-            let answer = member.ask_member(leader, &request, &[], MEMBER_CHANGE_ANSWER_TIMEOUT / 2);
+            let timeout = member.member_change_answer_timeout() / 2;
+            let answer = member.ask_member(leader, &request, &[], timeout);
             return answer.unwrap_or_else(|why| {
                 Answer::TryLater(format!("forwarding to the leader failed: {why}"))
             });
@@ -106,7 +107,7 @@ pub(super) fn finish_upgrade<S: StateMachine, T: MemberTransport>(
         let address = member.address_of(id).ok_or("its address is not known yet")?;
         member.request_level(&address, id, level)
     };
-    match upgrade::finish_on_leader(node, ask) {
+    match upgrade::finish_on_leader(node, member.upgrade_timeout(), ask) {
         Ok(level) => Answer::Upgraded(level),
         Err(UpgradeError::Refused(why)) => Answer::Refused(why),
         Err(UpgradeError::Unknown(why)) => Answer::TryLater(why),
@@ -139,10 +140,12 @@ fn change_members<S: StateMachine, T: MemberTransport>(
     use MembershipRefusal::{InUse, LastVoter, NoQuorum, TooMany};
     let cluster = member.cluster().expect("a running node has a cluster");
     let level = member.level_mark.report().prepared();
-    let mut change = Change::new(request, cluster, level, node.now(), Time::NEVER);
+    let mut change = Change::new(request, cluster, level, node.now(), Time::NEVER)
+        .with_election_timeout(member.election_timeout);
     let mut input = ChangeInput::Begin;
     let result = loop {
-        let deadline = Some(Instant::now() + MEMBER_CHANGE_TIMEOUT);
+        let deadline =
+            Some(Instant::now() + member.deadlines().within(member.request_timeout).work);
         input = match change.step(RaftView { status: &node.status().core, now: node.now() }, input)
         {
             Ok(ChangeStep::Call(address)) => {

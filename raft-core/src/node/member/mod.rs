@@ -31,11 +31,12 @@ use self::protocol::{Answer, Caller, Request};
 use super::clock::Clock;
 use super::errors::{RemoveError, UpgradeError};
 use super::handle::Handle;
+use super::lock;
 use super::submit_thread::BatchAnswer;
-use super::{lock, upgrade};
 use crate::bootstrap::{Hello, Identity};
 use crate::cluster::{Driver, Rivalry, Standing};
 use crate::consensus::event::ProposalRefusal;
+use crate::deadlines::Deadlines;
 use crate::level::LevelReport;
 use crate::message::Message;
 use crate::repair::Source;
@@ -47,16 +48,6 @@ use crate::transport::{Endpoint, MemberTransport, RequestError};
 use crate::typed::StoredTypes;
 use crate::types::{ClusterId, NodeId, Time};
 
-/// The timeout for a hello request, which asks another node who it is.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// The leader has `MEMBER_CHANGE_TIMEOUT` to add or remove a member. The node that asked for the
-/// change waits `MEMBER_CHANGE_ANSWER_TIMEOUT` for the answer.
-const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-const MEMBER_CHANGE_ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
-/// The minimum timeout for forwarding a batch of commands to the leader. The actual timeout is the
-/// longer of this and two election timeouts, plus one second per MiB of commands. Waiting
-/// longer is pointless: the cluster replaces a hanging leader within two election timeouts.
-const FORWARD_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The size limit for an answer from another node. The answer to a full batch of commands needs
 /// less than a fifth of the limit.
 ///
@@ -78,6 +69,8 @@ struct MemberNode<S: StateMachine, T> {
     /// Answers until the node runs.
     witness: Option<Witness>,
     election_timeout: Duration,
+    /// How long the callers of this node wait.
+    request_timeout: Duration,
     /// Set when nobody waits for the start any more.
     is_abandoned: Arc<AtomicBool>,
     /// What a member has last answered when this node asked to join.
@@ -117,16 +110,36 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             expects_member,
         };
         let request = Request::Hello(self.cluster.get().map(caller));
-        match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
+        match self
+            .ask(address, &request, &[], self.deadlines().call)
+            .map_err(|error| error.to_string())?
+        {
             Answer::Hello(hello) => hello.into_hello(),
             other => Err(other.into_error_text()),
         }
     }
 
+    fn deadlines(&self) -> Deadlines {
+        Deadlines::new(self.election_timeout)
+    }
+
+    /// How long a node waits for the answer to a change of the members, which takes several steps.
+    fn member_change_answer_timeout(&self) -> Duration {
+        4 * self.deadlines().within(self.request_timeout / 2).work
+    }
+
+    /// How long the leader may take for one attempt to finish an upgrade.
+    fn upgrade_timeout(&self) -> Duration {
+        self.deadlines().within(self.request_timeout).change
+    }
+
     /// Asks the node `id` at this address to prepare a level, and returns its report.
     fn request_level(&self, address: &str, id: NodeId, level: u32) -> Result<LevelReport, String> {
         let request = Request::PrepareLevel { node: id, level };
-        match self.ask(address, &request, &[], HELLO_TIMEOUT).map_err(|error| error.to_string())? {
+        match self
+            .ask(address, &request, &[], self.deadlines().call)
+            .map_err(|error| error.to_string())?
+        {
             Answer::Levels { level_max, prepared } => Ok(LevelReport::new(level_max, prepared)),
             // A program without levels cannot decode the request.
             Answer::Refused(_) => Ok(LevelReport::default()),
@@ -138,7 +151,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
     fn forward(&self, leader: NodeId, commands: Vec<Bytes>) -> BatchAnswer {
         let lengths: Vec<u64> = commands.iter().map(|it| it.len() as u64).collect();
         let transfer_time = Duration::from_secs(lengths.iter().sum::<u64>() >> 20);
-        let timeout = FORWARD_TIMEOUT_MIN.max(self.election_timeout * 2) + transfer_time;
+        // Waiting longer is pointless: the cluster replaces a hanging leader within this time.
+        let timeout = self.deadlines().call + transfer_time;
         let request = Request::AppendCommands { leader, lengths };
         match self.ask_member(leader, &request, &commands, timeout)? {
             Answer::Appended(positions) if positions.len() == commands.len() => Ok(positions),
@@ -185,7 +199,7 @@ impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
                 leader,
                 &Request::Remove { leader, id },
                 &[],
-                MEMBER_CHANGE_ANSWER_TIMEOUT,
+                self.member_change_answer_timeout(),
             ),
         };
         match answer.map_err(|error| RemoveError::Unknown(error.to_string()))? {
@@ -199,7 +213,7 @@ impl<S: StateMachine, T: MemberTransport> RunningMember for MemberNode<S, T> {
         let request = Request::FinishUpgrade { leader };
         let answer = match leader == self.me.node_id {
             true => Ok(handlers::finish_upgrade(self, leader)),
-            false => self.ask_member(leader, &request, &[], 2 * upgrade::ATTEMPT_TIMEOUT),
+            false => self.ask_member(leader, &request, &[], 2 * self.upgrade_timeout()),
         };
         match answer.map_err(|error| UpgradeError::Unknown(error.to_string()))? {
             Answer::Upgraded(level) => Ok(level),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::protocol::{Answer, Request};
 use super::repairing::Peers;
-use super::{HELLO_TIMEOUT, MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
+use super::{MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
 use crate::bootstrap::{BootstrapDecision, Identity};
 use crate::cluster::{Driver, Standing};
 use crate::membership::{LearnerGoal, Membership};
@@ -29,8 +29,8 @@ use crate::transport::{MemberTransport, RequestError};
 use crate::types::Time;
 use crate::write::RecoveredState;
 
-/// How long the first start after a restore or a recovery asks its peers.
-const PEER_CHECK_TIME: Duration = Duration::from_secs(2);
+/// The pause before the first start after a restore or a recovery asks its peers again.
+const PEER_CHECK_PAUSE: Duration = Duration::from_millis(50);
 
 impl<S: StateMachine> Node<S> {
     /// Starts a member of a cluster in this directory. Start it the same way every time; what
@@ -115,8 +115,10 @@ impl<S: StateMachine> Node<S> {
         options.node.check(dir.meta().node_id)?;
         let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
         let clock = Clock::start();
+        let election_timeout = options.node.config.election_timeout_min;
+        let driver = Driver::new(me.clone(), settings, clock.now());
         let member = Arc::new(MemberNode {
-            driver: Mutex::new(Driver::new(me.clone(), settings, clock.now())),
+            driver: Mutex::new(driver.with_election_timeout(election_timeout)),
             me,
             source: Source::new(Arc::clone(&disk)),
             types: state.stored_types(),
@@ -124,7 +126,8 @@ impl<S: StateMachine> Node<S> {
             disk,
             level_mark: dir.level_mark().clone(),
             transport,
-            election_timeout: options.node.config.election_timeout_min,
+            election_timeout,
+            request_timeout: options.node.request_timeout,
             is_abandoned,
             last_refusal: Mutex::new(None),
             clock,
@@ -224,18 +227,18 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         if members.member(self.me.node_id).is_none_or(|it| it.address != UNKNOWN_ADDRESS) {
             return Ok(());
         }
-        let give_up_at = give_up_at.min(self.clock.now() + PEER_CHECK_TIME);
+        let give_up_at = give_up_at.min(self.clock.now() + self.deadlines().work);
         let mut unanswered = lock(&self.driver).peer_checks(members);
         loop {
             unanswered.retain(|call| {
-                !self.gives_up(give_up_at + HELLO_TIMEOUT) && !self.call(call.clone())
+                !self.gives_up(give_up_at + self.deadlines().call) && !self.call(call.clone())
             });
             let rivalry =
                 lock(&self.driver).rivalry(self.clock.now(), members).filter(|it| it.is_mutual);
             if self.gives_up(give_up_at) || unanswered.is_empty() && rivalry.is_none() {
                 return rivalry.map(OpenError::Rivalry).map_or(Ok(()), Err);
             }
-            thread::sleep(PEER_CHECK_TIME / 40);
+            thread::sleep(PEER_CHECK_PAUSE);
         }
     }
 
@@ -248,7 +251,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         drop(driver);
         let peers = settings.peers.into_iter().chain(settings.join).map(|peer| peer.address);
         for address in &BTreeSet::from_iter(peers.chain(caller)) - checked {
-            let answer = self.ask(&address, &Request::StoredTypes, &[], HELLO_TIMEOUT);
+            let answer = self.ask(&address, &Request::StoredTypes, &[], self.deadlines().call);
             if let Ok(Answer::StoredTypes(theirs)) = answer {
                 let refuse = |why| OpenError::WrongState(format!("compared with {address}, {why}"));
                 own.succeed(&theirs).map_err(refuse)?;

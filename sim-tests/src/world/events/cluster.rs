@@ -175,7 +175,8 @@ impl<A: App> World<A> {
                 };
                 let level = running.dir.level_mark().report().prepared();
                 let change =
-                    Change::new(request.clone(), running.cluster, level, now, now + CHANGE_TIMEOUT);
+                    Change::new(request.clone(), running.cluster, level, now, now + CHANGE_TIMEOUT)
+                        .with_election_timeout(self.plan.settings.election_timeout_min);
                 let change =
                     Box::new(PendingChange { request, change, applicant, called: None, leaving });
                 self.resume_change(Duration::ZERO, machine, change, ChangeInput::Begin);

@@ -69,7 +69,8 @@ impl<A: App> World<A> {
         };
         host.id = dir.meta().node_id;
         let (id, me) = (host.id, identity(machine, host.id, host.has_alias));
-        let driver = Driver::new(me, self.driver_settings(machine), self.local_time(machine));
+        let driver = Driver::new(me, self.driver_settings(machine), self.local_time(machine))
+            .with_election_timeout(self.plan.settings.election_timeout_min);
         self.hosts[machine].driver = Some(Box::new(driver));
         if dir.meta().cluster.is_some() {
             return self.run_node(machine, dir);

@@ -1,8 +1,10 @@
 //! An operator adopts a map, attaches a copy or forgets members, at `b`.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use carp::{Change, Epoch, Member, MemberState};
+use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::*;
@@ -45,13 +47,7 @@ fn run_slowly(
     if let Intent::Pin(..) = intent {
         store.level = STORE_ID_LEVEL;
     }
-    let requester = Requester {
-        cluster: name("b"),
-        user: Principal::Trusted,
-        is_copy,
-        access: ClientAccess::Open,
-        clients_use_tls: false,
-    };
+    let requester = requester(is_copy, Deadlines::default());
     let mut changer =
         MapChanger::new(intent, requester, (&store, map.clone()), (ms(0), deadline), 1);
     let find = |member: &Member, at: Time| match member.id.as_str() {
@@ -90,6 +86,11 @@ fn run_slowly(
             }
         };
     }
+}
+
+fn requester(is_copy: bool, deadlines: Deadlines) -> Requester {
+    let (user, access) = (Principal::Trusted, ClientAccess::Open);
+    Requester { cluster: name("b"), user, is_copy, access, clients_use_tls: false, deadlines }
 }
 
 fn forget(names: &[&str]) -> Intent {
@@ -303,4 +304,22 @@ fn the_tokens_of_a_slow_member_count() {
         let c = Finding { access: Some(ClientAccess::Tokens), ..reporting("c", &first_map()) };
         assert_refused(run_with_late(Intent::Change(change), c), "requires tokens");
     }
+}
+
+#[test]
+fn a_longer_election_timeout_gives_nodes_longer_to_report_but_leaves_time_for_the_change() {
+    let map = first_map();
+    let store = cluster("b", &map).view();
+    let first_timeout = |election_timeout, deadline| {
+        let requester = requester(false, Deadlines::new(Duration::from_millis(election_timeout)));
+        let mut changer =
+            MapChanger::new(forget(&["c"]), requester, (&store, map.clone()), (ms(0), deadline), 1);
+        match changer.step(ms(0), &store, Input::Done) {
+            ControlFlow::Continue(Step::Survey { timeout, .. }) => timeout.as_millis(),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(first_timeout(400, ms(100_000)), 500);
+    assert_eq!(first_timeout(3000, ms(100_000)), 3750);
+    assert_eq!(first_timeout(3000, ms(5000)), 2500);
 }

@@ -31,8 +31,6 @@ use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::frame::{append_request_frame, read_answer, take_frame};
 use kv_service::request::Request;
 
-/// How long the peer may take to accept or refuse the `POST`.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection that loses packets can be silent for so long, and still deliver its answers.
 const SLOW_PEER_SILENCE: Duration = Duration::from_secs(4);
 
@@ -240,8 +238,9 @@ async fn run_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
     };
     insert_peer_headers(shared.link_to(peer.id), request.headers_mut());
 
+    let accept_timeout = shared.config.deadlines().work;
     let pending_response =
-        timeout(ACCEPT_TIMEOUT, drive_connection(&mut connection, sender.send_request(request)));
+        timeout(accept_timeout, drive_connection(&mut connection, sender.send_request(request)));
     let response = match pending_response.await {
         Ok(Ok(Ok(response))) => response,
         Ok(Ok(Err(error))) => return peer.record_unreachable(&error.to_string()),
@@ -252,7 +251,7 @@ async fn run_connection(shared: &Arc<Shared>, peer: &Arc<Peer>, requests: &Arc<F
     let mut body = response.into_body();
     if status != StatusCode::OK {
         let detail =
-            timeout(ACCEPT_TIMEOUT, drive_connection(&mut connection, read_refusal_reason(body)))
+            timeout(accept_timeout, drive_connection(&mut connection, read_refusal_reason(body)))
                 .await;
         let detail = detail.ok().and_then(Result::ok).unwrap_or_default();
         return peer.record_request_error(PeerError::from_response(status, detail));

@@ -60,6 +60,7 @@ pub async fn check_leases(mut context: RequestContext<'_>) -> Result<Response, H
 pub async fn check(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
-    let check = shard_map::compare(context.node, &context.client, &ownership).await;
+    let check =
+        shard_map::compare(context.node, &context.client, &ownership, context.deadline).await;
     Ok(context.json(&check))
 }

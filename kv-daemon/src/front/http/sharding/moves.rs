@@ -113,7 +113,9 @@ pub async fn set_rate_limit(mut context: RequestContext<'_>) -> Result<Response,
 pub async fn show_progress(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let ownership = require_shard_map(&context)?;
-    let progress = shard_map::progress(context.node, &context.client, ownership.shard_map()).await;
+    let progress =
+        shard_map::progress(context.node, &context.client, ownership.shard_map(), context.deadline)
+            .await;
     Ok(context.json(&progress))
 }
 

@@ -90,18 +90,20 @@ async fn check(
     let Admin { node, raft, deadline, .. } = admin;
     let (handle, level) = (&raft.handle, raft.handle.level_mark().report().prepared());
     let mut change =
-        Change::new(request, raft.cluster, level, handle.now(), handle.time_of(deadline));
+        Change::new(request, raft.cluster, level, handle.now(), handle.time_of(deadline))
+            .with_election_timeout(node.election_timeout);
     let mut input = ChangeInput::Begin;
     loop {
-        let status = &handle.status().core;
+        let (status, deadlines) = (&handle.status().core, node.deadlines_until(deadline));
         let step = change.step(RaftView { status, now: handle.now() }, input);
         input = match step.map_err(|error| explain_error(&status.membership, error))? {
             ChangeStep::Call(address) => {
                 parse_address("address", &address)?;
-                ChangeInput::Hello(fetch_hello(&address, node.tls.between_nodes.as_deref()).await)
+                let tls = node.tls.between_nodes.as_deref();
+                ChangeInput::Hello(fetch_hello(&address, tls, deadlines).await)
             }
             ChangeStep::PrepareLevel(address, id, level) => {
-                let levels = upgrade::ask_node(node, &address, id, level).await;
+                let levels = upgrade::ask_node(node, &address, id, level, deadlines).await;
                 ChangeInput::Levels(levels.map(|it| it.report()))
             }
             ChangeStep::ReadBarrier => {

@@ -14,14 +14,13 @@ use raft_core::types::{NodeId, Time};
 use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, RunningRaft, name_of};
 
-/// The leader reports a member as reachable if its last answer is at most this old.
-const REACHABLE_WITHIN: Duration = Duration::from_secs(1);
-
 /// All members, in the order of their names.
 pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
     let status = raft.handle.status();
     let (core, now) = (&status.core, raft.handle.now());
     let connections = raft.peers.stats();
+    // The leader reports a member as reachable if its last answer is at most this old.
+    let silence_max = node.deadlines().call;
     let members = core.membership.members().map(|(id, member)| {
         let progress = core.peers.iter().find(|peer| peer.id == id);
         let connection = connections.iter().find(|peer| peer.id == id);
@@ -33,7 +32,7 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
             // Both nodes are followers. Followers do not talk to each other, so this node cannot
             // tell whether the member is reachable.
             (false, Some(leader)) if leader != core.id => None,
-            (false, _) => is_reachable(silence, connection),
+            (false, _) => is_reachable(silence, silence_max, connection),
         };
         // Only the leader tracks how much of the log a member has. Hide these numbers while the
         // member does not answer, because they are out of date.
@@ -73,7 +72,7 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
                     Some(format!("voter instead of {}", name_of(&status, *old)))
                 }
             }),
-            waiting_reason: why_learner_waits(core, now, id, fresh_progress),
+            waiting_reason: why_learner_waits(core, now, silence_max, id, fresh_progress),
             reachable,
             max_level: program.as_ref().map(|program| program.max_level),
             version: program.map(|program| program.version),
@@ -88,7 +87,11 @@ pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {
             replication: progress.map(|peer| peer.replication_state.to_owned()),
             last_contact_ms: silence.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
             rtt_ms: rtt.map(|rtt| rtt.as_secs_f64() * 1000.0),
-            problem: describe_problem(reachable, silence, connection),
+            problem: describe_problem(
+                reachable,
+                silence.filter(|it| silence_max < *it),
+                connection,
+            ),
         }
     });
     let mut members: Vec<MemberStatus> = members.collect();
@@ -102,10 +105,14 @@ pub fn member_status(node: &KvNode, raft: &RunningRaft, id: NodeId) -> Option<Me
 
 /// Whether a member answers, or `None` if that is unknown. `silence` is the time since the member's
 /// last answer to this leader.
-fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Option<bool> {
+fn is_reachable(
+    silence: Option<Duration>,
+    silence_max: Duration,
+    connection: Option<&PeerStats>,
+) -> Option<bool> {
     let is_up = connection.and_then(|connection| connection.is_up);
     match silence {
-        Some(silence) => Some(silence <= REACHABLE_WITHIN && is_up != Some(false)),
+        Some(silence) => Some(silence <= silence_max && is_up != Some(false)),
         None => is_up,
     }
 }
@@ -113,7 +120,7 @@ fn is_reachable(silence: Option<Duration>, connection: Option<&PeerStats>) -> Op
 /// Why a member refuses messages of this node, or why it does not answer.
 fn describe_problem(
     reachable: Option<bool>,
-    silence: Option<Duration>,
+    long_silence: Option<Duration>,
     connection: Option<&PeerStats>,
 ) -> Option<String> {
     let refusal = connection.and_then(|connection| connection.refusal_reason.clone());
@@ -121,8 +128,7 @@ fn describe_problem(
         return refusal;
     }
     let failure = connection.and_then(|connection| connection.failure_reason.clone());
-    let silence = silence.filter(|silence| REACHABLE_WITHIN < *silence);
-    let silence = silence.map(|silence| format!("silent for {} s", silence.as_secs()));
+    let silence = long_silence.map(|silence| format!("silent for {} s", silence.as_secs()));
     let reasons: Vec<String> = failure.into_iter().chain(silence).collect();
     Some(reasons.join(", "))
 }
@@ -136,12 +142,13 @@ fn describe_problem(
 fn why_learner_waits(
     core: &Status,
     now: Time,
+    silence_max: Duration,
     id: NodeId,
     progress: Option<&PeerStatus>,
 ) -> Option<String> {
     let membership = &core.membership;
     // Only the leader knows which members answer. Other nodes assume that all members answer.
-    let is_answering = |id| core.peers.is_empty() || core.silent_for(id, now) <= REACHABLE_WITHIN;
+    let is_answering = |id| core.peers.is_empty() || core.silent_for(id, now) <= silence_max;
     let is_future_voter = |id: &NodeId| will_become_voter(membership, *id) && is_answering(*id);
     let is_only_future_voter =
         membership.learners().keys().filter(|id| is_future_voter(id)).eq([&id]);

@@ -28,6 +28,7 @@ use kv_service::store::command::Reply;
 use kv_service::store::level::encode_raise;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
+use raft_core::internal::Deadlines;
 use raft_core::proposals;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
@@ -515,7 +516,14 @@ impl Cluster {
         let (world, view) = (&self.world, self.store.view());
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
-        let requester = Requester { cluster, user, is_copy, access, clients_use_tls: false };
+        let requester = Requester {
+            cluster,
+            user,
+            is_copy,
+            access,
+            clients_use_tls: false,
+            deadlines: Deadlines::default(),
+        };
         let times = (world.now(), world.now() + self.change_timeout.get());
         let mut changer =
             MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
