@@ -141,6 +141,12 @@ impl Cluster {
         (0..self.nodes.len()).filter(|other| *other != i).collect()
     }
 
+    /// The indexes of the nodes that have been started, and are neither stopped nor paused.
+    pub fn running(&self) -> Vec<usize> {
+        let is_running = |i: &usize| self.nodes[*i].daemon.is_some() && !self.nodes[*i].is_paused;
+        (0..self.nodes.len()).filter(is_running).collect()
+    }
+
     /// Sends SIGKILL to a node and waits until it has ended.
     pub fn kill(&mut self, i: usize) {
         let mut daemon = self.nodes[i].daemon.take().expect("the node must be running");
@@ -221,8 +227,7 @@ impl Cluster {
             }
         }
         let mut last_healths = Vec::new();
-        let is_running = |i: &usize| self.nodes[*i].daemon.is_some() && !self.nodes[*i].is_paused;
-        let running: Vec<usize> = (0..self.nodes.len()).filter(is_running).collect();
+        let running = self.running();
         let agreed_leader = poll(|| {
             last_healths =
                 running.iter().map(|i| self.health(*i)).collect::<Option<Vec<Health>>>()?;

@@ -8,6 +8,7 @@
 //! | `budget` | a limit on the nodes of all tests together |
 //! | `members` | adding and removing the members of such a cluster |
 //! | `sharded_clusters` | clusters that share a shard map |
+//! | `settle` | waiting until a cluster, or a sharded store, has come to rest |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
 //! | `rights` | clients with a token, and their users and roles |
@@ -41,6 +42,7 @@ pub mod problems;
 pub mod random;
 pub mod releases;
 pub mod rights;
+mod settle;
 pub mod sharded_clusters;
 pub mod transcript;
 
