@@ -30,7 +30,7 @@ type Counts = BTreeMap<String, u64>;
 /// For how long the operator begins steps in a round.
 const ROUND_SECONDS: u64 = 45;
 /// The last release, as `.ci/rolling-upgrade` keeps it in the user's cache.
-const LAST_RELEASE: &str = "raft-kv/releases/88186d2e/kv-daemon";
+const LAST_RELEASE: &str = "raft-kv/releases/cf140012/kv-daemon";
 
 /// Runs real servers under clients and a careless operator, and checks what the clients see.
 #[derive(Parser)]
