@@ -50,6 +50,9 @@ pub mod message;
 pub mod node;
 pub mod prelude;
 pub mod proposals;
+#[cfg(test)]
+#[path = "../tests/wire/recording.rs"]
+mod recording;
 #[doc(hidden)]
 pub mod repair;
 pub mod replica;

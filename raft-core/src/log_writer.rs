@@ -411,7 +411,7 @@ mod tests {
         );
         let later = Time(0) + RETRY_DELAY;
         let job = writer.segment_job(later).expect("the segment job is retried");
-        assert_eq!(write_and_get_room_reports(&mut writer, later, command_write(2, 10)), []);
+        assert!(write_and_get_room_reports(&mut writer, later, command_write(2, 10)).is_empty());
         disk.set_free_bytes(None);
         writer.adopt_segment(later, job.run());
         assert_eq!(write_and_get_room_reports(&mut writer, later, command_write(3, 10)), [true]);

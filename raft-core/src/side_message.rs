@@ -1,6 +1,10 @@
 //! The messages that take no part in Raft. They travel as a chunk that no snapshot can have
 //! ([`Body::value_message`]), so that every transport carries them. The first byte says what follows.
 
+#[cfg(test)]
+#[path = "../tests/wire/messages.rs"]
+mod wire;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +23,7 @@ pub(crate) const NOTICE: u8 = 3;
 const PRIORITY: u8 = 4;
 // `PROBE` and `ECHO` are 5 and 6.
 
+#[derive(Debug, PartialEq)]
 pub(crate) enum SideMessage {
     Values(ValueMessage),
     Notice(Notice),
@@ -29,14 +34,14 @@ pub(crate) enum SideMessage {
 }
 
 /// What a follower tells its leader about priorities; see `replica/leadership/`.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Signal {
     Offer { priority: u32, fit_ms: u64 },
     Hold,
 }
 
 /// What a voter tells the others with each probe.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub round_trips: Vec<(NodeId, RoundTrip)>,
     pub stance: Stance,
@@ -44,7 +49,7 @@ pub(crate) struct Report {
 }
 
 /// What a voter has to say about the lead.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Stance {
     pub priority: u32,
     pub is_fit: bool,
@@ -52,7 +57,7 @@ pub(crate) struct Stance {
     pub asks_to_hold: bool,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RoundTrip {
     /// Reached in most of the recent periods.
     pub typical: Duration,
@@ -61,7 +66,7 @@ pub(crate) struct RoundTrip {
 }
 
 /// An attempt of a slow leader to hand over.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     pub leader: NodeId,
     pub term: Term,

@@ -5,6 +5,10 @@
 //! answer   bincode of `Head` | the payloads | the chunk | CRC-32 of all that
 //! ```
 
+#[cfg(test)]
+#[path = "../../tests/wire/repair.rs"]
+mod wire;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

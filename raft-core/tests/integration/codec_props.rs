@@ -441,3 +441,34 @@ fn encoding_entries_with_a_gap_panics() {
     let body = Body::Append { prev: at(4, 3), entries, commit: Index(0) };
     let _ = frame(ClusterId(1), &message_with(body));
 }
+
+#[test]
+fn encoding_and_decoding_a_payload_does_not_copy_the_command() {
+    let command = Bytes::from(vec![7; 1000]);
+    let (kind, bytes) = encode_payload(&Payload::Command(command.clone()));
+    assert_eq!(bytes.as_ptr(), command.as_ptr());
+    let Ok(Payload::Command(decoded)) = decode_payload(kind, bytes) else {
+        panic!("not a command")
+    };
+    assert_eq!(decoded.as_ptr(), command.as_ptr());
+}
+
+/// A decoded command is copied out of the read buffer. A slice would keep the whole buffer in
+/// memory for as long as the entry exists.
+#[test]
+fn a_received_command_has_its_own_buffer() {
+    // The command must be long: for a short one, `Bytes::is_unique` would not be a reliable check.
+    let command = Bytes::from(vec![b'x'; 600]);
+    let position = LogPosition::new(Index(1), Term(1));
+    let entries = vec![Entry { position, payload: Payload::Command(command) }];
+    let body = Body::Append { prev: LogPosition::ORIGIN, entries, commit: Index(0) };
+    let message = Message { from: NodeId(1), to: NodeId(2), term: Term(1), id: 0, body };
+    let mut buffer = BytesMut::new();
+    encode_frame(ClusterId(1), &message, &mut buffer);
+    let read_buffer_range = buffer.as_ptr_range();
+    let (_, message) = FrameDecoder::new(1000).decode(&mut buffer).unwrap().unwrap();
+    let Body::Append { entries, .. } = message.body else { panic!("not an append") };
+    let Payload::Command(command) = &entries[0].payload else { panic!("not a command") };
+    assert!(!read_buffer_range.contains(&command.as_ptr()));
+    assert!(command.is_unique(), "its buffer must not be shared");
+}

@@ -8,7 +8,6 @@ mod bootstrap_backup;
 mod bootstrap_restart;
 mod bootstrap_rounds;
 mod cluster_driver;
-mod codec_golden;
 mod codec_props;
 mod core_props;
 #[cfg(feature = "encryption")]

@@ -2,6 +2,10 @@
 //! an encoded `Request`, followed by the raw commands if it is an `AppendCommands`; an answer is an
 //! encoded `Answer`. The transport has checked that the bytes are complete and unchanged.
 
+#[cfg(test)]
+#[path = "../../../tests/wire/members.rs"]
+mod wire;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +52,7 @@ pub(super) struct Caller {
     pub(super) expects_member: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Answer {
     Hello(BinaryHello),
     Done,
@@ -70,7 +74,7 @@ pub(super) enum Answer {
 }
 
 /// A [`Hello`] for the binary encoding. The serde attributes of `Hello` work only with JSON.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct BinaryHello {
     identity: Identity,
     cluster: Option<ClusterId>,

@@ -13,6 +13,10 @@
 //! first. So a stranger who connects never receives an HMAC, and cannot use one to guess the secret
 //! offline.
 
+#[cfg(test)]
+#[path = "../../../tests/wire/handshake.rs"]
+mod wire;
+
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

@@ -7,6 +7,10 @@
 //! length: u32 | CRC-32 of the bytes: u32 | bytes
 //! ```
 
+#[cfg(test)]
+#[path = "../../../tests/wire/records.rs"]
+mod wire;
+
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::sync::Mutex;
