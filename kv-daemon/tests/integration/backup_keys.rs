@@ -1,6 +1,8 @@
 //! `kv export --backup`, `kv backup --list`, and what `kv import` makes of such an export.
 
 use std::fs;
+use std::io::Read;
+use std::process::Stdio;
 
 use kv_client::json::parse_item;
 use kv_service::backup::{BackupEncoder, BackupInfo};
@@ -412,4 +414,31 @@ fn import_through(
     });
     let line = format!("-p {} import - {flags}", relay.address.port());
     kv_with_stdin(&Vec::from_iter(line.split_whitespace()), &export.stdout)
+}
+
+#[test]
+fn a_killed_export_deletes_nothing() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    let port = node.port();
+    let put =
+        |it| serde_json::json!({ "put": { "key": format!("app/{it}"), "value": "v".repeat(500) } });
+    let transaction = serde_json::json!({ "success": Vec::from_iter((0..3000).map(put)) });
+    Caller::nobody(port).expect(200, &format!("POST /txn {transaction}"));
+    for format in ["json", "csv"] {
+        let mut command = kv_command(&["-p", &port.to_string(), "export", "--format", format]);
+        let mut export = command.stdout(Stdio::piped()).spawn().unwrap();
+        let (mut pipe, mut printed) = (export.stdout.take().unwrap(), vec![0; 20_000]);
+        pipe.read_exact(&mut printed).unwrap();
+        export.kill().unwrap();
+        export.wait().unwrap();
+        pipe.read_to_end(&mut printed).unwrap();
+        let file = dir.path("cut");
+        fs::write(&file, printed).unwrap();
+        let import = kv_at(port, &format!("import {} --replace app/", file.display()));
+        assert!(
+            import.code == Some(1) && import.stderr.contains("the export was cut"),
+            "{import:?}"
+        );
+    }
+    assert_eq!(kv_ok(port, "export", "").text().lines().count(), 3000);
 }

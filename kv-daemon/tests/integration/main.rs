@@ -37,6 +37,7 @@ mod reference_pages;
 mod rights_cli;
 mod rights_secrets;
 mod rights_teams;
+mod shard_maps;
 mod unreadable_map;
 mod user_files;
 

@@ -82,6 +82,7 @@ fn no_line_is_ignored_or_refused_without_its_place_and_cause() {
             0,
             "`wieght`",
         ),
+        ("--cluster-name a --carp", "{}", 2, "not a shard map in JSON"),
     ] {
         write(&dir, "f", text);
         let message = run(&dir, &format!("serve --check {flag} f"), code).stderr;

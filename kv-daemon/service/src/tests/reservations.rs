@@ -5,6 +5,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::snapshot::position_at;
+use crate::internal::Roster;
 use crate::store::command::Reply;
 use crate::store::level::encode_raise;
 use crate::store::reservations::ReservationCommand::{self, Cancel, Claim, Move, Reserve};
@@ -53,4 +54,23 @@ fn reservations_need_their_level_are_bounded_and_stay_in_their_cluster() {
     assert_eq!((0..1000).filter(|id| takes_effect(&mut store, reserve(*id))).count(), MEMBERS_MAX);
     store.raise_revisions(1);
     assert_eq!(store.reservations().get(1), None);
+}
+
+#[test]
+fn a_late_answer_to_an_invitation_claims_no_place_that_has_changed() {
+    let member = Member { name: "a".into(), address: "a:1".into() };
+    let alone = Membership::of_voters([(NodeId(1), member)]);
+    for (changes, is_accepted) in [
+        (vec![], true),
+        (vec![Move(7, "c:1".into())], false),
+        (vec![Cancel(7, None)], false),
+        (vec![Cancel(7, None), Reserve(8, "b:1".into(), true)], false),
+    ] {
+        let store = &mut store_at(4);
+        assert!(takes_effect(store, Reserve(7, "b:1".into(), false)));
+        let invited = store.reservations().get(7).unwrap().clone();
+        assert!(changes.into_iter().all(|it| takes_effect(store, it)));
+        let roster = Roster::new(store.reservations(), alone.clone());
+        assert_eq!(roster.accept(7, &invited, NodeId(2)).ok(), is_accepted.then_some(Claim(7, 2)));
+    }
 }
