@@ -65,12 +65,15 @@ impl Cluster {
     }
 
     /// Repeats `kv member ...` until it succeeds, because the command is refused while another
-    /// change or an election is in progress. "No such member" counts as success: an earlier attempt
-    /// may have removed the member even though that attempt got no confirmation.
+    /// change or an election is in progress. A removal is also done once the member is gone: an
+    /// attempt may take effect without being confirmed.
     pub fn retry_kv_member(&self, node: usize, args: &[&str]) {
+        let is_gone = |name: &str| {
+            self.call(node, &Request::get(&format!("/cluster/nodes/{name}"))).status == 404
+        };
         wait_until(&format!("kv member {args:?} is done"), || {
-            let output = self.kv_member(node, args);
-            output.code == Some(0) || output.stderr.contains("is not among the members")
+            self.kv_member(node, args).code == Some(0)
+                || matches!(args, ["remove", name] if is_gone(name))
         });
     }
 }

@@ -99,16 +99,6 @@ impl ShardedClusters {
         }
     }
 
-    /// Waits until every node has the id of the store, which follows some time after the map.
-    pub fn wait_for_store_id(&self) {
-        for port in self.ports() {
-            wait_until("every node has the id of the store", || {
-                send_once(port, &Request::get("/carp"))
-                    .is_ok_and(|it| !it.header("kv-store-id").is_empty())
-            });
-        }
-    }
-
     /// A path for a file of the test.
     pub fn path(&self, name: &str) -> PathBuf {
         self.clusters[0].sandbox.path(name)
@@ -195,12 +185,10 @@ impl ShardedClusters {
         self.wait_for_moves(self.start_change(MapChange::Members(change)));
     }
 
-    /// Runs `kv carp move`, again while it is refused because a cluster is slow to report its level.
-    pub fn move_tag(&self, tag: &str, cluster: &str) {
-        let output = wait_for("all clusters report their levels", || {
-            Some(self.kv(&["carp", "move", tag, cluster]))
-                .filter(|it| !it.stderr.contains("needs all clusters at level"))
-        });
+    /// Runs `kv carp move`. It settles first, because that command needs the level of every cluster.
+    pub fn move_tag(&mut self, tag: &str, cluster: &str) {
+        self.settle();
+        let output = self.kv(&["carp", "move", tag, cluster]);
         assert_eq!(output.code, Some(0), "{output:?}");
     }
 

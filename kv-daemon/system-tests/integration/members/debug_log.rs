@@ -32,8 +32,8 @@ fn the_level_debug_shows_the_decisions_of_raft() {
     }
     // Every node decides about its own snapshot, so this tests each of the filters.
     let snapshot = Request { method: "POST", target: "/cluster/snapshot", headers: &[], body: b"" };
+    cluster.settle();
     for i in 0..3 {
-        cluster.wait_caught_up(i);
         assert_eq!(cluster.call(i, &snapshot).status, 200);
         cluster.daemon(i).wait_for_log_text("own snapshot");
     }

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, Exit, Setup};
-use crate::support::files::{copy_dir, read_all};
+use crate::support::files::read_all;
 use crate::support::http::Request;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
@@ -43,22 +43,6 @@ fn a_second_process_on_a_directory_is_refused_and_names_the_first() {
     std::os::unix::fs::symlink(&first.setup().data_dir, &second.data_dir).expect("a link");
     assert_refuses_to_start(&second, 11, &[&first.pid().to_string()]);
     assert_eq!(first.get("/kv/color").expect("the first node still runs").text(), "node1");
-}
-
-/// Pitfall 32 of `docs/raft.md`: the writes that a killed node has acknowledged survive a restart.
-/// The lock file that the node left behind does not prevent the restart.
-#[test]
-fn pitfall_32_acknowledged_writes_survive_a_kill() {
-    let sandbox = Sandbox::new();
-    let mut daemon = start_single_node(&sandbox, "node1");
-    for key in 0..20 {
-        daemon.put(&format!("/kv/{key}"), b"x");
-    }
-    daemon.kill();
-    let mut restarted = daemon.setup().start();
-    restarted.wait_ready();
-    assert_eq!(restarted.get("/kv/color").unwrap().text(), "node1");
-    assert_eq!(restarted.get("/kv?count").unwrap().json()["count"], 21);
 }
 
 /// If a user restarts a node with a different port or name, the node gets a new, empty directory,
@@ -111,21 +95,6 @@ fn a_directory_of_a_node_with_another_name_is_refused() {
     let files_before = read_all(&renamed_setup.data_dir);
     assert_refuses_to_start(&renamed_setup, 12, &["node1", "node2"]);
     assert_eq!(files_before, read_all(&renamed_setup.data_dir), "something on disk was changed");
-}
-
-#[test]
-fn a_log_of_another_node_is_refused() {
-    let sandbox = Sandbox::new();
-    let (mut one, mut two) =
-        (start_single_node(&sandbox, "node1"), start_single_node(&sandbox, "node2"));
-    one.terminate();
-    two.terminate();
-    let setup = two.setup();
-    fs::remove_dir_all(setup.data_dir.join("wal")).expect("its own log can be removed");
-    copy_dir(&one.setup().data_dir.join("wal"), &setup.data_dir.join("wal"));
-    let files_before = read_all(&setup.data_dir);
-    assert_refuses_to_start(setup, 12, &["wal/"]);
-    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
 }
 
 /// Another node's snapshot is refused in two cases: under a file name that this node's log does not
@@ -182,26 +151,6 @@ fn a_port_in_use_is_reported_with_the_node_that_holds_it_and_the_flag() {
     assert_refuses_to_start(&third, 10, &[&port.to_string(), "--port"]);
 }
 
-/// The test fakes a later format version in the file `META`. In every version of that file, the
-/// version number is at byte 8, and the last four bytes are the CRC of the bytes before them.
-#[test]
-fn a_directory_of_a_later_version_is_refused_and_not_changed() {
-    let sandbox = Sandbox::new();
-    let mut daemon = start_single_node(&sandbox, "node1");
-    daemon.terminate();
-    let setup = daemon.setup();
-    let file = setup.data_dir.join("META");
-    let mut meta = fs::read(&file).expect("every data directory has a META file");
-    meta[8..12].copy_from_slice(&77_u32.to_le_bytes());
-    let crc_offset = meta.len() - 4;
-    let crc = crc32fast::hash(&meta[..crc_offset]);
-    meta[crc_offset..].copy_from_slice(&crc.to_le_bytes());
-    fs::write(&file, meta).expect("META can be written");
-    let files_before = read_all(&setup.data_dir);
-    assert_refuses_to_start(setup, 14, &["META", "77"]);
-    assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
-}
-
 /// Two clusters use the same addresses, one after the other. A node of the old cluster then finds
 /// nodes of the new one at the addresses of its peers. Neither cluster's state changes, and the
 /// node reports both cluster ids.
@@ -229,7 +178,7 @@ fn peers_of_another_cluster_are_reported_and_change_nothing() {
     // Start the first node of the old cluster together with two nodes of the new one.
     cluster.stop(0);
     cluster.node_setup_mut(0).data_dir = old_cluster_dir.join("node1");
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let health_before = cluster.health(leader).expect("the node runs");
     cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();

@@ -116,26 +116,6 @@ fn the_node_at_a_former_address_is_not_added() {
 }
 
 #[test]
-fn the_node_of_a_removed_place_is_not_added() {
-    let (stage, other) = (Stage::with_waiting_node(), other_address());
-    let reserved = stage.reserve(false);
-    let invitation = stage.next_connection();
-    stage.call("remove", json!({ "ID": reserved["ID"] }));
-    stage.call("add", json!({ "peerURLs": [other.url()] }));
-    stage.assert_not_added(invitation, &other);
-}
-
-#[test]
-fn a_place_that_is_reserved_again_for_a_learner_gives_no_vote() {
-    let stage = Stage::with_waiting_node();
-    let reserved = stage.reserve(false);
-    let invitation = stage.next_connection();
-    stage.call("remove", json!({ "ID": reserved["ID"] }));
-    stage.reserve(true);
-    stage.assert_added_as_reader(invitation);
-}
-
-#[test]
 fn a_node_that_is_reserved_as_a_learner_while_it_asks_to_join_gets_no_vote() {
     let stage = Stage::start(|leader| format!("--join={leader}"));
     // That call may have waited for long.

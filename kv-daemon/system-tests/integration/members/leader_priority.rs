@@ -4,13 +4,13 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
-use crate::support::kv::kv;
+use crate::support::kv::kv_at;
 use crate::support::wait_until;
 
 #[test]
 fn the_preferred_node_gets_the_lead_back_after_a_restart() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let preferred = cluster.others(leader)[0];
     cluster.node_setup_mut(preferred).flags.push("--leader-priority=7".to_owned());
     for _ in 0..2 {
@@ -25,9 +25,7 @@ fn the_preferred_node_gets_the_lead_back_after_a_restart() {
         let status = cluster.call(preferred, &Request::get("/cluster/status"));
         status.json()["leader_priorities"] == priorities
     });
-    let port = cluster.ports()[leader].to_string();
+    let output = kv_at(cluster.ports()[preferred], "cluster-status");
     let shown = format!("leader priorities: {} 7", cluster.name(preferred));
-    wait_until("kv shows the priority", || {
-        kv(&["-p", &port, "cluster-status"]).stderr.contains(&shown)
-    });
+    assert!(output.stderr.contains(&shown), "{output:?}");
 }

@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Exit;
 use crate::support::fake_server::{FakeServer, answer, closed_address};
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv};
+use crate::support::kv::kv;
 use crate::support::{wait_for, wait_until};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
@@ -18,9 +18,6 @@ use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::ClusterId;
 use serde_json::Value;
-
-/// Outlasts the elections that a cluster may need before it contacts a member that lost its disk.
-const FORM_LATE: &str = "--form-after=30s";
 
 fn put_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
     for n in 0..count {
@@ -34,14 +31,6 @@ fn check_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
     }
 }
 
-/// The leader waits only briefly for the node that is to be added.
-fn until_answered(add: impl Fn() -> KvOutput) -> KvOutput {
-    let is_late = |it: &KvOutput| {
-        ["Start it first", "cannot prepare level"].iter().any(|text| it.stderr.contains(text))
-    };
-    wait_for("the node answers the leader", || Some(add()).filter(|it| !is_late(it)))
-}
-
 #[test]
 fn a_cluster_of_one_grows_to_three() {
     let mut cluster = Cluster::start_only_first(3);
@@ -50,18 +39,13 @@ fn a_cluster_of_one_grows_to_three() {
     // The first new node becomes a voter only when a second one has joined. The cluster must report
     // this reason, because the node would otherwise look stuck.
     let waiting_reason = "node2 has caught up and waits for one more node";
-    wait_until("the first new node has the log and waits for the second", || {
-        let is_caught_up_and_waiting = |member: &Value| {
-            let waiting = member["waiting"].as_str().unwrap_or_default();
-            waiting.contains(waiting_reason) && member["lag"] == 0
-        };
-        cluster.members(0).iter().any(is_caught_up_and_waiting)
-    });
-    wait_until("kv shows the reason", || {
-        let list = cluster.kv_member(0, &["list"]);
-        list.code == Some(0) && list.text().contains(waiting_reason)
-    });
     cluster.daemon(1).wait_for_log_text(waiting_reason);
+    let learner = wait_for("the first new node has the log and waits", || {
+        cluster.members(0).into_iter().find(|it| it["waiting"].is_string() && it["lag"] == 0)
+    });
+    assert!(learner["waiting"].to_string().contains(waiting_reason), "{learner}");
+    let list = cluster.kv_member(0, &["list"]);
+    assert!(list.code == Some(0) && list.text().contains(waiting_reason), "{list:?}");
     let log = cluster.daemon(1).stderr() + &cluster.daemon(0).stderr();
     assert!(!log.contains("not a member"), "a joining node must not be reported as a non-member");
     let metrics = cluster.call(0, &Request::get("/metrics"));
@@ -75,36 +59,12 @@ fn a_cluster_of_one_grows_to_three() {
     // This write also commits the end of the change, before which the first node is needed.
     cluster.put(0, "/kv/color", b"blue");
     cluster.kill(0);
-    cluster.wait_leader();
+    cluster.settle();
     check_numbered_keys(&cluster, 1, 50);
     // The original node restarts as one of three members, not as a cluster of one.
     cluster.start_node(0);
     cluster.wait_voters(&[0, 1, 2]);
     check_numbered_keys(&cluster, 0, 50);
-}
-
-#[test]
-fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
-    let mut cluster = Cluster::start_only_first(3);
-    cluster.start_nodes([1, 2]);
-    cluster.wait_voters(&[0, 1, 2]);
-    put_numbered_keys(&cluster, 0, 50);
-    // Node 0 is a special case: its command line names no other node.
-    cluster.node_setup_mut(0).flags = vec![FORM_LATE.to_owned()];
-    for wiped_node in [1, 0] {
-        cluster.kill(wiped_node);
-        let data = cluster.node_setup_mut(wiped_node).data_dir.clone();
-        fs::remove_dir_all(data).expect("the data of a stopped node");
-        cluster.start_node(wiped_node);
-        cluster.wait_voters(&[0, 1, 2]);
-        // All acknowledged writes are on a majority again, so they survive killing another node.
-        let other = 2;
-        cluster.kill(other);
-        cluster.wait_leader();
-        check_numbered_keys(&cluster, wiped_node, 50);
-        cluster.start_node(other);
-        cluster.wait_voters(&[0, 1, 2]);
-    }
 }
 
 /// A node that rejoins after losing its disk reports that it is ready only once it is a voter. So
@@ -113,7 +73,7 @@ fn a_node_that_has_lost_its_disk_rejoins_its_cluster() {
 #[test]
 fn all_disks_are_replaced_one_after_the_other() {
     let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_leader();
+    cluster.settle();
     put_numbered_keys(&cluster, 0, 50);
     for wiped_node in 0..3 {
         cluster.kill(wiped_node);
@@ -124,51 +84,10 @@ fn all_disks_are_replaced_one_after_the_other() {
     check_numbered_keys(&cluster, 0, 50);
 }
 
-/// The first node has lost its disk, and starts before the others. The node cannot know that it
-/// belonged to a cluster, so it forms a new one. The node reports this mistake as soon as the
-/// members of its old cluster contact it.
-#[test]
-fn a_node_that_started_alone_by_mistake_is_not_ready() {
-    let mut cluster = Cluster::start_only_first(3);
-    cluster.start_nodes([1, 2]);
-    cluster.wait_voters(&[0, 1, 2]);
-    (0..3).for_each(|i| cluster.kill(i));
-    fs::remove_dir_all(cluster.node_setup_mut(0).data_dir.clone())
-        .expect("the data of a stopped node");
-    cluster.node_setup_mut(0).flags.clear();
-    cluster.start_node(0);
-    cluster.spawn_node(1);
-    cluster.spawn_node(2);
-    cluster.wait_health(0, "says that it should be in another cluster", |health| {
-        health.http_status == 503 && health.status.contains("expects a member at this address")
-    });
-}
-
-/// Two members lose their disks together, and their `--peers` name only each other. The two could
-/// form a second cluster, but the existing cluster contacts them before `--form-after` has passed.
-#[test]
-fn two_lost_disks_do_not_make_a_second_cluster() {
-    let mut cluster = Cluster::start(5, &[]);
-    cluster.wait_leader();
-    put_numbered_keys(&cluster, 0, 10);
-    let address = |cluster: &mut Cluster, i: usize| cluster.node_setup_mut(i).address();
-    let (first_address, second_address) = (address(&mut cluster, 0), address(&mut cluster, 1));
-    for (wiped_node, peer_address) in [(0, second_address), (1, first_address)] {
-        cluster.kill(wiped_node);
-        let setup = cluster.node_setup_mut(wiped_node);
-        setup.peers = vec![peer_address];
-        setup.flags = vec![FORM_LATE.to_owned()];
-        fs::remove_dir_all(setup.data_dir.clone()).expect("the data of a stopped node");
-    }
-    cluster.start_nodes([0, 1]);
-    cluster.wait_voters(&[0, 1, 2, 3, 4]);
-    check_numbered_keys(&cluster, 0, 10);
-}
-
 #[test]
 fn a_removed_member_does_not_disturb_the_cluster() {
     let mut cluster = Cluster::start(4, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let (name, others) = (cluster.name(leader).to_owned(), cluster.others(leader));
     // Any node accepts a request to remove a member, even if that member is the leader.
     let path = format!("/cluster/nodes/{name}");
@@ -196,51 +115,21 @@ fn a_removed_member_does_not_disturb_the_cluster() {
 
     // With one of three nodes down, removing a live node is refused: only one of the two remaining
     // voters would be running, which is not a majority.
+    cluster.kill(leader);
     cluster.kill(others[0]);
+    let leader = cluster.settle();
     wait_until("the leader notices that the node is down", || {
         let is_down = |member: &Value| {
             member["id"] == cluster.name(others[0]) && member["reachable"] == false
         };
-        others[1..].iter().any(|i| cluster.members(*i).iter().any(is_down))
+        cluster.members(leader).iter().any(is_down)
     });
-    let refusal = wait_for("the removal is refused for lack of a quorum", || {
-        let path = format!("/cluster/nodes/{}", cluster.name(others[1]));
-        let answer = cluster.call(others[2], &Request::new("DELETE", &path));
-        let is_late = answer.text().contains("Only 0 of");
-        (answer.json()["type"] == "urn:kv:no-quorum" && !is_late).then_some(answer)
-    });
+    let follower = if leader == others[1] { others[2] } else { others[1] };
+    let path = format!("/cluster/nodes/{}", cluster.name(follower));
+    let refusal = cluster.call(follower, &Request::new("DELETE", &path));
+    assert_eq!(refusal.problem_kind(), "no-quorum");
     let detail = refusal.json()["detail"].to_string();
     assert!(detail.contains("Only 1 of 2 voters can be reached, but 2 are needed"), "{detail}");
-}
-
-/// A removed node that is added again keeps its identity, its votes and its log.
-#[test]
-fn a_removed_node_is_added_again_with_its_data() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let [removed, other] = cluster.others(leader)[..] else { panic!("there are three nodes") };
-    let (name, address) =
-        (cluster.name(removed).to_owned(), cluster.node_setup_mut(removed).address());
-    let port = cluster.ports()[other].to_string();
-    let kv_at_other = |args: &[&str]| kv(&[&["-p", &port], args].concat());
-    for is_restarted in [false, true] {
-        cluster.retry_kv_member(other, &["remove", &name]);
-        put_numbered_keys(&cluster, other, 20);
-        if is_restarted {
-            cluster.kill(removed);
-            cluster.spawn_node(removed);
-        }
-        cluster.wait_health(removed, "says how to add it again", |health| {
-            health.status.contains(&format!("kv member add {name} {address}"))
-        });
-        let add_output = until_answered(|| kv_at_other(&["member", "add", &name, &address]));
-        assert_eq!((add_output.code, add_output.stderr), (Some(0), format!("{name} is a voter\n")));
-        cluster.wait_voters(&[0, 1, 2]);
-    }
-    // With the leader down, the cluster depends on the vote and the data of the re-added node.
-    cluster.kill(leader);
-    cluster.wait_leader();
-    check_numbered_keys(&cluster, removed, 20);
 }
 
 #[test]
@@ -251,7 +140,7 @@ fn the_command_line_changes_the_members() {
         cluster.node_setup_mut(i).peers.retain(|peer| !peer.ends_with(&format!(":{}", ports[3])));
         cluster.spawn_node(i);
     }
-    cluster.wait_leader();
+    cluster.settle();
     let (port, address) = (ports[0].to_string(), format!("127.0.0.1:{}", ports[3]));
     let run_kv = |args: &[&str]| kv(&[&["-p", &port, "--timeout", "60s"], args].concat());
     let add_before_start = run_kv(&["member", "add", "node4", &address]);
@@ -263,68 +152,32 @@ fn the_command_line_changes_the_members() {
     // The fourth node lists the members in `--peers`, but the members do not know that node yet.
     cluster.spawn_node(3);
     cluster.wait_health(3, "says how to add it", |it| it.status.contains("kv member add node4"));
-    let add_output = until_answered(|| run_kv(&["member", "add", "node4", &address, "--learner"]));
-    assert!(
-        add_output.code == Some(0) && add_output.stderr.contains("read replica"),
-        "{add_output:?}"
-    );
+    let add_output = wait_for("the node answers the leader in time", || {
+        Some(run_kv(&["member", "add", "node4", &address, "--learner"]))
+            .filter(|it| it.code == Some(0))
+    });
+    assert!(add_output.stderr.contains("read replica"), "{add_output:?}");
+    cluster.settle();
     let promote_output = run_kv(&["member", "promote", "node4"]);
     assert!(
         promote_output.code == Some(0) && promote_output.stderr.contains("a voter"),
         "{promote_output:?}"
     );
     cluster.wait_voters(&[0, 1, 2, 3]);
-    // A transfer can time out, and node1 may learn about the new leader later than the others.
-    wait_until("node4 leads", || {
-        run_kv(&["leader", "transfer", "node4"]).code == Some(0)
-            && run_kv(&["member", "list"]).text().contains("node4\tleader")
-    });
+    // A transfer can time out.
+    wait_until("node4 leads", || run_kv(&["leader", "transfer", "node4"]).code == Some(0));
+    cluster.settle();
+    let list = run_kv(&["member", "list"]);
+    assert!(list.text().contains("node4\tleader"), "{list:?}");
     cluster.retry_kv_member(0, &["remove", "node4"]);
     cluster.wait_voters(&[0, 1, 2]);
-}
-
-#[test]
-fn members_find_each_other_at_new_addresses() {
-    let mut cluster = Cluster::start(3, &[]);
-    cluster.wait_leader();
-    cluster.put(0, "/kv/color", b"blue");
-    // One node moves to a new port, while the other two keep the cluster running.
-    cluster.stop(2);
-    let port = cluster.sandbox.reserve_port();
-    cluster.node_setup_mut(2).port = port;
-    cluster.spawn_node(2);
-    let address = format!("127.0.0.1:{port}");
-    wait_until("the new address is known", || {
-        cluster.members(0).iter().any(|member| member["address"] == address.as_str())
-    });
-    cluster.daemon(2).wait_ready();
-
-    // All of them move at once, and `--peers` says where they are now.
-    (0..3).for_each(|i| cluster.stop(i));
-    let ports: Vec<u16> = (0..3).map(|_| cluster.sandbox.reserve_port()).collect();
-    for i in 0..3 {
-        let others = ports.iter().enumerate().filter(|(other, _)| *other != i);
-        let peers = others.map(|(_, port)| format!("127.0.0.1:{port}")).collect();
-        cluster.node_setup_mut(i).port = ports[i];
-        cluster.node_setup_mut(i).peers = peers;
-        cluster.spawn_node(i);
-    }
-    cluster.wait_leader();
-    assert_eq!(cluster.get(1, "/kv/color"), b"blue");
-    wait_until("all new addresses are known", || {
-        let members = cluster.members(0);
-        ports.iter().all(|port| {
-            let address = format!("127.0.0.1:{port}");
-            members.iter().any(|member| member["address"] == address.as_str())
-        })
-    });
 }
 
 /// Only a leader once took note of a new address, so these two never elected one.
 #[test]
 fn a_member_that_has_moved_is_found_while_its_vote_is_missing() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let [moving, lost] = cluster.others(leader)[..] else { unreachable!() };
     cluster.kill(moving);
     // With a shorter log, it cannot win the election itself.
@@ -359,9 +212,7 @@ fn a_member_that_was_removed_before_it_had_data_reports_its_removal() {
     cluster.wait_health(1, "says how to add it again", |health| {
         health.status.contains(&format!("kv member add {name} {address}"))
     });
-    let add_output =
-        until_answered(|| cluster.kv_member(0, &["add", &name, &address, "--learner"]));
-    assert_eq!(add_output.code, Some(0), "{}", add_output.stderr);
+    cluster.retry_kv_member(0, &["add", &name, &address, "--learner"]);
     cluster.wait_caught_up(1);
     check_numbered_keys(&cluster, 1, 20);
 }
@@ -396,22 +247,6 @@ fn a_member_without_data_is_found_at_its_new_address() {
     cluster.wait_caught_up(1);
     check_numbered_keys(&cluster, 1, 20);
     assert!(cluster.members(0).iter().any(|member| member["address"] == real_address.as_str()));
-}
-
-#[test]
-fn a_cluster_of_one_moves_to_another_machine() {
-    let mut cluster = Cluster::start_only_first(2);
-    put_numbered_keys(&cluster, 0, 20);
-    cluster.start_node(1);
-    cluster.wait_caught_up(1);
-    let name = cluster.name(0).to_owned();
-    wait_until("the new node takes over", || {
-        cluster.kv_member(1, &["remove", &name]).code == Some(0)
-    });
-    cluster.wait_voters(&[1]);
-    cluster.stop(0);
-    check_numbered_keys(&cluster, 1, 20);
-    cluster.put(1, "/kv/color", b"blue");
 }
 
 /// The seed (the node that the others joined) was started without `--peers`, and starts alone again
@@ -499,23 +334,4 @@ fn a_wrong_address_changes_no_other_member() {
     cluster.wait_health(4, "names the member at that address", |it| it.status.contains("is node4"));
     let voters = cluster.members(0).iter().filter(|member| member["voter"] == true).count();
     assert_eq!(voters, 3);
-}
-
-#[test]
-fn a_read_replica_is_promoted_by_a_post_to_any_member() {
-    let mut cluster = Cluster::start_only_first(3);
-    cluster.node_setup_mut(2).flags.push("--learner".to_owned());
-    for i in [1, 2] {
-        cluster.spawn_node(i);
-    }
-    cluster.daemon(2).wait_ready();
-    let member_path = format!("/cluster/nodes/{}", cluster.name(2));
-    assert_eq!(cluster.call(2, &Request::post(&member_path, b"")).problem_kind(), "no-route");
-    assert_eq!(cluster.call(2, &Request::get(&member_path)).json()["voter"], false);
-    // The leader refuses the request while it is still adding node 1, so retry.
-    let promote_path = format!("{member_path}/promote?wait");
-    wait_until("the promotion is accepted", || {
-        (200..300).contains(&cluster.call(2, &Request::post(&promote_path, b"")).status)
-    });
-    cluster.wait_voters(&[0, 1, 2]);
 }

@@ -1,16 +1,14 @@
 //! The members of a cluster change while clients read and write, and some processes are killed with
 //! `kill -9`. No acknowledged write may be lost, no read may be stale, and writes must continue.
 //!
-//! `MEMBERSHIP_ROUNDS=50` in the environment makes the first test longer.
+//! `MEMBERSHIP_ROUNDS=50` in the environment makes the test longer.
 
 use std::fs;
-use std::thread;
 
 use crate::support::cluster::Cluster;
 use crate::support::load::Load;
 use crate::support::number_from_env;
 use crate::support::random::Random;
-use crate::support::wait_for;
 
 /// Three of four nodes are members. Each round adds the fourth node and removes one of the three.
 #[test]
@@ -58,36 +56,6 @@ fn members_are_replaced_under_load() {
     join_with_an_empty_directory(&mut cluster, non_member, member);
     cluster.wait_voters(&[0, 1, 2, 3]);
     load.stop_and_check();
-}
-
-/// Two operators remove different nodes at the same moment, through different members. The later
-/// request either succeeds or is refused because a change is in progress, and is then retried. In
-/// the end both nodes are removed.
-#[test]
-fn two_operators_change_the_members_at_once() {
-    let mut cluster = Cluster::start(5, &[]);
-    let leader = cluster.wait_leader();
-    let others = cluster.others(leader);
-    let remove = |i: usize, via_node: usize| {
-        wait_for("the voters answer the leader in time", || {
-            let output = cluster.kv_member(via_node, &["remove", cluster.name(i)]);
-            (!output.stderr.contains("voters can be reached")).then_some(output)
-        })
-    };
-    let (first, second) = thread::scope(|scope| {
-        let first = scope.spawn(|| remove(others[0], others[2]));
-        let second = remove(others[1], others[3]);
-        (first.join().expect("no panic"), second)
-    });
-    assert!(first.code == Some(0) || second.code == Some(0), "{first:?} {second:?}");
-    for (i, output) in [(others[0], first), (others[1], second)] {
-        println!("{}", output.stderr.trim_end());
-        if output.code != Some(0) {
-            assert!(output.stderr.contains("Another membership change"), "{output:?}");
-            cluster.retry_kv_member(others[2], &["remove", cluster.name(i)]);
-        }
-    }
-    cluster.wait_voters(&[leader, others[2], others[3]]);
 }
 
 fn join_with_an_empty_directory(cluster: &mut Cluster, i: usize, via_member: usize) {

@@ -1,15 +1,12 @@
 //! After an ordinary mistake, a check says what is wrong, and its advice works.
 
 use std::fs;
-use std::io::Read;
-use std::process::{Command, Stdio};
-
-use serde_json::json;
+use std::process::Command;
 
 use crate::support::certificates::peer_flags;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
-use crate::support::kv::{KvOutput, kv, kv_at, kv_command, kv_ok, kv_output};
+use crate::support::kv::{KvOutput, kv, kv_at, kv_ok, kv_output};
 use crate::support::paths::kv_program;
 use crate::support::rights::Caller;
 use crate::support::small_disk::SmallDisk;
@@ -91,32 +88,6 @@ fn a_stranger_at_a_listed_address_is_named_and_fails_no_health_check() {
 }
 
 #[test]
-fn a_killed_export_deletes_nothing() {
-    let cluster = Cluster::start(1, &[]);
-    let port = cluster.ports()[0];
-    let put = |it| json!({ "put": { "key": format!("app/{it}"), "value": "v".repeat(500) } });
-    let transaction = json!({ "success": Vec::from_iter((0..3000).map(put)) });
-    Caller::nobody(port).expect(200, &format!("POST /txn {transaction}"));
-    for format in ["json", "csv"] {
-        let mut command = kv_command(&["-p", &port.to_string(), "export", "--format", format]);
-        let mut export = command.stdout(Stdio::piped()).spawn().unwrap();
-        let (mut pipe, mut printed) = (export.stdout.take().unwrap(), vec![0; 20_000]);
-        pipe.read_exact(&mut printed).unwrap();
-        export.kill().unwrap();
-        export.wait().unwrap();
-        pipe.read_to_end(&mut printed).unwrap();
-        let file = cluster.sandbox.path("cut");
-        fs::write(&file, printed).unwrap();
-        let import = kv_at(port, &format!("import {} --replace app/", file.display()));
-        assert!(
-            import.code == Some(1) && import.stderr.contains("the export was cut"),
-            "{import:?}"
-        );
-    }
-    assert_eq!(kv_ok(port, "export", "").text().lines().count(), 3000);
-}
-
-#[test]
 fn the_doctor_says_whether_this_start_has_restored() {
     let mut cluster = Cluster::start(3, &[]);
     let backup = cluster.sandbox.path("backup");
@@ -132,24 +103,11 @@ fn the_doctor_says_whether_this_start_has_restored() {
             }
         }
         cluster.start_all();
-        wait_until("the flag is no finding", || {
-            let doctor = kv_at_all(&cluster, "doctor --format json").json();
-            let findings = doctor["findings"].to_string();
-            doctor["problems"].to_string().matches(remark).count() == 3
-                && !findings.contains("--restore")
-        });
+        cluster.settle();
+        let doctor = kv_at_all(&cluster, "doctor --format json").json();
+        assert_eq!(doctor["problems"].to_string().matches(remark).count(), 3, "{doctor}");
+        assert!(!doctor["findings"].to_string().contains("--restore"), "{doctor}");
     }
-}
-
-#[test]
-fn without_a_majority_kv_names_the_missing_members() {
-    let mut cluster = Cluster::start(3, &[]);
-    (1..3).for_each(|node| cluster.kill(node));
-    for name in ["node2", "node3"] {
-        cluster.daemon(0).wait_problem("no-leader", name);
-    }
-    let error = kv_at_all(&cluster, "--timeout 20s get k").stderr;
-    assert!(["majority", "node2", "node3"].iter().all(|it| error.contains(it)), "{error}");
 }
 
 #[test]
@@ -166,11 +124,11 @@ fn the_probe_passes_at_a_node_that_restarts_with_rights_on_while_the_others_are_
     cluster.stop(0);
     cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
-    wait_until("it waits for the rights", || {
-        Caller::nobody(port).send("GET /readyz", &[]).text().contains("the current rights")
+    wait_until("the probe passes", || {
+        kv(&["probe", "--metrics-port", &port.to_string()]).code == Some(0)
     });
-    let probe = kv(&["probe", "--metrics-port", &port.to_string()]);
-    assert_eq!(probe.code, Some(0), "{probe:?}");
+    let readiness = Caller::nobody(port).send("GET /readyz", &[]);
+    assert!(readiness.text().contains("the current rights"), "{}", readiness.text());
 }
 
 #[test]

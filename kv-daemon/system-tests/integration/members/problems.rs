@@ -11,13 +11,19 @@ use crate::support::budget;
 use crate::support::certificates::{issue_for_node, peer_flags};
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
-use crate::support::kv::kv;
+use crate::support::kv::kv_at;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
-fn wait_doctor_finding(cluster: &Cluster, text: &str) {
-    let port = cluster.ports()[0].to_string();
-    wait_until(text, || kv(&["-p", &port, "--timeout", "5s", "doctor"]).text().contains(text));
+/// Waits until the doctor reports a problem with this `code`, which may follow the name of a node.
+#[track_caller]
+fn assert_doctor_finds(cluster: &Cluster, code: &str, message: &str) {
+    let code = format!("{code}: ");
+    let output = wait_for(&code, || {
+        Some(kv_at(cluster.ports()[0], "--timeout 5s doctor"))
+            .filter(|it| it.text().contains(&code))
+    });
+    assert!(output.text().contains(&format!("{code}{message}")), "{output:?}");
 }
 
 #[test]
@@ -36,7 +42,7 @@ fn a_task_that_keeps_failing_shows_everywhere_until_it_works() {
     assert!(health.status == 200 && health.text().contains(message));
     assert!(health.json()["warning"].as_str().unwrap().starts_with("the node cannot write"));
     cluster.daemon(0).wait_problem("task-failing", "write to its data directory");
-    wait_doctor_finding(&cluster, "node1: task-failing: the node cannot write a snapshot");
+    assert_doctor_finds(&cluster, "node1: task-failing", "the node cannot write a snapshot");
     assert_ne!(metric(&cluster, 0, "kv_problems{code=\"task-failing\"}"), 0);
     cluster.daemon(0).wait_for_log_text("task-failing: the node cannot write a snapshot");
     if let Some(browser) = crate::support::browser::Browser::start() {
@@ -57,9 +63,9 @@ fn a_cluster_that_forms_and_falls_apart_says_so() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.spawn_node(0);
     cluster.daemon(0).wait_problem("not-serving", "forming");
-    wait_doctor_finding(&cluster, "not-serving: forming");
+    assert_doctor_finds(&cluster, "not-serving", "forming");
     cluster.start_all();
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let [first, second] = cluster.others(leader)[..] else { unreachable!() };
     cluster.kill(first);
     let name = cluster.name(first).to_owned();
@@ -70,7 +76,12 @@ fn a_cluster_that_forms_and_falls_apart_says_so() {
         })
     });
     cluster.kill(second);
-    cluster.daemon(leader).wait_problem("no-leader", &name);
+    let missing = [name, cluster.name(second).to_owned()];
+    for name in &missing {
+        cluster.daemon(leader).wait_problem("no-leader", name);
+    }
+    let error = kv_at(cluster.ports()[leader], "--timeout 20s get k").stderr;
+    assert!(error.contains("majority") && missing.iter().all(|it| error.contains(it)), "{error}");
 }
 
 #[test]
@@ -103,7 +114,8 @@ fn quotas_that_are_too_small_too_large_or_different_are_problems() {
     restart(&mut cluster, 2);
     cluster.daemon(2).wait_problem("memory", "--quota needs");
     cluster.daemon(0).wait_problem("settings-differ", "node3 differs from this node in --quota");
-    wait_doctor_finding(&cluster, "node3: settings-differ: node1 differs");
+    cluster.daemon(2).wait_problem("settings-differ", "node1");
+    assert_doctor_finds(&cluster, "node3: settings-differ", "node1 differs");
 }
 
 #[test]
@@ -117,7 +129,7 @@ fn a_certificate_is_a_problem_before_its_end_and_after_it() {
     cluster.daemon(0).wait_problem("certificate", "node.pem expires in 20 days");
     issue_for_node(&dir, -3 * 3600);
     cluster.daemon(0).wait_problem("certificate", "node.pem has expired 3 hours ago");
-    wait_doctor_finding(&cluster, "certificate: --peer-cert");
+    assert_doctor_finds(&cluster, "certificate", "--peer-cert");
     let other_dir = cluster.sandbox.path("other");
     peer_flags(&other_dir);
     ["node.pem", "node-key.pem"]

@@ -7,7 +7,7 @@ use kv_benchmark::delay::{Relay, Slowdown};
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
 use crate::support::kv::{kv_at, kv_ok};
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 #[test]
 fn a_slow_leader_loses_the_lead_and_is_named() {
@@ -36,7 +36,11 @@ fn a_slow_leader_loses_the_lead_and_is_named() {
 
     let message = format!("{name} answers in");
     cluster.daemon(healthy).wait_problem("slow-follower", &message);
-    wait_until("kv doctor names it", || kv_at(ports[healthy], "doctor").text().contains(&message));
+    let doctor = wait_for("kv doctor has the problem", || {
+        let doctor = kv_at(ports[healthy], "doctor --format json").json();
+        doctor["problems"].to_string().contains("slow-follower").then_some(doctor)
+    });
+    assert!(doctor["findings"].to_string().contains(&message), "{doctor}");
     wait_until("it is ready, and its metric says how slow it is", || {
         let metrics = cluster.call(slow, &Request::get("/metrics"));
         let sample = "kv_node_slow_seconds{part=\"answers\"} ";

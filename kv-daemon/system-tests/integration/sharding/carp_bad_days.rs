@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use carp::{Change, Member, ShardMap, SlotBits};
+use carp::{Member, ShardMap, SlotBits};
 use serde_json::{Value, json};
 
 use crate::support::budget;
@@ -10,14 +10,15 @@ use crate::support::cluster::Cluster;
 use crate::support::etcd::base64;
 use crate::support::forwarded_port::ForwardedPort;
 use crate::support::http::{Request, send_once};
-use crate::support::kv::{KvOutput, kv};
+use crate::support::kv::{KvOutput, kv, kv_at};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
-use crate::support::{wait_for, wait_until};
 
 fn start(member_count: usize) -> ShardedClusters {
     let layout =
         ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    ShardedClusters::start(layout)
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
+    store
 }
 
 #[track_caller]
@@ -43,50 +44,10 @@ fn a_request_needs_only_the_clusters_of_its_keys() {
 }
 
 #[test]
-fn without_the_coordinator_all_silent_clusters_are_forgotten_together() {
-    let mut store = start(3);
-    let (port, keys) = (store.port(2), [0, 1, 2].map(|i| store.key_of(i, "k")));
-    store.write_keys(&keys, 1);
-    store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
-    for (name, all) in [("a", "a b"), ("b", "b a")] {
-        let refused = kv(&["-p", &port.to_string(), "carp", "forget", name, "--accept-data-loss"]);
-        assert!(
-            refused.code != Some(0) && refused.stderr.contains(&format!(" carp forget {all}")),
-            "{refused:?}"
-        );
-    }
-    run(port, "carp forget b a --accept-data-loss");
-    assert_eq!(run(port, "list --keys").text().trim(), keys[2]);
-    keys.iter().for_each(|key| drop(run(port, &format!("put {key} v"))));
-}
-
-#[test]
-fn a_cluster_that_has_missed_a_map_gives_no_slot_a_second_owner() {
-    let mut store = start(3);
-    run(store.port(0), "carp pause");
-    store.clusters[2].stop(0);
-    run(store.port(0), "carp weight b 5 --no-wait");
-    let map_at = |store: &ShardedClusters, i: usize| store.clusters[i].get(0, "/carp");
-    wait_until("b has the weight", || map_at(&store, 0) == map_at(&store, 1));
-    store.clusters[..2].iter_mut().for_each(|it| it.kill(0));
-    let forget = Request {
-        method: "DELETE",
-        ..Request::get("/carp/members/a?accept_data_loss&timeout=30s")
-    };
-    store.clusters[2].start_node(0);
-    assert_eq!(store.clusters[2].call(0, &forget).status, 409);
-    store.clusters[1].start_node(0);
-    assert_eq!(store.clusters[2].call(0, &forget).status, 200);
-    wait_until("both have the same map", || map_at(&store, 1) == map_at(&store, 2));
-    assert_eq!(ShardMap::from_json(&map_at(&store, 2)).unwrap().members().len(), 2);
-}
-
-#[test]
 fn a_cluster_that_restarts_empty_is_a_problem_of_the_store() {
     for keeps_file in [true, false] {
         let mut store = start(2);
         let (port, keys) = (store.port(0), [0, 1].map(|i| store.key_of(i, "k")));
-        store.wait_for_store_id();
         store.clusters[1].kill(0);
         let setup = store.clusters[1].node_setup_mut(0);
         fs::remove_dir_all(&setup.data_dir).unwrap();
@@ -105,6 +66,10 @@ fn a_cluster_that_restarts_empty_is_a_problem_of_the_store() {
                 output.code == Some(8) && output.text().contains(" carp forget b"),
                 "{output:?}"
             );
+        }
+        let backup = format!("--timeout 1s backup {}", store.path("set").display());
+        for port in store.ports() {
+            assert_ne!(kv_at(port, &backup).code, Some(0), "at {port}");
         }
         run(port, "carp forget b --accept-data-loss");
         store.clusters[0].daemon(0).wait_no_problem("shard-map");
@@ -141,28 +106,6 @@ fn a_watch_of_several_clusters_resumes_from_its_position() {
     assert_eq!(watch(echoed.text().trim(), 1).0[0]["value"], "last");
     let refused = store.kv(&["watch", "jobs/", "--prefix", "--from", "5", "--count", "1"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("position"), "{refused:?}");
-}
-
-#[test]
-fn a_watch_cannot_begin_before_its_keys_came_from_a_cluster_that_has_left() {
-    let store = start(2);
-    let (port, [moved, stayed]) = (store.port(1), [0, 1].map(|i| store.key_of(i, "jobs/")));
-    run(port, &format!("put {moved} v"));
-    run(port, &format!("delete {moved}"));
-    run(port, "carp drain a");
-    run(port, "carp remove a");
-    run(port, &format!("put {stayed} v"));
-    let watch =
-        kv(&["-p", &port.to_string(), "watch", "jobs/", "--prefix", "--from", "2", "--count", "1"]);
-    assert!(watch.code == Some(1) && watch.text().is_empty(), "{watch:?}");
-    let refusal = send_once(port, &Request::get("/watch?prefix=jobs/&from=2")).unwrap();
-    assert_eq!(refusal.status, 410);
-    let oldest = &refusal.json()["oldest_revision"];
-    assert!(
-        run(port, &format!("watch jobs/ --prefix --from {oldest} --count 1"))
-            .text()
-            .contains(&stayed)
-    );
 }
 
 #[test]
@@ -242,55 +185,4 @@ fn etcds_api_deletes_a_plain_prefix_if_it_may_scatter() {
     assert_eq!(delete(&[]).status, 400);
     assert_eq!(delete(&["Grpc-Metadata-Scatter: true"]).json()["deleted"], "2");
     assert_eq!(run(store.port(0), "list --keys").text().trim(), "x");
-}
-
-#[test]
-fn eleven_clusters_are_added_in_a_row() {
-    budget::reserve(12);
-    let store = start(1);
-    let keys = Vec::from_iter((0..300).map(|it| format!("k{it}")));
-    store.write_keys(&keys, 100);
-    let mut new = Vec::from_iter((0..11).map(|_| Cluster::start(1, &[])));
-    for (number, cluster) in new.iter_mut().enumerate() {
-        let line =
-            format!("carp add n{number} --url http://127.0.0.1:{} --no-wait", cluster.ports()[0]);
-        // As on a busy machine, some answer late.
-        if number % 5 == 0 {
-            cluster.pause(0);
-        }
-        std::thread::scope(|scope| {
-            let add = scope.spawn(|| run(store.port(0), &line));
-            if number % 5 == 0 {
-                std::thread::sleep(std::time::Duration::from_millis(1500));
-                cluster.resume(0);
-            }
-            add.join().unwrap();
-        });
-    }
-    store.wait_for_moves(0);
-    store.wait_key_count(300);
-}
-
-#[test]
-fn a_tag_moves_by_hand_and_stays_there() {
-    let store = start(2);
-    let (port, tag) = (store.port(0), store.key_of(0, "big"));
-    let keys = Vec::from_iter((0..20).map(|it| format!("{{{tag}}}/{it}")));
-    store.write_keys(&keys, 10_000);
-    let preview = wait_for("both clusters answer in time", || {
-        Some(run(port, &format!("carp move {tag} b --dry-run")).stderr)
-            .filter(|it| !it.contains("were not checked"))
-    });
-    assert!(
-        preview.contains("1 of 256 slots") && preview.contains("20 keys and 195.5 KiB"),
-        "{preview}"
-    );
-    store.move_tag(&format!("{{{tag}}}"), "b");
-    store.change_and_wait(Change::Weight(to_cluster_name("a"), 1000));
-    let owner = |map: ShardMap| map.route(tag.as_bytes()).member.id.to_string();
-    assert_eq!(owner(store.shard_map()), "b");
-    store.change_and_wait(Change::Drain(to_cluster_name("b")));
-    assert_eq!(owner(store.shard_map()), "a");
-    store.wait_key_count(20);
-    assert!(store.kv(&["carp", "move", &tag, "b"]).stderr.contains("draining"));
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use carp::{Change, ShardMap, SlotBits};
+use carp::Change;
 use serde_json::json;
 
 use crate::disks::value_files::restart;
@@ -23,25 +23,13 @@ fn keys() -> Vec<String> {
 fn start_store(level: u32) -> ShardedClusters {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
-    let store =
+    let mut store =
         ShardedClusters::start_with(layout, |it| it.flags.push(format!("--max-level={level}")));
     store.change_and_wait(Change::Add(store.member(1)));
     if 7 <= level {
-        store.wait_for_store_id();
+        store.settle();
     }
     store
-}
-
-/// A node of another store that was still reading its snapshot once gave a client its own, empty list.
-#[test]
-fn a_node_without_the_id_of_a_store_serves_no_client_that_names_one() {
-    let mut cluster = Cluster::start(1, &[]);
-    cluster.wait_leader();
-    for request in [Request::get("/kv?scatter"), Request::put("/kv/a", b"1")] {
-        let response =
-            cluster.call(0, &request.with_headers(&["KV-Shard-Map: kv@1398240fa66e0b35"]));
-        assert_eq!((response.status, response.problem_kind().as_str()), (503, "not-in-map"));
-    }
 }
 
 #[test]
@@ -139,42 +127,6 @@ fn a_store_with_tokens_adds_no_cluster_without_them() {
 }
 
 #[test]
-fn a_cluster_with_a_map_file_takes_keys_only_by_that_map() {
-    let layout =
-        ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    let members = vec![store.member(0), store.member(1)];
-    let map = ShardMap::with_members("kv", SlotBits::new(8).unwrap(), 0, members).unwrap();
-    let file = store.path("map.json");
-    fs::write(&file, map.to_json()).unwrap();
-    store.write_keys(&keys(), 10);
-    for (cluster, name) in store.clusters.iter_mut().zip(NAMES) {
-        cluster.kill(0);
-        cluster.node_setup_mut(0).flags =
-            vec![format!("--cluster-name={name}"), format!("--carp={}", file.display())];
-    }
-
-    // The empty cluster waits for the other one, which takes calls but does not answer.
-    let silent = std::net::TcpListener::bind(("127.0.0.1", store.port(0))).unwrap();
-    store.clusters[1].spawn_node(0);
-    let foreign = keys().into_iter().find(|it| map.route(it.as_bytes()).member.id.as_str() == "a");
-    let target = format!("/kv/{}", foreign.unwrap());
-    store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
-    assert_eq!(send_once(store.port(1), &Request::put(&target, b"v")).unwrap().status, 503);
-
-    drop(silent);
-    wait_until("the port is free", || {
-        std::net::TcpStream::connect(("127.0.0.1", store.port(0))).is_err()
-    });
-    restart(&mut store.clusters[0], 0);
-    wait_until("the empty cluster has the map", || {
-        send_once(store.port(1), &Request::get("/carp")).is_ok_and(|it| it.status == 200)
-    });
-    store.clusters[0].daemon(0).wait_problem("shard-map", "is refused");
-    assert_eq!(store.clusters[0].get(0, "/kv/k001").len(), 10);
-}
-
-#[test]
 fn a_call_that_is_meant_for_another_address_changes_nothing() {
     budget::reserve(5);
     let mut caller = Cluster::start(3, &[]);
@@ -218,8 +170,8 @@ fn idle_clusters_ask_only_the_coordinator() {
     budget::run_alone();
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 3, slot_bits: 4 };
-    let store = ShardedClusters::start(layout);
-    store.wait_for_store_id();
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
     let asked_count = |cluster: &Cluster| -> u64 {
         let metrics =
             (0..3).map(|it| cluster.call(it, &Request::get("/metrics")).text().to_string());

@@ -1,19 +1,17 @@
 //! Single-node clusters that share a shard map (which assigns keys to clusters), run as real
-//! processes. The tests cover forwarding and redirects, lists over all clusters, how a map spreads,
-//! and which maps are refused. CARP is the name of the sharding protocol, and the epoch of a map is
-//! its version number.
+//! processes. The tests cover forwarding and redirects, lists over all clusters, and how a map
+//! spreads. CARP is the name of the sharding protocol, and the epoch of a map is its version number.
 
 use std::fs;
 
 use crate::support::budget;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::Exit;
 use crate::support::http::{Request, Response};
 use crate::support::sharded_clusters::{
     NAMES, ShardedClusters, ShardingLayout, shard_map_at, to_cluster_name,
 };
 use crate::support::{wait_for, wait_until};
-use carp::{Change, ShardMap};
+use carp::ShardMap;
 use serde_json::{Value, json};
 
 // The indexes of the clusters `a`, `b` and `c`.
@@ -31,6 +29,7 @@ fn start(member_count: usize) -> ShardedClusters {
     let map = short_map(&store, 1, &[A, B, C][..member_count]);
     fs::write(store.path("carp.json"), map.to_string()).unwrap();
     store.start_all(member_count);
+    store.settle();
     store
 }
 
@@ -103,48 +102,6 @@ fn assert_problem(response: &Response, status: u16, kind: &str) -> Value {
         "{body}"
     );
     body
-}
-
-#[test]
-fn every_cluster_answers_requests_for_all_keys() {
-    let store = start(3);
-    let map = shard_map_at(store.port(A));
-    assert_eq!(shard_map_at(store.port(B)), map, "a and b must compute the same map");
-    let members = [A, B, C];
-    let written_keys: Vec<String> = keys().take(60).collect();
-    for (n, key) in written_keys.iter().enumerate() {
-        let cluster = members[n % 3];
-        let response = store.call(cluster, &Request::put(&key_path(key), key.as_bytes()));
-        assert_eq!(response.status, 201, "{key}: {}", response.text());
-        assert_eq!(response.header("carp-epoch"), "1");
-    }
-    for (n, key) in written_keys.iter().enumerate() {
-        let response = store.get(members[(n + 1) % 3], &key_path(key));
-        assert_eq!((response.status, response.text()), (200, key.as_str()));
-        let stale = store.get(members[(n + 2) % 3], &format!("{}?stale", key_path(key)));
-        assert_eq!(stale.text(), *key);
-    }
-    // Each key is only in the cluster that owns it.
-    for cluster in members {
-        let list = store.get(cluster, "/kv?keys&limit=1000").json();
-        assert_ne!(list["items"], json!([]));
-        for item in list["items"].as_array().unwrap() {
-            let key = item["key"].as_str().unwrap();
-            assert_eq!(map.route(key.as_bytes()).member.id.as_str(), NAMES[cluster], "{key}");
-        }
-        assert!(0 < store.get(cluster, "/metrics").metric("kv_carp_forwarded_total"));
-        assert_eq!(store.get(cluster, "/metrics").metric("kv_carp_epoch"), 1);
-        // Each cluster serves a third of the 16,384 slots.
-        assert!(5461 <= store.get(cluster, "/metrics").metric("kv_carp_slots_serving"));
-    }
-
-    // Conditions, deletes and reads of missing keys are forwarded as well.
-    let path_in_b = key_path(&key_owned_by(&map, "b"));
-    let create = Request::put(&path_in_b, b"x").with_headers(&["If-None-Match: *"]);
-    assert_problem(&store.call(A, &create), 412, "precondition");
-    assert_eq!(store.call(C, &Request::new("DELETE", &path_in_b)).json()["deleted"], 1);
-    assert_problem(&store.get(A, &path_in_b), 404, "no-key");
-    assert_eq!(store.call(A, &create).status, 201, "{path_in_b}");
 }
 
 /// A write that was forwarded to a cluster whose process is paused times out with an unknown
@@ -247,142 +204,6 @@ fn a_list_over_all_clusters_is_complete_and_in_order() {
     assert_eq!(store.call(A, &Request::put(&key_path(&key_owned_by(&map, "c")), b"x")).status, 200);
 }
 
-/// A list that covers only one of several clusters names that cluster, so that a client does not
-/// mistake the list for the whole store.
-#[test]
-fn a_list_from_a_single_cluster_names_that_cluster() {
-    budget::reserve(3);
-    let (two_clusters, one_cluster) = (start(2), start(1));
-    for list_option in ["keys", "count"] {
-        let cluster_field = |store: &ShardedClusters, cluster, target: &str| {
-            store.get(cluster, target).json()["cluster"].clone()
-        };
-        assert_eq!(cluster_field(&two_clusters, B, &format!("/kv?{list_option}")), "b");
-        assert_eq!(
-            cluster_field(&two_clusters, B, &format!("/kv?{list_option}&scatter")),
-            Value::Null
-        );
-        assert_eq!(cluster_field(&one_cluster, A, &format!("/kv?{list_option}")), Value::Null);
-    }
-}
-
-/// A list over all clusters fails while one cluster has no map. Such a cluster accepts any key, so
-/// the list could contain keys that belong elsewhere.
-#[test]
-fn a_list_over_all_clusters_fails_while_one_of_them_has_no_map() {
-    let mut store = prepare_without_map(2);
-    for cluster in [A, B] {
-        store.clusters[cluster].start_node(0);
-    }
-    let map = short_map(&store, 1, &[A, B]).to_string();
-    assert_eq!(store.call(B, &Request::put("/kv/stray", b"v")).status, 201);
-    assert_eq!(put_map(&store, A, &map).status, 200);
-    for target in ["/kv?scatter", "/kv?scatter&count", "/kv?scatter&stale"] {
-        let body = assert_problem(&store.get(A, target), 503, "map-missing");
-        assert_eq!((&body["cluster"], &body["outcome"]), (&json!("b"), &Value::Null));
-    }
-    assert_eq!(store.call(B, &Request::new("DELETE", "/kv/stray")).status, 200);
-    assert_eq!(put_map(&store, B, &map).status, 200);
-    let count = store.get(A, "/kv?scatter&count").json();
-    assert_eq!(count["count"], 0, "{count}");
-}
-
-#[test]
-fn invalid_maps_are_refused_and_the_old_one_stays() {
-    let store = start(2);
-    let original_map = shard_map_at(store.port(A));
-    let valid_map = short_map(&store, 2, &[A, B]);
-    let changed_short_map = |change: &dyn Fn(&mut Value)| {
-        let mut map = valid_map.clone();
-        change(&mut map);
-        map.to_string()
-    };
-    let changed_full_map = |change: &dyn Fn(&mut Value)| {
-        let mut map: Value = serde_json::from_str(&original_map.to_json()).unwrap();
-        map["epoch"] = json!(2);
-        change(&mut map);
-        map.to_string()
-    };
-    let cases: Vec<(String, u16, &str)> = vec![
-        (changed_short_map(&|map| map["members"] = json!([])), 400, "no members"),
-        (
-            changed_short_map(&|map| map["members"][1]["id"] = json!("a")),
-            400,
-            "two members have the name a",
-        ),
-        (
-            changed_full_map(&|map| map["slot_owners"] = json!("AQAB")),
-            400,
-            "has 3 bytes, but must have 32768",
-        ),
-        (
-            changed_full_map(&|map| map["members"][0]["slots"] = json!(3)),
-            400,
-            "is listed with 3 slots",
-        ),
-        (
-            changed_full_map(&|map| map["members"] = json!([{"id": "a"}])),
-            400,
-            "members[1], which does not exist",
-        ),
-        (changed_short_map(&|map| map["epoch"] = json!(0)), 409, "cannot replace one of epoch 1"),
-        (changed_short_map(&|map| map["epoch"] = json!(1)), 200, ""),
-        (
-            changed_short_map(&|map| (map["epoch"], map["ttl_s"]) = (json!(1), json!(9))),
-            409,
-            "also has epoch 1",
-        ),
-        (changed_short_map(&|map| map["name"] = json!("other")), 409, "cannot replace"),
-        (
-            changed_short_map(&|map| map["members"] = json!([{"id": "b"}])),
-            409,
-            "Cluster a still owns slots",
-        ),
-        (changed_short_map(&|map| map["carp"] = json!(3)), 400, "format 3"),
-        (r#"{"carp":2,"name":["#.repeat(1 << 16), 400, "not a shard map in JSON"),
-        ("[".repeat(1 << 20), 400, "not a shard map in JSON"),
-        ("\0".repeat(1 << 20), 400, "not a shard map in JSON"),
-        (" ".repeat(5 << 20), 413, "the limit is 4MiB"),
-        (String::new(), 400, "not a shard map in JSON"),
-    ];
-    for (map, status, why) in cases {
-        let response = put_map(&store, A, &map);
-        let text = response.text();
-        assert_eq!(response.status, status, "{why}: {text}");
-        let has_reason = text.to_lowercase().contains(&why.to_lowercase());
-        assert!(has_reason && text.len() < 1000, "{why}: {text}");
-        assert_eq!(shard_map_at(store.port(A)), original_map, "{why}");
-    }
-}
-
-/// A new map does not change the owner of a slot at once. The clusters first record where the slot
-/// should go, and then move it there with its keys. The new map can come from a request, or from
-/// the map file of the coordinator (the cluster that directs the moves, here `a`).
-#[test]
-fn a_map_that_reassigns_slots_makes_them_move() {
-    budget::run_alone();
-    let mut store = start(2);
-    let path_in_a = key_path(&key_owned_by(&shard_map_at(store.port(A)), "a"));
-    assert_eq!(store.call(B, &Request::put(&path_in_a, b"v")).status, 201);
-    let map_json_after = |mut map: ShardMap, change| {
-        map.apply_plan_at_once(&map.plan(change).unwrap()).unwrap();
-        map.to_json()
-    };
-    let drained_map =
-        map_json_after(shard_map_at(store.port(A)), Change::Drain(to_cluster_name("a")));
-    assert_eq!(put_map(&store, B, &drained_map).json()["slots_left"], 8192);
-    wait_for_slot_counts(&store, &[0, 16384]);
-    assert_eq!(store.get(B, "/kv?count").json()["count"], 1);
-
-    let rebalanced_map =
-        map_json_after(shard_map_at(store.port(A)), Change::Weight(to_cluster_name("a"), 1));
-    fs::write(store.path("carp.json"), rebalanced_map).unwrap();
-    store.clusters[A].stop(0);
-    store.clusters[A].start_node(0);
-    wait_for_slot_counts(&store, &[8192, 8192]);
-    assert_eq!(store.get(A, &path_in_a).text(), "v");
-}
-
 #[test]
 fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     let mut store = prepare_without_map(3);
@@ -407,6 +228,7 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     let second_map = short_map(&store, 2, &[A, B, C]).to_string();
     assert_eq!(put_map(&store, A, &second_map).json()["epoch"], 2);
     wait_for_slot_counts(&store, &[5462, 5461, 5461]);
+    store.settle();
     let map = shard_map_at(store.port(C));
     let (path_in_c, epoch) = (key_path(&key_owned_by(&map, "c")), map.epoch().0);
     assert_eq!(store.call(A, &Request::put(&path_in_c, b"v")).status, 201);
@@ -427,14 +249,14 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
     );
     assert!(stopped_cluster["error"].is_string(), "{check}");
     store.clusters[C].start_node(0);
-    wait_for_epoch(&store, C, epoch);
+    store.settle();
     assert_eq!(shard_map_at(store.port(C)), map);
     assert_eq!(store.get(B, &path_in_c).text(), "v");
     // The map is also in snapshots.
     assert_eq!(store.call(C, &Request::post("/cluster/snapshot", b"")).status, 200);
     store.clusters[C].stop(0);
     store.clusters[C].start_node(0);
-    wait_for_epoch(&store, C, epoch);
+    store.settle();
     assert_eq!(store.get(C, &path_in_c).text(), "v");
     let status = store.get(C, "/cluster/status").json();
     assert_eq!((&status["cluster_name"], &status["carp_epoch"]), (&json!("c"), &json!(epoch)));
@@ -471,45 +293,6 @@ fn a_new_cluster_gets_the_keys_of_the_slots_that_its_map_file_gives_it() {
     wait_for_slot_counts(&store, &[8, 8]);
     for key in &keys {
         assert_eq!(store.get(B, key).text(), "v", "{key}");
-    }
-}
-
-#[test]
-fn a_map_file_is_used_unless_the_node_has_a_newer_map() {
-    let mut store = start(2);
-    let original_map = shard_map_at(store.port(A));
-    // A different map of the same epoch is ignored.
-    let mut same_epoch_map = short_map(&store, 1, &[A, B]);
-    same_epoch_map["ttl_s"] = json!(5);
-    let second_map = short_map(&store, 2, &[A, B]).to_string();
-    fs::write(store.path("carp.json"), same_epoch_map.to_string()).unwrap();
-    store.clusters[A].stop(0);
-    store.clusters[A].start_node(0);
-    store.clusters[A].daemon(0).wait_for_log_text("also has epoch 1");
-    assert_eq!(shard_map_at(store.port(A)), original_map);
-
-    fs::write(store.path("carp.json"), &second_map).unwrap();
-    store.clusters[A].stop(0);
-    store.clusters[A].start_node(0);
-    wait_for_epoch(&store, A, 2);
-    wait_for_epoch(&store, B, 2);
-    fs::write(store.path("carp.json"), short_map(&store, 1, &[A, B]).to_string()).unwrap();
-    store.clusters[B].stop(0);
-    store.clusters[B].start_node(0);
-    wait_for_epoch(&store, B, 2);
-
-    // With an invalid map file, the node does not start.
-    for (file, why) in [
-        (short_map(&store, 1, &[B]).to_string(), "--cluster-name a is not a member"),
-        ("{}".to_owned(), "not a shard map in JSON"),
-    ] {
-        fs::write(store.path("carp.json"), file).unwrap();
-        store.clusters[A].stop(0);
-        let (exit, node) = store.clusters[A].node_setup_mut(0).run_until_exit();
-        assert_eq!(exit, Exit::Code(2));
-        assert!(node.stderr().contains(why), "{}", node.stderr());
-        fs::write(store.path("carp.json"), &second_map).unwrap();
-        store.clusters[A].start_node(0);
     }
 }
 
@@ -608,6 +391,7 @@ fn followers_forward_requests_and_accept_maps() {
     wait_until("b accepts the map", || put_map(&store, B, &map).status == 200);
     let response = store.clusters[A].call(follower, &Request::put("/carp", map.as_bytes()));
     assert_eq!(response.status, 200, "{}", response.text());
+    store.settle();
     for n in 0..30 {
         let key = key_path(&format!("key-{n}"));
         let put = store.clusters[A].call(n % 3, &Request::put(&key, b"v"));

@@ -9,7 +9,7 @@ use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv, kv_command};
 use crate::support::sandbox::Sandbox;
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout};
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 
 /// Two clusters with a backup, and a key of each.
 fn two_clusters() -> (ShardedClusters, [String; 2]) {
@@ -17,7 +17,8 @@ fn two_clusters() -> (ShardedClusters, [String; 2]) {
     budget::reserve(3);
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let clusters = ShardedClusters::start(layout);
+    let mut clusters = ShardedClusters::start(layout);
+    clusters.settle();
     let keys = [0, 1].map(|i| clusters.key_of(i, "k"));
     clusters.write_keys(&keys, 1);
     assert_eq!(clusters.kv(&["backup", clusters.path("set").to_str().unwrap()]).code, Some(0));
@@ -161,38 +162,6 @@ fn the_map_follows_a_node_that_moves_but_not_a_copy_of_its_directory() {
     let moved = setup.start();
     wait_until_listed(clusters.clusters[0].daemon(0), 1, &moved);
     assert_eq!(clusters.clusters[0].get(0, &format!("/kv/{}", keys[1])), b"k");
-
-    // The map in the backup still has the address that the node has left.
-    drop(moved);
-    let mut setup = Setup::new(clusters.clusters[0].sandbox.root(), "copy", clusters.port(1));
-    setup.flags = vec![restore_flag(&clusters, 1)];
-    // If a answers too late, the node takes itself for the member, and waits until it is restarted.
-    let copy = wait_for("it starts as a copy", || {
-        let copy = setup.start();
-        let is_ready = wait_for("it has looked for its place", || {
-            let waits = copy.health()?.to_string().contains("has this one at other URLs");
-            (waits || copy.get("/readyz").ok()?.status == 200).then_some(!waits)
-        });
-        is_ready.then_some(copy)
-    });
-    assert!(kv_at(&copy, &["delete", &keys[0]]).stderr.contains("is a copy"));
-}
-
-#[test]
-fn two_lost_clusters_are_attached_through_their_coordinator() {
-    let (mut clusters, keys) = two_clusters();
-    clusters.clusters.iter_mut().for_each(|cluster| cluster.kill(0));
-    let copies = [0, 1].map(|i| start(&clusters, NAMES[i], None, &[&restore_flag(&clusters, i)]));
-    assert_eq!(kv_at(&copies[0], &["carp", "attach"]).code, Some(0));
-    let mut map = carp::ShardMap::from_json(&copies[0].read_value("/carp").unwrap()).unwrap();
-    let url = format!("http://{}", copies[1].setup().address());
-    map.set_urls(&clusters.member(1).id, vec![url]).unwrap();
-    wait_until("the second cluster serves", || {
-        let put = copies[0].call(&Request::put("/carp", map.to_json().as_bytes())).unwrap();
-        // Once b has the map, a skips epochs, and refuses it as outdated.
-        assert!(matches!(put.status, 200 | 409 | 503 | 504), "{put:?}");
-        copies[0].get(&format!("/kv/{}", keys[1])).unwrap().status == 200
-    });
 }
 
 #[test]

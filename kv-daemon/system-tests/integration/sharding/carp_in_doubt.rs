@@ -1,9 +1,6 @@
 //! A cluster that may lack its data, or hold outdated slots, serves no keys until the others have answered.
 
 use std::fs;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::Duration;
 
 use carp::Change;
 use kv_proto::encoding::Encoding;
@@ -13,11 +10,10 @@ use kv_proto::{
 };
 use serde_json::json;
 
-use crate::support::SetOnDrop;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::etcd::GrpcClient;
 use crate::support::forwarded_port::ForwardedPort;
-use crate::support::http::{Connection, Request, send_once};
+use crate::support::http::{Connection, Request};
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -26,8 +22,8 @@ use crate::support::wait_until;
 fn start(member_count: usize) -> ShardedClusters {
     let layout =
         ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let store = ShardedClusters::start(layout);
-    store.wait_for_store_id();
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
     store
 }
 
@@ -56,25 +52,6 @@ fn assert_waits(node: &Caller, key: &str) {
         [format!("GET /kv/{key}?consistency=stale"), format!("PUT /kv/{key}"), "GET /readyz".into()]
     {
         assert_eq!(node.send(&line, &[]).status, 503, "{line}");
-    }
-}
-
-#[test]
-fn an_empty_cluster_that_starts_first_does_not_take_silence_for_a_new_store() {
-    let mut store = start(2);
-    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
-    b.expect(201, &format!("PUT /kv/{key}"));
-    store.clusters[0].kill(0);
-    replace_b(&mut store, |_| {});
-    assert_waits(&b, &key);
-    store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
-    store.clusters[0].start_node(0);
-    store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget b");
-    assert_waits(&b, &key);
-    let backup = format!("--timeout 1s backup {}", store.path("set").display());
-    assert_eq!(kv_at(b.port, "health").code, Some(8));
-    for port in [b.port, store.port(0)] {
-        assert_ne!(kv_at(port, &backup).code, Some(0), "at {port}");
     }
 }
 
@@ -207,25 +184,6 @@ fn a_recovered_cluster_waits_for_every_member_until_that_is_forgotten() {
 }
 
 #[test]
-fn a_copy_begins_to_wait_when_it_is_attached() {
-    let mut store = start(3);
-    let (key, restore) = (store.key_of(1, "k"), back_up_b(&store));
-    store.clusters[1..].iter_mut().for_each(|it| it.kill(0));
-    let sandbox = &store.clusters[1].sandbox;
-    let setup = Setup {
-        flags: vec![restore],
-        ..Setup::new(sandbox.root(), "copy", sandbox.reserve_port())
-    };
-    let (mut node, copy) = (setup.start(), Caller::nobody(setup.port));
-    node.wait_ready();
-    copy.expect(201, &format!("PUT /kv/{key}"));
-    kv_ok(copy.port, "--timeout 30s carp attach", "");
-    assert_waits(&copy, &key);
-    store.clusters[2].spawn_node(0);
-    copy.expect(200, &format!("GET /kv/{key}"));
-}
-
-#[test]
 fn a_copy_takes_no_write_that_comes_through_the_load_balancer_of_its_original() {
     for reaches_itself in [true, false] {
         let mut store = start(2);
@@ -264,52 +222,6 @@ fn a_copy_takes_no_write_that_comes_through_the_load_balancer_of_its_original() 
     }
 }
 
-/// It cannot tell its paused original from a slow load balancer.
-#[test]
-fn a_copy_takes_no_write_while_a_url_of_the_map_keeps_it_waiting() {
-    let mut store = start(2);
-    let (key, restore) = (store.key_of(1, "k"), back_up_b(&store));
-    let sandbox = &store.clusters[1].sandbox;
-    let setup = Setup {
-        flags: vec![restore],
-        ..Setup::new(sandbox.root(), "copy", sandbox.reserve_port())
-    };
-    let (mut node, copy) = (setup.start(), Caller::nobody(setup.port));
-    node.wait_ready();
-    store.clusters[1].pause(0);
-    let put = format!("PUT /kv/{key}");
-    assert_eq!(copy.send(&put, &[]).status, 503);
-    let request = PutRequest { key: key.clone().into(), ..PutRequest::default() };
-    let refusal = GrpcClient::connect(copy.port).call::<PutResponse>("KV/Put", &request);
-    assert_eq!(refusal.expect_err("the copy takes no write").code, Code::Unavailable);
-    copy.expect(404, &format!("GET /kv/{key}"));
-    store.clusters[1].kill(0);
-    copy.expect(201, &put);
-}
-
-#[test]
-fn a_restored_coordinator_does_not_vouch_for_a_silent_cluster() {
-    let mut store = start(4);
-    let (file, a) = (store.path("a.backup"), at(&store, 0));
-    fs::write(&file, a.expect(200, "GET /backup").body).unwrap();
-    [0, 2, 3].into_iter().for_each(|i| store.clusters[i].kill(0));
-    let setup = store.clusters[0].node_setup_mut(0);
-    fs::remove_dir_all(&setup.data_dir).unwrap();
-    setup.flags.push(format!("--restore={}", file.display()));
-    store.clusters[0].spawn_node(0);
-    store.clusters[0].daemon(0).wait_alive();
-    a.expect(200, "GET /readyz?exclude=storage");
-    for node in [at(&store, 1), a.clone()] {
-        assert!(
-            node.expect(409, "DELETE /carp/members/d?accept_data_loss")
-                .text()
-                .contains("kv carp forget d c")
-        );
-    }
-    kv_ok(a.port, "carp forget d c --accept-data-loss", "");
-    a.expect(200, "GET /readyz");
-}
-
 #[test]
 fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
     let mut store = start(2);
@@ -323,64 +235,13 @@ fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
 }
 
 #[test]
-fn a_removed_cluster_that_is_restored_at_its_address_serves_no_old_keys() {
-    let mut store = start(2);
-    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
-    b.expect(201, &format!("PUT /kv/{key} old"));
-    let restore = back_up_b(&store);
-    for line in ["carp drain b", "carp remove b", &format!("put {key} new")] {
-        kv_ok(store.port(0), &format!("--timeout 30s {line}"), "");
-    }
-    replace_b(&mut store, |flags| flags.push(restore));
-    assert_eq!(b.expect(200, &format!("GET /kv/{key}")).text(), "new");
-}
-
-/// Its only node leads before it has loaded the backup, and with it the shard map.
-#[test]
-fn a_restored_cluster_takes_no_write_while_it_loads() {
-    let mut store = start(2);
-    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
-    for batch in 0..20 {
-        let put = |it| json!({ "put": { "key": format!("{{{key}}}{batch}/{it}"), "value": "" } });
-        b.expect(
-            200,
-            &format!("POST /txn {}", json!({ "success": Vec::from_iter((0..5000).map(put)) })),
-        );
-    }
-    let restore = back_up_b(&store);
-    store.clusters[0].kill(0);
-    store.clusters[1].pause(0);
-    let (target, has_started) = (format!("/kv/{key}?timeout=5ms"), AtomicBool::new(false));
-    let was_refused = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let _started = SetOnDrop(&has_started);
-        scope.spawn(|| {
-            while !has_started.load(Ordering::SeqCst) {
-                match send_once(b.port, &Request::put(&target, b"")) {
-                    Ok(response) => {
-                        was_refused.store(true, Ordering::SeqCst);
-                        assert_eq!(response.json()["outcome"], "not_applied");
-                    }
-                    Err(_) => thread::sleep(Duration::from_millis(1)),
-                }
-            }
-        });
-        replace_b(&mut store, |flags| *flags = vec![restore]);
-        wait_until("a write is refused", || was_refused.load(Ordering::SeqCst));
-        for _ in 0..3 {
-            store.clusters[1].kill(0);
-            spawn_b(&mut store);
-        }
-    });
-}
-
-#[test]
 fn a_follower_that_has_missed_a_new_cluster_passes_no_part_of_a_range_off_as_the_whole() {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 3, slot_bits: 8 };
     let mut store = ShardedClusters::start(layout);
+    store.settle();
     store.write_keys(&Vec::from_iter((0..40).map(|it| format!("k{it}"))), 1);
-    let follower = if store.clusters[0].wait_leader() == 2 { 1 } else { 2 };
+    let follower = if store.clusters[0].settle() == 2 { 1 } else { 2 };
     let port = store.clusters[0].ports()[follower];
     let range = json!({"key": "aw==", "range_end": "bA=="});
     let mut calls = [

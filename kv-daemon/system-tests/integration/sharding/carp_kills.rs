@@ -81,6 +81,7 @@ fn start_behind_gate() -> (ShardedClusters, MoveGate) {
     let map = ShardMap::with_members("kv", slot_bits, 0, members.collect()).unwrap();
     std::fs::write(sharded.path("carp.json"), map.to_json()).unwrap();
     sharded.start_all(layout.member_count);
+    sharded.settle();
     (sharded, gate)
 }
 

@@ -17,7 +17,7 @@ use crate::support::{wait_for, wait_until};
 fn a_lease_follows_its_keys_and_a_range_can_ask_for_all_clusters() {
     budget::reserve(4);
     let (mut first, second) = (Cluster::start(3, &[]), Cluster::start(1, &[]));
-    let leader = first.wait_leader();
+    let leader = first.settle();
     let port = first.ports()[first.others(leader)[0]];
     let run = |line: &str| {
         let output = kv(&Vec::from_iter(format!("-p {port} --timeout 60s {line}").split(' ')));
@@ -98,7 +98,8 @@ fn a_lease_follows_its_keys_and_a_range_can_ask_for_all_clusters() {
 fn start_with_lease(nodes_per_cluster: usize) -> (ShardedClusters, String) {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster, slot_bits: 6 };
-    let store = ShardedClusters::start(layout);
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
     let key = store.key_of(0, "lock");
     assert_eq!(grant_lease_7(&store, 0), 201);
     store.clusters[0].put(0, &format!("/kv/{key}?lease=7"), b"holder");
@@ -148,7 +149,7 @@ fn a_follower_waits_for_no_revision_of_another_cluster() {
     store.change_and_wait(Change::Weight(to_cluster_name("a"), weight));
     (0..100).for_each(|_| store.clusters[0].put(0, &format!("/kv/{key}?lease=7"), b"holder"));
     let (own_key, cluster) = (store.key_of(0, "k"), &mut store.clusters[0]);
-    let follower = (cluster.wait_leader() + 1) % 3;
+    let follower = (cluster.settle() + 1) % 3;
     assert_eq!(cluster.call(follower, &Request::new("DELETE", "/leases/7")).status, 200);
 
     // A read that waits takes half of its time, or 0.5 s. That would be 150 s in all.
@@ -165,7 +166,8 @@ fn a_follower_waits_for_no_revision_of_another_cluster() {
 fn a_client_of_etcd_names_the_key_of_a_lease_or_is_told_to() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let store = ShardedClusters::start(layout);
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
     let (port, [near, far]) =
         (store.port(0), [0, 1].map(|i| format!("{{{}}}", store.key_of(i, "job"))));
     let grant = |headers: &[&str]| {

@@ -35,6 +35,7 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 1, nodes_per_cluster: 3, slot_bits: 12 };
     let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
     let add = Change::Add(sharded.member(3));
     let planned_map = sharded.map_after(add.clone());
     let fixed_keys: Vec<String> =
@@ -113,6 +114,7 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let layout =
         ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 9 };
     let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
     let range_watch = Watch::start(&sharded, KeyRange::with_prefix(load::KEY_PREFIX.as_bytes()));
     let key_watch = Watch::start(&sharded, KeyRange::of_key(load::key_name(0).as_bytes()));
     let load = ClientLoad::start(&sharded, 2);
@@ -147,6 +149,7 @@ fn a_watch_reports_an_error_and_continues_when_a_cluster_is_forgotten() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
     let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
     let key = find_moving_key(&sharded.map_after(Change::Drain(to_cluster_name("b"))), "key/");
     let from = Some(EventId { revision: 1, number: 0 });
     let options = WatchOptions { from, ..WatchOptions::default() };

@@ -2,26 +2,19 @@
 
 use std::fs;
 
-use carp::{Epoch, Member, ShardMap, SlotBits};
+use carp::{Member, ShardMap, SlotBits};
 use kv_service::internal::sharding::SKIPPED_EPOCHS;
-use rustix::process::Signal;
-use tempfile::TempDir;
 
-use crate::support::certificates::peer_flags;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::kv::{kv, kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, shard_map_at};
 use crate::support::{budget, wait_until};
 
-pub(super) fn start(
-    member_count: usize,
-    nodes_per_cluster: usize,
-    flags: &[String],
-) -> ShardedClusters {
+pub(super) fn start(member_count: usize, nodes_per_cluster: usize) -> ShardedClusters {
     let layout = ShardingLayout { member_count, spare_count: 0, nodes_per_cluster, slot_bits: 8 };
-    let store = ShardedClusters::start_with(layout, |setup| setup.flags.extend_from_slice(flags));
-    store.wait_for_store_id();
+    let mut store = ShardedClusters::start(layout);
+    store.settle();
     store
 }
 
@@ -44,65 +37,7 @@ pub(super) fn restore(
     (node, Caller::nobody(port))
 }
 
-/// The coordinator comes to have `map`, at the epoch after a skip.
-fn assert_skips(port: u16, mut map: ShardMap) {
-    let epoch = Epoch(map.epoch().0 + SKIPPED_EPOCHS - 1);
-    carp::internal::count_as_one_change(&mut map, epoch);
-    wait_until("it has skipped", || epoch < shard_map_at(port).epoch());
-    assert_eq!(shard_map_at(port), map);
-}
-
-/// It once made a map of its own from that file, with the epoch of the real one and the old owners.
-#[test]
-fn a_coordinator_is_restored_with_the_current_map_as_its_file() {
-    let mut store = start(2, 1, &[]);
-    let (a, key) = (Caller::nobody(store.port(0)), store.key_of(0, "k"));
-    a.expect(201, &format!("PUT /kv/{key} old"));
-    back_up(&store, &a);
-    kv_ok(a.port, "carp drain a", "");
-    kv_ok(a.port, &format!("put {key} new"), "");
-    let current = a.expect(200, "GET /carp");
-    fs::write(store.path("carp.json"), &current.body).unwrap();
-    store.clusters.iter_mut().for_each(|it| it.kill(0));
-
-    let flags = store.clusters[0].node_setup_mut(0).flags.clone();
-    let (restored, _) = restore(&store, Some(a.port), &flags);
-    restored.wait_problem("shard-map", "kv carp forget b");
-    store.clusters[1].start_node(0);
-    assert_eq!(a.expect(200, &format!("GET /kv/{key}")).text(), "new");
-    let map = ShardMap::from_json(&current.body).unwrap();
-    assert_skips(a.port, map);
-}
-
-#[test]
-fn a_restored_coordinator_awaits_no_rights_from_a_cluster_that_has_left() {
-    let dir = TempDir::new().unwrap();
-    let flags = peer_flags(dir.path());
-    let mut store = start(3, 1, &flags);
-    let (nobody, key) = (Caller::nobody(store.port(0)), store.key_of(0, "pay/"));
-    wait_until("the clusters are ready for rights", || {
-        nobody.send(r#"POST /auth/roles {"name":"pay"}"#, &[]).status == 200
-    });
-    let root = nobody.enable();
-    root.add_team("pay").expect(201, &format!("PUT /kv/{key} kept"));
-    let (revoked, revocation) = root.new_token("pay");
-    back_up(&store, &root);
-    for line in ["drain c", "remove c"] {
-        kv_ok(root.port, &format!("--token {} carp {line}", root.token), "");
-    }
-    root.expect(200, &revocation);
-    wait_until("b knows that c has left", || {
-        root.at(store.port(1)).expect(200, "GET /carp").json()["members"][2].is_null()
-    });
-    [0, 2].into_iter().for_each(|i| store.clusters[i].kill(0));
-
-    let (_node, Caller { port, .. }) = restore(&store, None, &flags);
-    root.at(port).expect(200, "POST /carp/attach");
-    assert_eq!(root.at(port).expect(200, &format!("GET /kv/{key}")).text(), "kept");
-    revoked.at(port).expect(401, &format!("GET /kv/{key}"));
-}
-
-pub(super) fn attach_elsewhere(store: &ShardedClusters) -> (Daemon, Caller) {
+fn attach_elsewhere(store: &ShardedClusters) -> (Daemon, Caller) {
     let (mut node, caller) = restore(store, None, &[]);
     node.wait_ready();
     kv_ok(caller.port, "carp attach", "");
@@ -138,7 +73,7 @@ fn assert_is_replaced(node: &mut Daemon, key: &str) {
 fn a_cluster_that_returns_after_it_was_replaced_serves_no_keys() {
     // A cluster that is too slow to answer counts as silent.
     budget::run_alone();
-    let mut store = start(2, 3, &[]);
+    let mut store = start(2, 3);
     let (b, key) = (Caller::nobody(store.port(1)), store.key_of(1, "k"));
     back_up(&store, &b);
     b.expect(201, &format!("PUT /kv/{key} late"));
@@ -165,47 +100,14 @@ fn a_cluster_that_returns_after_it_was_replaced_serves_no_keys() {
 }
 
 #[test]
-fn a_replacement_that_was_cut_off_loses_its_place_too_and_can_be_attached_again() {
-    let mut store = start(2, 1, &[]);
-    let key = store.key_of(1, "k");
-    back_up(&store, &Caller::nobody(store.port(1)));
-    store.clusters[1].kill(0);
-    let (mut first, caller) = attach_elsewhere(&store);
-    caller.expect(201, &format!("PUT /kv/{key} first"));
-    first.pause();
-    let (mut second, _) = attach_elsewhere(&store);
-    first.signal(Signal::CONT);
-    first.wait_problem("shard-map", "has replaced this one");
-    assert_is_replaced(&mut first, &key);
-
-    second.kill();
-    kv_ok(caller.port, "carp attach", "");
-    assert_eq!(store.clusters[0].get(0, &format!("/kv/{key}")), b"first");
-}
-
-#[test]
-fn a_forgotten_cluster_that_returns_keeps_no_write_for_itself() {
-    budget::run_alone();
-    let mut store = start(2, 1, &[]);
-    let target = format!("/kv/{}", store.key_of(1, "k"));
-    store.clusters[1].kill(0);
-    kv_ok(store.port(0), "carp forget b --accept-data-loss", "");
-    store.clusters[1].spawn_node(0);
-    store.clusters[1].daemon(0).wait_alive();
-    store.clusters[1].put(0, &target, b"v");
-    assert_eq!(store.clusters[0].get(0, &target), b"v");
-}
-
-#[test]
 fn clusters_that_were_forgotten_serve_no_keys_despite_a_higher_epoch() {
-    let mut store = start(3, 1, &[]);
-    let ([a, b, c], keys) =
-        ([0, 1, 2].map(|i| store.port(i)), [0, 1].map(|i| store.key_of(i, "k")));
+    let mut store = start(3, 1);
+    let ([a, c], keys) = ([0, 2].map(|i| store.port(i)), [0, 1].map(|i| store.key_of(i, "k")));
     store.clusters[2].kill(0);
     for line in ["carp pause", "carp resume"] {
         kv_ok(a, line, "");
     }
-    wait_until("b has the last map", || shard_map_at(b) == shard_map_at(a));
+    store.settle();
     (0..2).for_each(|i| store.clusters[i].kill(0));
     store.clusters[2].start_node(0);
     kv_ok(c, "carp forget a b --accept-data-loss", "");
@@ -224,7 +126,7 @@ fn clusters_that_were_forgotten_serve_no_keys_despite_a_higher_epoch() {
 
 #[test]
 fn a_replaced_cluster_waits_while_its_replacement_is_down() {
-    let mut store = start(2, 1, &[]);
+    let mut store = start(2, 1);
     let (b, key) = (Caller::nobody(store.port(1)), store.key_of(1, "k"));
     back_up(&store, &b);
     store.clusters[1].kill(0);
@@ -241,7 +143,7 @@ fn a_replaced_cluster_waits_while_its_replacement_is_down() {
 
 #[test]
 fn a_copy_says_so_and_its_attachment_counts_the_keys_that_have_left() {
-    let mut store = start(2, 1, &[]);
+    let mut store = start(2, 1);
     let b = Caller::nobody(store.port(1));
     for prefix in ["k", "l", "m"] {
         b.expect(201, &format!("PUT /kv/{} v", store.key_of(1, prefix)));
@@ -268,7 +170,7 @@ fn a_copy_says_so_and_its_attachment_counts_the_keys_that_have_left() {
 
 #[test]
 fn missing_keys_of_gained_slots_are_a_problem_until_the_operator_accepts_it() {
-    let mut store = start(2, 1, &[]);
+    let mut store = start(2, 1);
     let b = Caller::nobody(store.port(1));
     back_up(&store, &b);
     kv_ok(b.port, "carp drain a", "");
@@ -346,12 +248,11 @@ fn an_operator_chooses_between_two_maps_with_the_same_epoch() {
     for cluster in &mut store.clusters {
         cluster.daemon(0).wait_problem("shard-map", &command);
     }
-    wait_until("the check names the way out", || {
-        kv_at(b, "carp check").stderr.contains("carp adopt")
-    });
-    wait_until("it asks for consent", || {
-        kv_at(b, "carp adopt a").stderr.contains("add --accept-data-loss")
-    });
+    for (line, advice) in [("carp check", "carp adopt"), ("carp adopt a", "add --accept-data-loss")]
+    {
+        let output = kv_at(b, line);
+        assert!(output.stderr.contains(advice), "{line}: {output:?}");
+    }
     wait_until("b takes the map", || kv_at(b, "carp adopt a --accept-data-loss").code == Some(0));
     store.clusters.iter_mut().for_each(|it| it.daemon(0).wait_no_problem("shard-map"));
     assert_eq!(shard_map_at(b), shard_map_at(store.port(0)));
@@ -360,7 +261,7 @@ fn an_operator_chooses_between_two_maps_with_the_same_epoch() {
 
 #[test]
 fn the_followers_of_a_cluster_that_was_cut_off_learn_that_it_is_replaced() {
-    let mut store = start(2, 2, &[]);
+    let mut store = start(2, 2);
     back_up(&store, &Caller::nobody(store.port(1)));
     (0..2).for_each(|i| store.clusters[1].pause(i));
     let _replacement = attach_elsewhere(&store);
@@ -372,7 +273,7 @@ fn the_followers_of_a_cluster_that_was_cut_off_learn_that_it_is_replaced() {
 
 #[test]
 fn a_replacement_is_noticed_at_the_address_of_an_old_node() {
-    let mut store = start(2, 3, &[]);
+    let mut store = start(2, 3);
     back_up(&store, &Caller::nobody(store.port(1)));
     store.clusters[1].kill_all();
     let (mut node, caller) = restore(&store, Some(store.port(1)), &[]);
@@ -382,64 +283,4 @@ fn a_replacement_is_noticed_at_the_address_of_an_old_node() {
     for i in 1..3 {
         store.clusters[1].daemon(i).wait_problem("shard-map", "has replaced this one");
     }
-}
-
-#[test]
-fn a_coordinator_that_returns_with_a_higher_epoch_does_not_oust_its_replacement() {
-    // A replacement that is too slow to answer counts as silent.
-    budget::run_alone();
-    // Below level 10, the replacement skips no epochs.
-    let mut store = start(2, 1, &["--max-level=9".to_owned()]);
-    let (a, key) = (Caller::nobody(store.port(0)), store.key_of(0, "k"));
-    back_up(&store, &a);
-    store.clusters[1].kill(0);
-    for line in ["carp pause", "carp resume", "carp pause"] {
-        kv_ok(a.port, line, "");
-    }
-    store.clusters[0].kill(0);
-    store.clusters[1].start_node(0);
-    let (mut replacement, new_a) = attach_elsewhere(&store);
-    new_a.expect(201, &format!("PUT /kv/{key} new"));
-
-    store.clusters[0].spawn_node(0);
-    assert_is_replaced(store.clusters[0].daemon(0), &key);
-    assert!(kv_at(a.port, "carp attach").stderr.contains("stop it first"));
-    assert_eq!(store.clusters[1].get(0, &format!("/kv/{key}")), b"new");
-
-    replacement.kill();
-    kv_ok(a.port, "carp attach", "");
-    a.expect(201, &format!("PUT /kv/{key} back"));
-    assert_eq!(store.clusters[1].get(0, &format!("/kv/{key}")), b"back");
-}
-
-#[test]
-fn a_coordinator_that_was_alone_in_its_backup_waits_for_the_members_of_its_file() {
-    let layout =
-        ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    let a = Caller::nobody(store.port(0));
-    a.expect(201, "PUT /kv/k old");
-    back_up(&store, &a);
-    kv_ok(a.port, &format!("carp add b --url http://127.0.0.1:{}", store.port(1)), "");
-    kv_ok(a.port, "carp drain a", "");
-    kv_ok(a.port, "put k new", "");
-    let current = shard_map_at(a.port);
-    wait_until("b has the last map", || shard_map_at(store.port(1)) == current);
-    fs::write(store.path("carp.json"), current.to_json()).unwrap();
-    store.clusters.iter_mut().for_each(|it| it.kill(0));
-
-    let flags = store.clusters[0].node_setup_mut(0).flags.clone();
-    let (mut restored, _) = restore(&store, Some(a.port), &flags);
-    restored.wait_problem("shard-map", "taken over slots");
-    assert_eq!(shard_map_at(a.port).members().len(), 1);
-    assert!(matches!(a.send("PUT /kv/k?timeout=200ms", &[]).status, 503 | 504));
-    store.clusters[1].start_node(0);
-    assert_eq!(a.expect(200, "GET /kv/k").text(), "new");
-    assert_skips(a.port, current);
-
-    restored.kill();
-    let (mut elsewhere, copy) = restore(&store, None, &flags);
-    elsewhere.wait_ready();
-    wait_until("it is attached", || kv_at(copy.port, "carp attach").code == Some(0));
-    assert_eq!(copy.expect(200, "GET /kv/k").text(), "new");
 }

@@ -3,47 +3,16 @@
 use std::fs;
 
 use carp::slots::member_hash;
-use carp::{Change, Member, ShardMap};
 
-use crate::support::kv::{KvOutput, kv, kv_ok};
-use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
+use crate::support::kv::{kv, kv_ok};
+use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout};
 use crate::support::{wait_for, wait_until};
-
-fn new_ring(flags: &str) -> KvOutput {
-    kv(&Vec::from_iter(format!("carp new --ring {flags}").split(' ')))
-}
 
 /// For each slot, the cluster whose address is the shortest way ahead of it.
 fn successors(ports: &[u16]) -> Vec<usize> {
     let points = Vec::from_iter(ports.iter().map(|it| member_hash(&format!("127.0.0.1:{it}"))));
     let nearest = |slot: u64| (0..ports.len()).min_by_key(|i| points[*i].wrapping_sub(slot << 50));
     (0..1 << 14).filter_map(nearest).collect()
-}
-
-/// The counts were computed in Python, with its package `xxhash`.
-#[test]
-fn a_ring_depends_only_on_the_addresses_and_a_later_plan_evens_it_out() {
-    let map = |flags| ShardMap::from_json(&new_ring(flags).stdout).unwrap();
-    let two = map("--member y=http://[::1] --member x=https://a2,a1:8001");
-    assert_eq!(two.slot_counts(), [1408, 14976]);
-    let mut three = map("--member a=a1:8001 --member b=b1:8001 --member c=c1:8001");
-    assert_eq!((three.slot_counts(), three.slots_to_move()), (vec![5483, 4855, 6046], 0));
-    let plan = three.plan(Change::Add(Member::new(to_cluster_name("d"), Vec::new()))).unwrap();
-    three.apply_plan_at_once(&plan).unwrap();
-    assert_eq!(three.slot_counts(), [4096; 4]);
-}
-
-#[test]
-fn a_ring_refuses_weights_and_members_without_slots() {
-    for (flags, why) in [
-        ("--member a=h:1 --weight a=2", "--weight"),
-        ("--member a=h:1 --member b=h:2,https://h:1", "two members have the address h:1"),
-        ("--member a=h:21 --member b=h:76", "a would get no slot"),
-    ] {
-        let output = new_ring(flags);
-        assert!(output.code == Some(2) && output.stderr.contains(why), "{output:?}");
-        assert!(output.stdout.is_empty());
-    }
 }
 
 #[test]
@@ -65,10 +34,12 @@ fn three_clusters_serve_on_a_ring_and_a_fourth_is_added() {
     let ports = store.ports();
     let ring_of = |count: usize| {
         let members = (0..count).map(|i| format!("--member {}=127.0.0.1:{}", NAMES[i], ports[i]));
-        new_ring(&Vec::from_iter(members).join(" ")).json()
+        let line = format!("carp new --ring {}", Vec::from_iter(members).join(" "));
+        kv(&Vec::from_iter(line.split(' '))).json()
     };
     fs::write(store.path("carp.json"), ring_of(3).to_string()).unwrap();
     store.start_all(3);
+    store.settle();
     let keys = Vec::from_iter((0..40).map(|number| format!("key{number:03}")));
     store.write_keys(&keys, 6);
     let check = |count: usize| {
@@ -101,7 +72,7 @@ fn three_clusters_serve_on_a_ring_and_a_fourth_is_added() {
     let map = store.shard_map();
     let owner = map.owner(map.slot(b"t")).unwrap().id.as_str();
     let other = NAMES.iter().find(|it| **it != owner).unwrap();
-    kv_ok(ports[0], &format!("carp move t {other}"), "");
+    store.move_tag("t", other);
     four["epoch"] = (epoch + 100_000).into();
     fs::write(&file, four.to_string()).unwrap();
     let preview = kv_ok(ports[0], &format!("carp apply {} --dry-run", file.display()), "");

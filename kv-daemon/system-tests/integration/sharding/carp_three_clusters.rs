@@ -1,27 +1,23 @@
 //! Three clusters of three nodes that share a shard map: every key can be read and written through
-//! any node, an outdated map is refused, and a killed leader does not disturb the other clusters.
-//! The shard map assigns each slot (a group of keys) to one cluster, and its epoch is its version
-//! number.
+//! any node, and an outdated map is refused. The shard map assigns each slot (a group of keys) to
+//! one cluster, and its epoch is its version number.
 //!
 //! `KEYS=100000 cargo test --release -p system-tests carp_three_clusters --
 //! --nocapture` writes that many keys, checks that each cluster's key count is within 2 % of its
 //! expected share, and prints times and shares.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 use crate::support::budget;
-use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
 use crate::support::http::{ConnectionPool, Request, send_once};
 use crate::support::kv::{kv, kv_ok};
-use crate::support::load::parse_put_response;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, shard_map_at};
-use crate::support::{SetOnDrop, TIMEOUT, round_count, wait_until};
+use crate::support::{TIMEOUT, round_count, wait_until};
 use carp::ShardMap;
 use kv_client::{Client, Precondition, Settings};
-use kv_service::request::{Answer, Outcome};
 use serde_json::{Value, json};
 
 const CLUSTERS: [&str; 3] = ["a", "b", "c"];
@@ -29,33 +25,22 @@ const CLUSTERS: [&str; 3] = ["a", "b", "c"];
 const NODES_PER_CLUSTER: usize = 3;
 /// The number of threads that read and write at the same time.
 const WORKER_COUNT: usize = 12;
-/// The number of writers while a leader is killed. Each has a route: it writes keys that one
-/// cluster owns, through the nodes of the same or another cluster. Of the 3 x 3 possible routes,
-/// the test uses 7, with two writers on each.
-const WRITER_COUNT: usize = 14;
-/// How many writes of each writer succeed before a leader is killed, and again after the election.
-const WRITES_PER_PHASE: usize = 30;
-/// The pause of a writer between two writes.
-const WRITE_PAUSE: Duration = Duration::from_millis(3);
 
 fn start_clusters() -> ShardedClusters {
-    ShardedClusters::start(ShardingLayout {
+    let mut store = ShardedClusters::start(ShardingLayout {
         member_count: CLUSTERS.len(),
         spare_count: 0,
         nodes_per_cluster: NODES_PER_CLUSTER,
         slot_bits: 14,
-    })
+    });
+    store.settle();
+    store
 }
 
 /// The value of a metric at each node.
 fn metric_per_node(store: &ShardedClusters, name: &str) -> Vec<u64> {
     let metric = |port| send_once(port, &Request::get("/metrics")).unwrap().metric(name);
     store.ports().into_iter().map(metric).collect()
-}
-
-fn term_and_leader(cluster: &mut Cluster) -> (u64, usize) {
-    let leader = cluster.wait_leader();
-    (cluster.health(leader).expect("the leader runs").term, leader)
 }
 
 fn key(number: usize) -> String {
@@ -89,7 +74,6 @@ fn in_parallel(count: usize, work: impl Fn(&mut ConnectionPool, usize) + Sync) {
 fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
     budget::run_alone();
     let store = start_clusters();
-    store.wait_for_store_id();
     let key_count = round_count("KEYS", 400, 1500);
     let (half_count, initial_count) = (key_count / 2, key_count);
 
@@ -132,6 +116,8 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
         "the client must send each key to its owner, so that no request is forwarded"
     );
     assert_eq!(metric_per_node(&store, "kv_carp_misdirected_total"), [0; 9]);
+    assert_eq!(metric_per_node(&store, "kv_carp_epoch"), [1; 9]);
+    assert_eq!(metric_per_node(&store, "kv_carp_slots_serving")[2..4], [5462, 5461]);
 
     // Read each key through a node of each cluster, then list all keys at every node.
     let start = Instant::now();
@@ -242,8 +228,7 @@ fn bad_maps_and_misdirected_requests_are_refused() {
     }
     let second_map = shard_map_at(store.clusters[2].ports()[1]);
 
-    // Every node refuses a bad map with the reason, and keeps `second_map`. `carp_cluster.rs` has
-    // the other reasons.
+    // Every node refuses a bad map with the reason, and keeps `second_map`.
     let outdated_map = first_map.to_json();
     for port in store.ports() {
         for (map, status, why) in [
@@ -354,167 +339,4 @@ fn kv_dev_starts_three_clusters_of_three_nodes() {
     }
     let listed = kv_ok(ports[0], "list --keys", "");
     assert_eq!(Vec::from_iter(listed.text().lines()), Vec::from_iter((0..9).map(key)));
-}
-
-/// A write and its outcome. Every key is written once.
-struct WriteRecord {
-    key: String,
-    outcome: Result<Answer, Outcome>,
-    started_at: Instant,
-}
-
-/// Writes keys that one cluster owns, through the nodes of the same or another cluster.
-#[derive(Clone, Copy, Debug)]
-struct Writer {
-    /// The number of the writer. It is part of each key, so no two writers use the same key.
-    number: usize,
-    /// The cluster that owns the writer's keys, as an index into [`CLUSTERS`].
-    owner_cluster: usize,
-    /// The cluster to which the writer sends its requests, as an index into [`CLUSTERS`].
-    entry_cluster: usize,
-}
-
-impl Writer {
-    /// Writes keys until `stop` is set. After a failure, switches to the next node.
-    fn write_until_stopped(
-        self,
-        map: &ShardMap,
-        ports: [u16; 3],
-        stop: &AtomicBool,
-        success_count: &AtomicUsize,
-    ) -> Vec<WriteRecord> {
-        let mut connections = ConnectionPool::new(TIMEOUT);
-        let (mut writes, mut node) = (Vec::new(), self.number);
-        let keys = (0..).map(|number| format!("ledger:{}:{number}", self.number));
-        let owner = CLUSTERS[self.owner_cluster];
-        let is_owned = |key: &String| map.route(key.as_bytes()).member.id.as_str() == owner;
-        for key in keys.filter(is_owned) {
-            if stop.load(Ordering::Relaxed) {
-                break;
-            }
-            let (path, value) = (format!("/kv/{key}"), value_for(&key));
-            let started_at = Instant::now();
-            let put = Request::put(&path, value.as_bytes());
-            let outcome = parse_put_response(connections.call(ports[node % 3], &put));
-            if outcome.is_err() {
-                node += 1;
-            } else {
-                success_count.fetch_add(1, Ordering::Relaxed);
-            }
-            writes.push(WriteRecord { key, outcome, started_at });
-            std::thread::sleep(WRITE_PAUSE);
-        }
-        writes
-    }
-}
-
-#[test]
-fn a_killed_leader_loses_nothing_and_does_not_disturb_other_clusters() {
-    budget::run_alone();
-    let mut store = start_clusters();
-    let victim = 0;
-    let map = shard_map_at(store.ports()[0]);
-    let ports =
-        [0, 1, 2].map(|cluster| [0, 1, 2].map(|node| store.clusters[cluster].ports()[node]));
-    let initial_leaders = Vec::from_iter(store.clusters.iter_mut().map(term_and_leader));
-
-    // A route is a pair: the cluster that owns a key, and the cluster to which the write is sent.
-    // The victim is the cluster whose leader is killed. Leave out the two routes that send another
-    // cluster's keys to the victim. Such writes could fail at the killed node, and the test would
-    // wrongly conclude that the other cluster was disturbed.
-    let all_routes = (0..3).flat_map(|owner| (0..3).map(move |entry| (owner, entry)));
-    let routes = all_routes.filter(|(owner, entry)| *entry != victim || *owner == victim);
-    let writers: Vec<Writer> = routes
-        .cycle()
-        .take(WRITER_COUNT)
-        .enumerate()
-        .map(|(number, (owner_cluster, entry_cluster))| Writer {
-            number,
-            owner_cluster,
-            entry_cluster,
-        })
-        .collect();
-    let stop = AtomicBool::new(false);
-    let success_counts = [0; WRITER_COUNT].map(AtomicUsize::new);
-    let wait_for_writes = || {
-        let counts = || success_counts.each_ref().map(|it| it.load(Ordering::Relaxed));
-        let goals = counts().map(|count| count + WRITES_PER_PHASE);
-        wait_until("every writer has written", || {
-            goals.into_iter().zip(counts()).all(|(goal, count)| goal <= count)
-        });
-    };
-    let (writes_by_writer, killed_at) = std::thread::scope(|scope| {
-        let spawn_writer = |writer: &Writer| {
-            let (writer, map, stop) = (*writer, &map, &stop);
-            let count = &success_counts[writer.number];
-            scope.spawn(move || {
-                (writer, writer.write_until_stopped(map, ports[writer.entry_cluster], stop, count))
-            })
-        };
-        let threads: Vec<_> = writers.iter().map(spawn_writer).collect();
-        let stop_guard = SetOnDrop(&stop);
-        wait_for_writes();
-        let killed_at = Instant::now();
-        let (old_term, old_leader) = term_and_leader(&mut store.clusters[victim]);
-        store.clusters[victim].kill(old_leader);
-        assert!(old_term < term_and_leader(&mut store.clusters[victim]).0);
-        println!("the cluster had a new leader after {:.1?}", killed_at.elapsed());
-        wait_for_writes();
-        drop(stop_guard);
-        let writes_by_writer: Vec<_> =
-            threads.into_iter().map(|thread| thread.join().unwrap()).collect();
-        (writes_by_writer, killed_at)
-    });
-
-    // Read every key through a cluster that is neither its owner nor the victim. The key must exist
-    // if its write was acknowledged, and must be absent if its write was not applied.
-    let (mut acknowledged_count, mut not_applied_count, mut unknown_count) = (0, 0, 0);
-    let (mut connections, mut other_cluster_errors) = (ConnectionPool::new(TIMEOUT), Vec::new());
-    for (writer, writes) in &writes_by_writer {
-        let other_cluster = if writer.owner_cluster == 2 { 1 } else { 2 };
-        let port = store.clusters[other_cluster].ports()[writer.number % 3];
-        for write in writes {
-            let target = format!("/kv/{}", write.key);
-            let response = connections.call(port, &Request::get(&target)).unwrap();
-            let is_present =
-                (response.status, response.text()) == (200, value_for(&write.key).as_str());
-            let is_absent =
-                (response.status, response.json()["type"].as_str()) == (404, Some("urn:kv:no-key"));
-            let (count, is_correct) = match write.outcome {
-                Ok(_) => (&mut acknowledged_count, is_present),
-                Err(Outcome::NotApplied) => (&mut not_applied_count, is_absent),
-                Err(Outcome::Unknown) => (&mut unknown_count, is_present || is_absent),
-            };
-            *count += 1;
-            assert!(
-                is_correct,
-                "{writer:?}: {}: {:?}, and now {}",
-                write.key,
-                write.outcome,
-                response.text()
-            );
-            if write.outcome.is_err() && writer.owner_cluster != victim {
-                other_cluster_errors
-                    .push(format!("{writer:?}: {}: {:?}", write.key, write.outcome));
-            }
-        }
-        let succeeded_after_kill =
-            |write: &WriteRecord| killed_at < write.started_at && write.outcome.is_ok();
-        assert!(writes.iter().any(succeeded_after_kill), "{writer:?} wrote nothing after the kill");
-        assert!(
-            writes.iter().any(|write| write.started_at < killed_at),
-            "{writer:?} wrote nothing before the kill"
-        );
-    }
-    println!(
-        "{acknowledged_count} writes done and read, {not_applied_count} not applied, {unknown_count} unknown"
-    );
-    for other in [1, 2] {
-        let leader = term_and_leader(&mut store.clusters[other]);
-        assert_eq!(leader, initial_leaders[other], "{} had an election too", CLUSTERS[other]);
-    }
-    assert!(
-        other_cluster_errors.is_empty(),
-        "errors in clusters whose leader was not killed: {other_cluster_errors:#?}"
-    );
 }

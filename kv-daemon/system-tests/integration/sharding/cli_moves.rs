@@ -16,12 +16,14 @@ use crate::support::{wait_for, wait_until};
 
 /// Two clusters with 1024 slots, and a third one that is not in the map.
 fn two_clusters_and_a_spare() -> ShardedClusters {
-    ShardedClusters::start(ShardingLayout {
+    let mut sharded = ShardedClusters::start(ShardingLayout {
         member_count: 2,
         spare_count: 1,
         nodes_per_cluster: 1,
         slot_bits: 10,
-    })
+    });
+    sharded.settle();
+    sharded
 }
 
 fn cluster_urls(sharded: &ShardedClusters, cluster: usize) -> String {
@@ -38,8 +40,9 @@ fn run_and_expect(sharded: &ShardedClusters, args: &[&str], code: i32, message: 
 
 fn move_progress(sharded: &ShardedClusters) -> Value {
     let output = wait_for("all clusters answer in time", || {
-        Some(sharded.kv(&["carp", "moves", "--json"]))
-            .filter(|it| !it.stderr.contains("does not answer"))
+        let output = sharded.kv(&["carp", "moves", "--json"]);
+        let clusters = output.json()["clusters"].take();
+        clusters.as_array()?.iter().all(|it| it["error"].is_null()).then_some(output)
     });
     assert_eq!(output.code, Some(0), "{output:?}");
     output.json()
@@ -190,16 +193,14 @@ fn carp_moves_reports_the_lease_that_blocks_a_move() {
     run_and_expect(&sharded, &["put", &key, "v", "--lease", lease], 0, "");
     for cluster in 0..2 {
         let (port, urls) = (sharded.port(cluster).to_string(), cluster_urls(&sharded, 2));
-        let dry_run = wait_for("both clusters answer in time", || {
-            Some(kv(&["-p", &port, "carp", "add", "c", "--url", &urls, "--dry-run"]))
-                .filter(|it| !it.stderr.contains("were not checked"))
-        });
+        let dry_run = kv(&["-p", &port, "carp", "add", "c", "--url", &urls, "--dry-run"]);
         assert_eq!(
             dry_run.stderr.matches(&format!("lease {lease} in ")).count(),
             1,
             "{}",
             dry_run.stderr
         );
+        assert!(dry_run.stderr.contains("1 key and "), "{dry_run:?}");
     }
     run_and_expect(
         &sharded,
@@ -209,7 +210,7 @@ fn carp_moves_reports_the_lease_that_blocks_a_move() {
     );
     wait_until("the lease is named", || {
         let output = sharded.kv(&["carp", "moves"]);
-        output.code == Some(8) && output.stderr.contains(&format!("lease {lease} "))
+        output.code == Some(8) && output.stderr.contains(lease)
     });
     run_and_expect(&sharded, &["lease", "revoke", lease, "--key", &staying_key], 0, "");
     run_and_expect(&sharded, &["carp", "moves", "--watch"], 0, "in every cluster");

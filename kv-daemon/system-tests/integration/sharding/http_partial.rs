@@ -19,7 +19,8 @@ fn marks_of_watch(port: u16, prefix: &str) -> [bool; 2] {
 fn only_answers_that_may_lack_keys_of_other_clusters_are_partial() {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
-    let sharded = ShardedClusters::start(layout);
+    let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
     let check = |request: Request<'_>, is_partial: bool| {
         let response = sharded.call(0, &request);
         let is_marked = response.header("kv-partial") == "1";
@@ -41,6 +42,11 @@ fn only_answers_that_may_lack_keys_of_other_clusters_are_partial() {
     };
     let check_untagged = |is_partial| {
         check_reads("app/", is_partial);
+        let cluster_of = |target: &str| sharded.get(0, target).json()["cluster"].take();
+        for list in ["/kv?keys", "/kv?count"] {
+            assert_eq!(cluster_of(list).as_str(), is_partial.then_some("a"));
+            assert!(cluster_of(&format!("{list}&scatter")).is_null());
+        }
         assert_eq!(marks_of_watch(sharded.port(0), "app/"), [is_partial; 2]);
         check(Request::new("DELETE", "/kv?prefix=app/"), is_partial);
         check(Request::new("DELETE", "/kv?prefix=app/&scatter"), false);

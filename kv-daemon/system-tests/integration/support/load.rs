@@ -445,7 +445,7 @@ impl Transport for Http {
 ///
 /// # Panics
 /// If the server reports a failure without an outcome.
-pub fn parse_put_response(response: Result<Response, CallError>) -> Result<Answer, Outcome> {
+fn parse_put_response(response: Result<Response, CallError>) -> Result<Answer, Outcome> {
     let response = response.map_err(outcome_of_failure)?;
     let json = response.json();
     let number = |name: &str| json[name].as_u64().unwrap_or_else(|| panic!("{name}: {json}"));
