@@ -54,11 +54,6 @@ impl FilePosition {
         FilePosition { file: self.file.clone(), offset: self.offset + byte_count }
     }
 
-    /// This position, rounded up to a multiple of `boundary`.
-    pub fn align_up(&self, boundary: u64) -> FilePosition {
-        FilePosition { file: self.file.clone(), offset: self.offset.next_multiple_of(boundary) }
-    }
-
     /// Flips one bit of the byte at this position.
     pub fn flip_bit(&self) {
         let file = File::options().read(true).write(true).open(&self.file).expect("a file");
@@ -72,18 +67,6 @@ impl FilePosition {
     pub fn write_zeroes(&self, byte_count: u64) {
         let file = File::options().write(true).open(&self.file).expect("a file");
         file.write_all_at(&vec![0; byte_count as usize], self.offset).expect("zeroes written");
-    }
-
-    /// Overwrites everything from here to the end of the file with zeroes.
-    pub fn zero_to_end(&self) {
-        let length = fs::metadata(&self.file).expect("a file").len();
-        self.write_zeroes(length.saturating_sub(self.offset));
-    }
-
-    /// Truncates the file at this position.
-    pub fn truncate(&self) {
-        let file = File::options().write(true).open(&self.file).expect("a file");
-        file.set_len(self.offset).expect("the file can be truncated");
     }
 
     pub fn file_name(&self) -> String {

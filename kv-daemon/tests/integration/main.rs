@@ -30,6 +30,7 @@ mod http_leases;
 mod http_limits;
 mod http_txn;
 mod http_ui;
+mod http_value_files;
 mod one_move;
 mod openapi;
 mod preflight;

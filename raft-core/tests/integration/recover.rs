@@ -409,3 +409,26 @@ fn a_recovery_writes_and_reads_encrypted_disks() {
     Node::recover_on(&[encrypted], last.start_process(), CommandList::default()).unwrap();
     assert_eq!(read_stopped_node(&last).2.0, commands_at(&[(2, 1)]));
 }
+
+/// One of two logs has lost its end. The whole one is a majority only if its node is the only voter.
+#[test]
+fn the_end_of_the_log_is_known_only_from_a_majority_of_whole_logs() {
+    let own = (NODE, membership().member(NODE).unwrap().clone());
+    let other = (NodeId(8), Member { name: "node8".into(), address: "localhost:8002".into() });
+    for (voters, is_known) in [(vec![own.clone()], true), (vec![own, other], false)] {
+        let mut change = append_write(2, 1, 2, 2, 1);
+        change.entries[0].payload =
+            raft_core::types::Payload::Membership(Membership::of_voters(voters));
+        let writes = [change, append_write(3, 1, 3, 3, 700)].map(|it| Step::Write(vec![it]));
+        let steps = Vec::from_iter(writes.into_iter().chain([Step::EmptyBatch]));
+        let [whole, cut] = [(); 2].map(|()| disk_of_stopped_node(&steps));
+        let last = &commands_at(&[(3, 1)])[0];
+        for (path, contents) in all_files(&cut) {
+            let offset = contents.windows(last.len()).position(|it| it == last);
+            offset.inspect(|offset| cut.truncate(&path, *offset as u64));
+        }
+        let report = recover_all(&[&cut, &whole], &SimulatedDisk::default()).unwrap();
+        assert_eq!(report.last_entry, at(3, 1));
+        assert_eq!(report.warnings.concat().contains("any entries after"), !is_known, "{report:?}");
+    }
+}

@@ -417,4 +417,21 @@ mod tests {
             (Reason::Restoring, "starting".into(), Some(cluster.to_string()))
         );
     }
+
+    /// A new leader takes every member for reachable, also one that will never answer.
+    #[test]
+    fn a_member_that_has_acknowledged_nothing_adds_no_failure_tolerance() {
+        let ids = [1, 2, 3].map(NodeId);
+        let member = |id: NodeId| (id, Member { name: id.to_string(), address: format!("{id}:1") });
+        let tolerance = |match_indexes: [u64; 3]| {
+            let members = ids.iter().zip(match_indexes).map(|(id, index)| MemberStatus {
+                node_id: node_id_hex(*id),
+                reachable: Some(true),
+                match_index: Some(index),
+                ..MemberStatus::default()
+            });
+            failure_tolerance(&Membership::of_voters(ids.map(member)), &Vec::from_iter(members))
+        };
+        assert_eq!([[5, 5, 4], [5, 5, 0], [5, 0, 0]].map(tolerance), [Some(1), Some(0), None]);
+    }
 }

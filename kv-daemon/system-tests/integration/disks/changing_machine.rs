@@ -161,8 +161,8 @@ fn a_small_volume_for_values_takes_only_what_fits() {
             cluster.call(0, &Request::put(&format!("/kv/{count}"), &value(count, 200_000)));
         count += u64::from(response.status < 300);
         assert!(count * 200_000 < 20 * MIB, "more was accepted than fits");
-        response.status == 507
-            && cluster.daemon(0).health().unwrap()["problems"].to_string().contains("of its disk")
+        let problems = cluster.daemon(0).health().unwrap()["problems"].take();
+        response.status == 507 && problems.as_array().unwrap().iter().any(|it| it["code"] == "disk")
     });
     cluster.daemon(0).wait_problem("disk", "of its disk");
     cluster.take_snapshot(0);

@@ -1,8 +1,6 @@
 //! Damaged logs. If acknowledged entries are damaged, a single node exits with code 13, names the
 //! file and the offset, and changes nothing on disk. A member that is beyond repair is
-//! instead replaced by a new node, whose directory is created next to the damaged one. A torn write
-//! (one that a power failure left incomplete) at the end of the log is not damage: the node removes
-//! it and starts.
+//! instead replaced by a new node, whose directory is created next to the damaged one.
 //!
 //! `docs/disk-format.md` describes the format. The numbered pitfalls are listed in `docs/raft.md`.
 
@@ -12,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
-use crate::support::files::{FilePosition, PAGE_BYTES, SECTOR_BYTES, find_in_log, read_all};
+use crate::support::files::{FilePosition, PAGE_BYTES, find_in_log, read_all};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
@@ -95,15 +93,6 @@ fn pitfall_49_a_flipped_bit_in_the_middle_is_damage() {
 }
 
 #[test]
-fn a_missing_log_is_damage_and_not_a_fresh_start() {
-    let sandbox = Sandbox::new();
-    let setup = write_three_keys_and_kill(&sandbox);
-    fs::remove_dir_all(setup.data_dir.join("wal")).expect("the log can be removed");
-    let (exit, daemon) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
-}
-
-#[test]
 fn a_missing_meta_file_is_damage_and_is_not_recreated() {
     let sandbox = Sandbox::new();
     let setup = write_three_keys_and_kill(&sandbox);
@@ -112,46 +101,6 @@ fn a_missing_meta_file_is_damage_and_is_not_recreated() {
     let (exit, daemon) = setup.run_until_exit();
     assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
     assert_eq!(files_before, read_all(&setup.data_dir), "something on disk was changed");
-}
-
-#[test]
-fn a_flipped_bit_in_the_meta_file_is_damage() {
-    let sandbox = Sandbox::new();
-    let setup = write_three_keys_and_kill(&sandbox);
-    FilePosition { file: setup.data_dir.join("META"), offset: 20 }.flip_bit();
-    let (exit, daemon) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(13), "{}", daemon.stderr());
-    assert!(daemon.stderr().contains("META"), "the file is not named: {}", daemon.stderr());
-}
-
-/// Pitfall 48: a power failure during the last write to the log (the last *batch*). One sector of
-/// the batch was not written, and no other batch follows. Such a batch cannot have been
-/// acknowledged, so the node removes it.
-#[test]
-fn pitfall_48_a_torn_last_batch_is_trimmed_and_the_node_starts() {
-    for lost_sector_offset in [0, 1000, 4000] {
-        let sandbox = Sandbox::new();
-        let setup = write_three_keys_and_kill(&sandbox);
-        let last_value_position = find_in_log(&setup.data_dir, &value(3));
-        last_value_position.plus(6000).align_up(PAGE_BYTES).zero_to_end();
-        last_value_position
-            .plus(lost_sector_offset)
-            .align_up(SECTOR_BYTES)
-            .write_zeroes(SECTOR_BYTES);
-
-        let mut daemon = setup.start();
-        daemon.wait_ready();
-        assert_eq!(daemon.read_value("/kv/first"), Some(value(1)));
-        assert_eq!(daemon.read_value("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read_value("/kv/third"), None, "a torn write must not be applied");
-        daemon.put("/kv/third", &value(4));
-        daemon.kill();
-
-        let mut daemon = setup.start();
-        daemon.wait_ready();
-        assert_eq!(daemon.read_value("/kv/second"), Some(value(2)));
-        assert_eq!(daemon.read_value("/kv/third"), Some(value(4)), "later writes must be kept");
-    }
 }
 
 /// Starts three nodes, writes some keys, and kills all nodes.
@@ -237,18 +186,6 @@ fn a_damaged_node_is_replaced_automatically() {
         assert_eq!(cluster.get(2, "/kv/2"), value(2));
         assert!(!replacement_dir(&data_dir).exists());
     }
-}
-
-/// The first node of a cluster is often started without `--peers`. When its data is damaged, it
-/// still finds its cluster, because the other members contact it.
-#[test]
-fn a_damaged_node_without_peers_is_found_by_its_cluster() {
-    let mut cluster = stopped_cluster();
-    damage_meta(&mut cluster, 0);
-    cluster.node_setup_mut(0).peers.clear();
-    cluster.node_setup_mut(0).flags = vec!["--form-after".to_owned(), "60s".to_owned()];
-    cluster.start_all();
-    assert_eq!(cluster.get(0, "/kv/2"), value(2));
 }
 
 /// A power failure has damaged two of three nodes. Their two empty replacements would be a

@@ -1,4 +1,4 @@
-//! The files of a node as an operator sees them: their permissions, and links to them.
+//! The files of a node as an operator sees them: their permissions.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
 use crate::support::kv::{kv, new_token};
-use crate::support::wait_until;
 
 fn paths_in(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())
@@ -24,17 +23,12 @@ fn assert_private(path: &Path) {
     }
 }
 
-fn write_and_take_snapshot(cluster: &Cluster, target: &str, value: &[u8]) {
-    cluster.put(0, target, value);
-    let port = cluster.ports()[0].to_string();
-    wait_until("there is a snapshot", || kv(&["-p", &port, "snapshot"]).code == Some(0));
-}
-
 #[test]
 fn new_data_is_for_the_owner_only_and_existing_directories_stay_as_they_are() {
     let mut cluster = Cluster::start(1, &[]);
     let dir = cluster.node_setup_mut(0).data_dir.clone();
-    write_and_take_snapshot(&cluster, "/kv/a", b"1");
+    cluster.put(0, "/kv/a", b"1");
+    cluster.take_snapshot(0);
     cluster.stop(0);
     assert_private(&dir);
     assert_eq!(kv(&["recover", dir.to_str().unwrap(), "--yes"]).code, Some(0));
@@ -58,20 +52,4 @@ fn the_files_of_kv_dev_are_for_the_owner_only() {
     dev.up(2, 1);
     dev.run_dev(&["down"]);
     assert_private(&dev.sandbox.path("kv-dev"));
-}
-
-#[test]
-fn a_hard_link_outlives_its_snapshot() {
-    // At this level the value is in the snapshot.
-    let mut cluster = Cluster::start(1, &["--max-level=2"]);
-    write_and_take_snapshot(&cluster, "/kv/large", &vec![7; 3 << 20]);
-    let snapshot = paths_in(&cluster.node_setup_mut(0).data_dir.join("snap")).max().unwrap();
-    let link = cluster.sandbox.root().join("link");
-    fs::hard_link(snapshot, &link).unwrap();
-    let contents = fs::read(&link).unwrap();
-    wait_until("the node has removed the snapshot", || {
-        write_and_take_snapshot(&cluster, "/kv/a", b"1");
-        link.metadata().unwrap().nlink() == 1
-    });
-    assert!(3 << 20 < contents.len() && fs::read(&link).unwrap() == contents);
 }

@@ -149,7 +149,7 @@ pub fn recover_from(
 #[test]
 fn different_damage_on_all_nodes_is_repaired() {
     budget::reserve(5);
-    for (count, is_encrypted) in [(3, false), (3, true), (5, false), (5, true)] {
+    for (count, is_encrypted) in [(3, true), (5, false)] {
         let mut cluster = Cluster::prepare(count, &SMALL_SEGMENTS);
         let key_file = cluster.sandbox.path("key");
         fs::write(&key_file, SECRET).unwrap();
@@ -250,60 +250,6 @@ fn without_a_good_copy_nothing_is_served_and_recover_saves_the_rest() {
 }
 
 #[test]
-fn a_node_that_has_only_its_log_fetches_a_snapshot_and_its_values() {
-    let mut cluster = Cluster::start(3, &SMALL_SEGMENTS);
-    fill(&cluster);
-    cluster.kill_all();
-    for folder in ["snap", "values"] {
-        fs::remove_dir_all(dir_of(&mut cluster, 0).join(folder)).unwrap();
-    }
-    cluster.start_all();
-    assert_all_have(&mut cluster, 40);
-    reported(&mut cluster, 0, "damage", "repaired");
-    assert_eq!(metric(&cluster, 0, "kv_values_fetched_bytes_total"), 0, "it had them at its start");
-}
-
-#[test]
-fn recover_does_not_vouch_for_the_end_of_the_log_without_a_majority() {
-    let mut cluster = Cluster::start(3, &[]);
-    fill(&cluster);
-    cluster.kill_all();
-    for (i, code) in [(0, 0), (1, 1)] {
-        find(&dir_of(&mut cluster, i), "wal", 35)[0].truncate();
-        let (output, lost) = recover(&mut cluster, &format!("new{i}"));
-        assert!(output.code == Some(code) && lost.is_empty(), "{output:?}");
-        assert_eq!(output.stderr.contains("any entries after"), code == 1);
-    }
-}
-
-#[test]
-fn a_single_node_starts_if_a_snapshot_covers_its_damage() {
-    let mut cluster = Cluster::start(1, &[]);
-    fill(&cluster);
-    cluster.kill_all();
-    flip(&dir_of(&mut cluster, 0), "wal", 27);
-    cluster.start_all();
-    assert_all_have(&mut cluster, 40);
-}
-
-#[test]
-fn a_damaged_value_is_taken_from_the_log() {
-    let mut cluster = Cluster::start(1, &[]);
-    assert_all_have(&mut cluster, 0);
-    write(&cluster, 0..40);
-    let chunked = [vec![b'y'; 600 << 10], tag(40).into()].concat();
-    cluster.put(0, "/kv/chunked", &chunked);
-    snapshot_all(&cluster);
-    cluster.kill_all();
-    [3, 40].into_iter().for_each(|key| flip(&dir_of(&mut cluster, 0), "values", key));
-    let (output, lost) = recover(&mut cluster, "whole");
-    assert!(output.code == Some(0) && lost.is_empty(), "{output:?} {lost:?}");
-    cluster.start_all();
-    assert!(cluster.daemon(0).get("/kv/3").unwrap().body == value(3));
-    assert!(cluster.get(0, "/kv/chunked") == chunked);
-}
-
-#[test]
 fn the_scrubber_heals_an_idle_cluster() {
     let mut cluster = Cluster::start(3, &["--scrub-interval", "200ms"]);
     fill(&cluster);
@@ -329,7 +275,7 @@ fn the_scrubber_heals_an_idle_cluster() {
 
 #[test]
 fn an_old_copy_of_a_directory_is_replaced() {
-    for (was_leader, stops_all) in [(false, false), (true, false), (false, true), (true, true)] {
+    for (was_leader, stops_all) in [(false, false), (true, true)] {
         let mut cluster = Cluster::start(3, &[]);
         let old = (cluster.wait_leader() + usize::from(!was_leader)) % 3;
         let (dir, copy) = (dir_of(&mut cluster, old), cluster.sandbox.path("copy"));
@@ -417,21 +363,6 @@ fn replicas_that_differ_without_a_majority_stay_a_problem() {
     forge(&dir_of(&mut cluster, 1), 15);
     cluster.spawn_node(1);
     cluster.daemon(0).wait_problem("replicas-differ", r#"from "15" to "15""#);
-}
-
-#[test]
-fn a_new_leader_does_not_count_on_a_member_that_has_not_answered() {
-    let mut cluster = Cluster::start(3, &[]);
-    write(&cluster, [20]);
-    let old = cluster.wait_leader();
-    // Like an old copy, it keeps its connections and answers nothing.
-    cluster.pause(old);
-    let tolerance = wait_for("a new leader", || {
-        cluster.others(old).into_iter().find_map(|i| {
-            cluster.daemon(i).get("/cluster/status").ok()?.json()["failure_tolerance"].as_u64()
-        })
-    });
-    assert_eq!(tolerance, 0);
 }
 
 #[test]

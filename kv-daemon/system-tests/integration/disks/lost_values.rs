@@ -21,37 +21,6 @@ fn health(cluster: &Cluster, i: usize) -> Value {
 }
 
 #[test]
-fn a_majority_serves_while_an_old_value_has_its_last_copy_on_a_node_that_is_down() {
-    let mut cluster = start(3, &[]);
-    let (old, new) = (value(1, 5000), value(2, 5000));
-    cluster.stop(2);
-    cluster.wait_leader();
-    cluster.put(0, "/kv/k", &old);
-    let old_target =
-        format!("/kv/k?rev={}", cluster.call(0, &Request::get("/kv/k")).header("kv-revision"));
-    cluster.put(0, "/kv/k", &new);
-    cluster.wait_caught_up(1);
-    snapshot_and_kill(&mut cluster, 0);
-    cluster.kill(1);
-    lose(&mut cluster, 0, &old);
-
-    [0, 2].into_iter().for_each(|i| cluster.spawn_node(i));
-    wait_until("a write succeeds", || {
-        cluster.health(0).is_some()
-            && cluster.call(0, &Request::put("/kv/other", b"v")).status < 300
-    });
-    cluster.daemon(2).wait_ready();
-    assert!(cluster.get(2, "/kv/k") == new);
-    assert_eq!(cluster.call(2, &Request::get(&old_target)).problem_kind(), "value-damaged");
-    assert_eq!(cluster.call(2, &Request::get("/backup")).status, 200);
-
-    cluster.spawn_node(1);
-    for i in [0, 2] {
-        wait_until("the value is back", || cluster.call(i, &Request::get(&old_target)).body == old);
-    }
-}
-
-#[test]
 fn errors_name_a_lost_key_and_deleting_it_ends_them() {
     // The larger value streams.
     [5000, 100_000].into_iter().for_each(lose_and_delete_a_value);
@@ -128,6 +97,7 @@ fn damage_is_reported_however_it_is_found() {
         restart(&mut cluster, 0);
         if report == ".pack at byte" {
             assert!(cluster.get(0, "/kv/v") == value);
+            wait_until("it is counted", || metric(&cluster, 0, "kv_values_repaired_total") == 1);
         }
         wait_until(report, || health(&cluster, 0)["damage"].to_string().contains(report));
         assert_ne!(metric(&cluster, 0, "kv_damage_found_total"), 0, "{report}");

@@ -81,6 +81,15 @@ fn problems(cluster: &Cluster) -> String {
     cluster.call(0, &Request::get("/health")).json()["problems"].to_string()
 }
 
+fn assert_reports_cause(cluster: &mut Cluster) {
+    cluster.daemon(0).wait_problem("storage", CAUSE);
+    cluster.daemon(0).wait_for_log_text(&format!("{CAUSE}: refusing writes"));
+    let said = problems(cluster) + &cluster.daemon(0).stderr();
+    assert!(!said.contains("free 0 MiB") && !said.contains("the disk is full:"), "{said}");
+    let free_bytes = cluster.call(0, &Request::get("/metrics")).metric("kv_disk_free_bytes");
+    assert!(64 << 20 < free_bytes, "{free_bytes}");
+}
+
 fn read_and_crash(cluster: &mut Cluster, written: &[u64], bytes: usize) {
     cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
@@ -94,7 +103,7 @@ fn read_and_crash(cluster: &mut Cluster, written: &[u64], bytes: usize) {
 fn free_inodes_and_write(cluster: &mut Cluster, other: &Path) {
     cluster.spawn_node(0);
     cluster.daemon(0).wait_alive();
-    wait_until("the cause is named", || problems(cluster).contains(CAUSE));
+    cluster.daemon(0).wait_problem("disk", CAUSE);
     fs::remove_dir_all(other).unwrap();
     for number in 0..20 {
         let value = value(1 << 32 | number, 500_000);
@@ -102,34 +111,18 @@ fn free_inodes_and_write(cluster: &mut Cluster, other: &Path) {
             cluster.call(0, &Request::put("/kv/new", &value)).status < 300
         });
     }
-    wait_until("the problem has ended", || !problems(cluster).contains("inodes"));
-}
-
-#[test]
-fn a_node_without_inodes_names_the_cause() {
-    let Some((_disk, mut cluster, other)) = start(false) else { return };
-    let _filler = keep_taking_inodes(&other);
-    let (_, refusal) = write_until_refused(&mut cluster, 100_000);
-    assert!(refusal.contains(CAUSE), "{refusal}");
-    wait_until("the health names the cause", || {
-        cluster.health(0).is_some_and(|it| it.status.contains(CAUSE))
-    });
-    wait_until("the log names it", || {
-        cluster.daemon(0).stderr().contains(&format!("{CAUSE}: refusing writes"))
-    });
-    let said = problems(&cluster) + &cluster.daemon(0).stderr();
-    assert!(!said.contains("free 0 MiB") && !said.contains("the disk is full:"), "{said}");
-    let free_bytes = cluster.call(0, &Request::get("/metrics")).metric("kv_disk_free_bytes");
-    assert!(64 << 20 < free_bytes, "{free_bytes}");
+    ["storage", "disk"].into_iter().for_each(|code| cluster.daemon(0).wait_no_problem(code));
 }
 
 /// The files that a start removes yield no inode, because they are gone or the other program is faster.
 #[test]
-fn a_node_without_inodes_starts_after_each_crash() {
+fn a_node_without_inodes_names_the_cause_and_starts_after_each_crash() {
     for (is_encrypted, bytes) in [(false, 500_000), (true, 20_000)] {
         let Some((disk, mut cluster, other)) = start(is_encrypted) else { return };
         let (guard, filler) = keep_taking_inodes(&other);
-        let (written, _) = write_until_refused(&mut cluster, bytes);
+        let (written, refusal) = write_until_refused(&mut cluster, bytes);
+        assert!(refusal.contains(CAUSE), "{refusal}");
+        assert_reports_cause(&mut cluster);
         cluster.kill(0);
         for _ in 0..3 {
             for entry in fs::read_dir(disk.root.join("data/wal")).unwrap() {

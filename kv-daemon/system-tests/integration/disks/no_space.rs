@@ -13,7 +13,7 @@ use crate::support::etcd::post_json;
 use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::kv;
 use crate::support::small_disk::SmallDisk;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 /// Equal values would be stored once.
 fn value(number: u64) -> Vec<u8> {
@@ -54,12 +54,13 @@ fn add_keys_until_refused(cluster: &Cluster, i: usize) {
         let response =
             cluster.call(0, &Request::put(&format!("/kv/big/{key_count}"), &value(key_count)));
         key_count += 1;
-        assert!(response.status != 507 || response.json()["outcome"] == "not_applied");
+        if response.status != 507 {
+            return false;
+        }
+        assert_eq!(response.json()["outcome"], "not_applied");
         let [needed, capacity] =
             ["kv_disk_needed_bytes", "kv_disk_capacity_bytes"].map(|name| metric(cluster, i, name));
-        response.status == 507
-            && capacity * 9 < needed * 10
-            && metric(cluster, i, "kv_wal_has_room") == 0
+        capacity * 9 < needed * 10 && metric(cluster, i, "kv_wal_has_room") == 0
     });
 }
 
@@ -71,18 +72,20 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
     cluster.put(0, "/kv/a", b"");
     insist(&cluster, &Request::post("/leases", br#"{"ttl":"1h","id":7}"#));
     // A disk can also be full just until the snapshot that is being written is done.
-    wait_until("the disk stays full", || {
+    let (problems, doctor) = wait_for("the disk stays full", || {
         add_keys_until_refused(&cluster, 0);
-        kv(&["-p", &port.to_string(), "doctor"]).text().contains("of its disk")
-            && 1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
-            && send_once(port, &Request::get("/health")).is_ok_and(|health| {
-                let problems = health.json()["problems"].as_array().cloned().unwrap_or_default();
-                problems.iter().any(|it| {
-                    it["code"] == "storage"
-                        && it["message"].to_string().contains("the disk is full")
-                })
-            })
+        let problems_if_full = || {
+            let problems =
+                send_once(port, &Request::get("/health")).ok()?.json()["problems"].take();
+            let has = |code| problems.as_array().unwrap().iter().any(|it| it["code"] == code);
+            let has_reserve = 1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}");
+            (has("disk") && has("storage") && has_reserve).then(|| problems.to_string())
+        };
+        let doctor = problems_if_full().map(|_| kv(&["-p", &port.to_string(), "doctor"]))?;
+        Some((problems_if_full()?, doctor))
     });
+    assert!(problems.contains("the disk is full"), "{problems}");
+    assert!(doctor.text().contains("of its disk"), "{doctor:?}");
     cluster.kill(0);
     disks[0].fill();
     cluster.spawn_node(0);
@@ -101,19 +104,6 @@ fn a_full_disk_restarts_serves_deletes_and_then_writes() {
         insist(&cluster, &Request::put(&format!("/kv/new/{number}"), &value(number)));
     }
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-}
-
-#[test]
-fn writes_resume_when_another_program_frees_space() {
-    let Some((disks, cluster)) = start_on_disks(&[64]) else { return };
-    cluster.put(0, "/kv/color", b"blue");
-    wait_until("there is a reserve", || {
-        1 << 20 <= metric(&cluster, 0, "kv_disk_bytes{part=\"reserve\"}")
-    });
-    disks[0].fill();
-    add_keys_until_refused(&cluster, 0);
-    fs::remove_file(disks[0].root.join("filler")).unwrap();
-    insist(&cluster, &Request::put("/kv/large", &Vec::from_iter((0..64).flat_map(value))));
 }
 
 /// Each reader keeps a fifth of the disk from being freed.

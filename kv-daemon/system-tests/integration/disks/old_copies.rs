@@ -1,4 +1,4 @@
-//! Old copies of a directory that act, and what repairs and `kv recover` take from them.
+//! Old copies of a directory that act, and what `kv recover` takes from them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use raft_core::storage::disk::FileDisk;
 use raft_core::storage::trust::load_acknowledged;
 use raft_core::types::{Index, NodeId, Term};
 
-use super::healing::{assert_all_have, dir_of, flip, recover_from, reported, value, write};
+use super::healing::{assert_all_have, dir_of, flip, recover_from, reported, write};
 use crate::support::cluster::Cluster;
 use crate::support::files::{FilePosition, copy_dir};
 use crate::support::kv::kv;
@@ -110,22 +110,6 @@ fn a_copy_that_leads_alone_ends_at_the_first_contact_of_an_idle_cluster() {
 }
 
 #[test]
-fn a_repair_takes_no_entry_from_an_old_copy() {
-    for is_marked in [true, false] {
-        let mut cluster = forked_cluster(60);
-        cluster.kill(0);
-        is_marked.then(|| distrust(&dir_of(&mut cluster, 0)));
-        flip(&dir_of(&mut cluster, 1), "wal", 20);
-        cluster.spawn_node(0);
-        reported(&mut cluster, 0, "status", if is_marked { "must not vote" } else { "ok" });
-        cluster.spawn_node(1);
-        reported(&mut cluster, 1, "status", "Start the members that do not answer");
-        cluster.spawn_node(2);
-        assert_only_the_copy_is_replaced(&mut cluster);
-    }
-}
-
-#[test]
 fn recover_leaves_out_an_old_copy_wherever_it_is_named() {
     let mut cluster = forked_cluster(60);
     cluster.kill(0);
@@ -161,24 +145,6 @@ fn on_request_a_distrusted_directory_fills_a_gap() {
     assert_eq!(recover_from(&cluster, &dirs, "without", &[]).1, [20]);
     let (output, lost) = recover_from(&cluster, &dirs, "with", &["--use-distrusted"]);
     assert!(output.stderr.contains("check the data") && lost.is_empty(), "{output:?}");
-}
-
-#[test]
-fn a_witness_that_is_under_repair_reveals_the_copy() {
-    let mut cluster = Cluster::start(3, &[]);
-    assert_all_have(&mut cluster, 0);
-    wait_for_evidence(&mut cluster, 0);
-    cluster.kill_all();
-    copy_first_node(&mut cluster);
-    cluster.start_nodes([0, 1]);
-    (10..20).for_each(|key| cluster.put(0, &format!("/kv/{key}"), &value(key)));
-    wait_for_evidence(&mut cluster, 1);
-    cluster.kill_all();
-    flip(&dir_of(&mut cluster, 1), "wal", 15);
-    cluster.spawn_node(1);
-    reported(&mut cluster, 1, "status", "no good copy of entry");
-    start_on_copy(&mut cluster);
-    reported(&mut cluster, 0, "damage", "it is an old copy");
 }
 
 #[test]

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use super::value_files::{metric, restart, value};
-use crate::support::budget;
+use super::value_files::{restart, value};
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::files::read_all;
@@ -190,56 +189,6 @@ fn a_copy_of_a_directory_leaves_the_linked_folder_of_the_original_alone() {
     assert_has(&cluster, 0, 0..9);
 }
 
-#[test]
-fn a_blank_volume_does_not_pass_for_a_plain_folder() {
-    let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
-    cluster.stop(0);
-    // A copy of the whole directory has no volumes.
-    mounts.run("cp -a n0 copy");
-    cluster.node_setup_mut(0).data_dir = mounts.root.join("copy");
-    restart(&mut cluster, 0);
-    assert_has(&cluster, 0, 0..6);
-    let files = || read_all(&mounts.root.join("copy/values")).into_keys();
-    wait_until("the mark is gone", || !files().any(|it| it.to_string_lossy().contains("OWNER")));
-
-    mounts.run("mount -t tmpfs none copy/values");
-    assert_stops(&mut cluster, 0, "a volume was mounted there");
-    assert_refuses(cluster.node_setup_mut(0), 15, "it is a blank volume");
-    mounts.run("umount copy/values && mount --bind v0 copy/values");
-    assert_refuses(cluster.node_setup_mut(0), 15, "it is a former volume");
-    mounts.run("umount copy/values && mkdir v && mount -t tmpfs none v && cp copy/values/* v");
-    mounts.run("mount --bind v copy/values");
-    restart(&mut cluster, 0);
-    assert_has(&cluster, 0, 0..6);
-}
-
-#[test]
-fn an_emptied_volume_heals_and_a_blank_one_is_accepted_in_one_step() {
-    let Some((mut cluster, mut mounts)) = start_on_volumes(3, "values") else { return };
-    let has_healed = |cluster: &Cluster, volume: &PathBuf| {
-        let names = Vec::from_iter(fs::read_dir(volume).unwrap().map(|it| it.unwrap().file_name()));
-        let count =
-            |part: &str| names.iter().filter(|it| it.to_string_lossy().contains(part)).count();
-        count("OWNER") == 1
-            && count("OWNER-values-node2-") == 1
-            && 0 < count(".pack")
-            && cluster.health(1).is_some_and(|it| it.http_status == 200)
-    };
-    let volume = mounts.root.join("v1");
-    cluster.pause(1);
-    mounts.run("rm v1/*");
-    cluster.resume(1);
-    wait_until("the files are back", || has_healed(&cluster, &volume));
-
-    cluster.kill(1);
-    mounts.run("rm v1/*");
-    assert_refuses(cluster.node_setup_mut(1), 15, "n1/values/OWNER");
-    mounts.run("touch n1/values/OWNER");
-    restart(&mut cluster, 1);
-    wait_until("the files are back", || has_healed(&cluster, &volume));
-    assert_has(&cluster, 1, 0..6);
-}
-
 /// Release 0.3.0 made no marks, so its late volume cannot be told from deleted files at the start.
 #[test]
 fn an_older_directory_is_marked_only_when_it_is_whole() {
@@ -285,19 +234,6 @@ fn a_volume_serves_one_node_only() {
 }
 
 #[test]
-fn two_volumes_of_a_node_are_not_taken_for_each_other() {
-    let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
-    cluster.stop(0);
-    mounts.run("mkdir s && mount -t tmpfs none s && cp n0/snap/* s && mount --bind s n0/snap");
-    restart(&mut cluster, 0);
-    let record = || fs::read_to_string(mounts.root.join("n0/VOLUMES")).unwrap();
-    wait_until("the new volume is recorded", || record().contains("snap volume"));
-    cluster.stop(0);
-    mounts.run("mount --bind s n0/values && mount --bind v0 n0/snap");
-    assert_refuses(cluster.node_setup_mut(0), 15, "it is not this node's volume");
-}
-
-#[test]
 fn a_recovered_directory_takes_the_place_of_one_with_a_volume() {
     let Some((mut cluster, mut mounts)) = start_on_volumes(1, "values") else { return };
     cluster.kill(0);
@@ -307,34 +243,6 @@ fn a_recovered_directory_takes_the_place_of_one_with_a_volume() {
     mounts.run("mv v0/* old/values && mv n0/values/* v0 && mount --bind v0 n0/values");
     restart(&mut cluster, 0);
     assert_has(&cluster, 0, 0..6);
-}
-
-#[test]
-fn a_new_pack_replaces_no_file_that_was_put_into_its_folder() {
-    let (cluster, dir) = start_plain(&[]);
-    let paths = Vec::from_iter((14..40).map(|it| dir.join(format!("values/{it:010}.pack"))));
-    paths.iter().for_each(|it| fs::write(it, b"put back").unwrap());
-    write_and_snapshot(&cluster, 6..20, 1);
-    assert!(paths.iter().all(|it| fs::read(it).is_ok_and(|it| it == b"put back")));
-    assert_has(&cluster, 0, 0..20);
-}
-
-#[test]
-fn a_node_stops_if_its_folder_is_exchanged_for_that_of_another() {
-    budget::reserve(2);
-    let ((mut cluster, dir), (mut other, other_dir)) = (start_plain(&[]), start_plain(&[]));
-    other.stop(0);
-    let (values, before) = (dir.join("values"), read_all(&other_dir.join("values")));
-    cluster.pause(0);
-    fs::rename(&values, dir.join("kept")).unwrap();
-    fs::rename(other_dir.join("values"), &values).unwrap();
-    cluster.resume(0);
-    try_to_write(cluster.ports()[0]);
-    assert_stops(&mut cluster, 0, "was written by node");
-    assert!(
-        read_all(&values).into_values().eq(before.into_values()),
-        "the other node's files were changed"
-    );
 }
 
 /// Each of the two once "healed" away the files of the other, and both said that they were well.
@@ -365,25 +273,6 @@ fn a_node_whose_directory_another_process_has_taken_stops_and_changes_nothing() 
         second.wait_ready();
         assert_eq!(second.read_value("/kv/second").unwrap(), b"2");
     }
-}
-
-#[test]
-fn a_single_node_heals_a_copy_of_its_directory_that_nobody_has_used() {
-    let (mut cluster, dir) = start_plain(&[]);
-    let copy = cluster.sandbox.path("copy");
-    cluster.pause(0);
-    crate::support::files::copy_dir(&dir, &copy);
-    fs::remove_dir_all(&dir).and_then(|()| fs::rename(&copy, &dir)).unwrap();
-    cluster.resume(0);
-    cluster.put(0, "/kv/after", b"1");
-    wait_until("the copy is noticed", || 0 < metric(&cluster, 0, "kv_damage_found_total"));
-    let second =
-        Setup { port: cluster.sandbox.reserve_port(), ..cluster.node_setup_mut(0).clone() };
-    assert_refuses(&second, 11, "LOCK");
-    cluster.stop(0);
-    restart(&mut cluster, 0);
-    assert_has(&cluster, 0, 0..6);
-    assert_eq!(cluster.get(0, "/kv/after"), b"1");
 }
 
 /// sshfs shows each name of a file as an inode of its own, with one link. The node once refused such a

@@ -6,9 +6,9 @@ use carp::Change;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::etcd::{GrpcClient, base64, post_json};
+use crate::support::etcd::{GrpcClient, base64};
 use crate::support::files::{FilePosition, find_in_log, read_all};
-use crate::support::http::{Connection, Request, send_once};
+use crate::support::http::{Request, send_once};
 use crate::support::kv::kv;
 use crate::support::random::Random;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -38,8 +38,7 @@ pub fn pack_dir(cluster: &mut Cluster, i: usize) -> PathBuf {
 /// Afterwards the node has its values only in files.
 pub fn snapshot_and_kill(cluster: &mut Cluster, i: usize) {
     cluster.wait_caught_up(i);
-    let snapshot = Request::post("/cluster/snapshot", b"");
-    wait_until("a snapshot is taken", || cluster.call(i, &snapshot).status == 200);
+    cluster.take_snapshot(i);
     cluster.kill(i);
 }
 
@@ -65,209 +64,6 @@ fn a_large_write_that_waits_for_a_new_cluster_is_split_like_any_other() {
     cluster.kill(0);
     let log = kv(&["debug", "log", cluster.node_setup_mut(0).data_dir.to_str().unwrap()]);
     assert!(log.text().contains("chunks from number"), "{}", log.text());
-}
-
-#[test]
-fn every_way_to_read_returns_the_value() {
-    let mut cluster = start(1, &[]);
-    let [old, text, other] = ["old ", "new ", "abc "].map(|word| word.repeat(500));
-    for (key, value) in [("/kv/a", &old), ("/kv/a", &text), ("/kv/b", &other)] {
-        cluster.put(0, key, value.as_bytes());
-    }
-    snapshot_and_kill(&mut cluster, 0);
-    let dir = cluster.node_setup_mut(0).data_dir.display().to_string();
-    assert!(kv(&["debug", "keys", &dir]).text().contains(&text));
-    restart(&mut cluster, 0);
-    assert_eq!(metric(&cluster, 0, "kv_values_reads_total"), 0, "a start reads no value");
-
-    let if_greater = |operations| {
-        json!({ "compare": [{ "key": "a", "op": ">", "value": other }], "success": operations })
-            .to_string()
-    };
-    let read = if_greater(json!([{ "get": { "key": "a" } }]));
-    let write = if_greater(json!([{ "get": { "key": "a" } }, { "delete": { "key": "c" } }]));
-    for request in [
-        Request::get("/kv/a").with_headers(&["Accept: application/json"]),
-        Request::get("/kv"),
-        Request::get("/kv?separator=/"),
-        Request::get("/kv").with_headers(&["Accept: application/x-ndjson"]),
-        Request::post("/txn", read.as_bytes()),
-        Request::post("/txn", write.as_bytes()),
-    ] {
-        let response = cluster.call(0, &request);
-        assert!(response.text().contains(&text), "{}: {}", request.target, response.text());
-        assert!(response.text().contains(r#""version":2"#), "{}", request.target);
-    }
-    assert_eq!(cluster.call(0, &Request::get("/kv/a")).header("kv-version"), "2");
-    assert_eq!(cluster.get(0, "/kv/a?rev=2"), old.as_bytes());
-
-    let port = cluster.ports()[0];
-    let range = json!({ "key": base64("a"), "range_end": base64("c"), "sort_target": "VALUE", "sort_order": "ASCEND" });
-    let sorted = &post_json(port, "kv/range", range)["kvs"];
-    assert_eq!(sorted[0]["value"], base64(&other));
-    assert_eq!(sorted[1]["value"], base64(&text));
-    let client = GrpcClient::connect(port);
-    let mut watch =
-        client.watch(json!({ "key": base64("a"), "start_revision": 3, "prev_kv": true }));
-    let event = client.next_response(&mut watch).events.remove(0);
-    assert_eq!(event.kv.unwrap().value, text);
-    assert_eq!(event.prev_kv.unwrap().value, old);
-    let mut connection = Connection::to_port(port);
-    connection.send(b"GET /watch?key=a&from=3&prev HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-    connection.read_head().unwrap();
-    let event = String::from_utf8(connection.read_chunk().unwrap()).unwrap();
-    assert!(event.contains(&text) && event.contains(&old), "{event}");
-
-    // A refusal of work that reads files is not taken for damage.
-    cluster.put(0, "/kv/large", &[b'x'; 900_000]);
-    let too_much = if_greater(json!(vec![json!({ "get": { "key": "large" } }); 10]));
-    let response = cluster.call(0, &Request::post("/txn", too_much.as_bytes()));
-    assert!(response.text().contains("read less at a time"), "{}", response.text());
-}
-
-#[test]
-fn a_range_is_served_from_a_value_of_any_size() {
-    let cluster = start(1, &[]);
-    for length in [100, 5000, 900_000] {
-        let value = value(0, length);
-        cluster.put(0, "/kv/v", &value);
-        let get = |range: &str, other: &str| {
-            cluster.call(
-                0,
-                &Request::get("/kv/v").with_headers(&[&format!("Range: bytes={range}"), other]),
-            )
-        };
-        let if_same =
-            format!("If-Range: {}", cluster.call(0, &Request::get("/kv/v")).header("etag"));
-        let middle = length / 4..length * 3 / 4;
-        for (text, range) in [
-            ("0-0", 0..1),
-            ("-7", length - 7..length),
-            ("9-", 9..length),
-            ("9-99999999999999999999999", 9..length),
-            (&format!("{}-{}", middle.start, middle.end - 1), middle),
-        ] {
-            let response = get(text, &if_same);
-            let expected = format!("bytes {}-{}/{length}", range.start, range.end - 1);
-            assert_eq!((response.status, response.header("content-range")), (206, &*expected));
-            assert!(response.body == value[range], "{text} of {length}");
-        }
-        for whole in [get("0-1,5-6", &if_same), get("5-1", &if_same), get("0-1", "If-Range: \"1\"")]
-        {
-            assert!(whole.status == 200 && whole.body == value);
-        }
-        let outside = get(&format!("{length}-"), &if_same);
-        assert_eq!(
-            (outside.status, outside.header("content-range")),
-            (416, &*format!("bytes */{length}"))
-        );
-    }
-}
-
-#[test]
-fn a_streamed_put_has_all_options_and_leaves_no_chunks() {
-    let cluster = start(1, &[]);
-    let (first, second) = (value(1, STREAMED_BYTES), value(2, 4 << 20));
-    cluster.put(0, "/kv/v", b"small");
-    let once = |body| Request::put("/kv/v?prev&ttl=1h", body).with_headers(&["Idempotency-Key: a"]);
-    let answer = cluster.call(0, &once(&first)).json();
-    assert_eq!(answer["previous"]["value"], "small");
-    assert_eq!(cluster.call(0, &once(&first)).json(), answer);
-    assert_eq!(cluster.call(0, &once(&second)).status, 422);
-    assert_eq!(cluster.call(0, &Request::put("/kv/v?cas=0", &second)).status, 412);
-    assert_eq!(metric(&cluster, 0, "kv_values_staged_bytes"), 0);
-
-    let mut connection = Connection::to_port(cluster.ports()[0]);
-    connection.begin_chunked_put("/kv/v").unwrap();
-    connection.send_chunk(&second).unwrap();
-    wait_until("parts are staged", || 0 < metric(&cluster, 0, "kv_values_staged_bytes"));
-    drop(connection);
-    wait_until("they are dropped", || metric(&cluster, 0, "kv_values_staged_bytes") == 0);
-    let response = cluster.call(0, &Request::get("/kv/v"));
-    assert!(response.body == first && response.header("kv-ttl-ms") == "3600000");
-}
-
-#[test]
-fn overwrites_that_stream_into_a_nearly_full_store_all_succeed() {
-    let cluster = start(1, &["--quota=29MiB"]);
-    let length = 4 << 20;
-    (0..6).for_each(|key| cluster.put(0, &format!("/kv/{key}"), &value(key, length)));
-    let mut clients = Vec::from_iter((0..6).map(|key| {
-        let mut client = Connection::to_port(cluster.ports()[0]);
-        let head = format!(
-            "PUT /kv/{key}?timeout=1m HTTP/1.1\r\nhost: test\r\ncontent-length: {length}\r\n\
-             expect: 100-continue\r\n\r\n"
-        );
-        client.send(head.as_bytes()).unwrap();
-        assert!(client.read_head().unwrap().0.contains("100"));
-        client
-    }));
-    clients.iter_mut().for_each(|client| client.send(&vec![7; length - 1]).unwrap());
-    wait_until("parts are staged", || 0 < metric(&cluster, 0, "kv_values_staged_bytes"));
-    assert_eq!(cluster.call(0, &Request::put("/kv/new", &value(9, 1 << 20))).status, 201);
-    for mut client in clients {
-        client.send(&[7]).unwrap();
-        assert_eq!(client.receive("PUT").unwrap().status, 200);
-    }
-}
-
-#[test]
-fn folders_that_are_removed_from_a_running_node_are_made_and_filled_again() {
-    let mut cluster = start(3, &["--scrub-interval=1h"]);
-    let follower = (cluster.wait_leader() + 1) % 3;
-    let dir = cluster.node_setup_mut(follower).data_dir.clone();
-    let write_and_snapshot = |key| {
-        cluster.put(follower, &format!("/kv/{key}"), &value(key, 5000));
-        cluster.get(follower, &format!("/kv/{key}"));
-        // The node may have noticed the loss, and be writing a snapshot of its own.
-        wait_until("no other snapshot is being written", || {
-            let response = cluster.call(follower, &Request::post("/cluster/snapshot", b""));
-            assert!([200, 409].contains(&response.status), "{}", response.text());
-            response.status == 200
-        });
-    };
-    write_and_snapshot(0);
-    for (key, folder) in [(1, "values"), (2, "snap")] {
-        // The node may fill the folder again before it is removed.
-        wait_until("the folder is removed", || std::fs::remove_dir_all(dir.join(folder)).is_ok());
-        write_and_snapshot(key);
-    }
-    let lost = value(0, 5000);
-    wait_until("the lost value is in a pack again", || {
-        let files = std::fs::read_dir(dir.join("values")).unwrap().flatten();
-        let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());
-        contents.any(|bytes| bytes.windows(lost.len()).any(|it| it == lost))
-    });
-}
-
-#[test]
-fn old_values_in_files_do_not_count_as_memory() {
-    let cluster = start(1, &[]);
-    (0..2).for_each(|seed| cluster.put(0, "/kv/a", &value(seed, 100_000)));
-    assert!(100_000 < metric(&cluster, 0, "kv_store_history_bytes"));
-    assert!(metric(&cluster, 0, "kv_memory_used_bytes{part=\"history\"}") < 2000);
-}
-
-#[test]
-fn a_flipped_bit_is_repaired_from_a_peer() {
-    let mut cluster = start(3, &[]);
-    let value = value(0, 50_000);
-    cluster.put(0, "/kv/v", &value);
-    for i in 0..2 {
-        cluster.get(i, "/kv/v");
-        snapshot_and_kill(&mut cluster, i);
-        damage(&mut cluster, i, &value);
-        restart(&mut cluster, i);
-    }
-    for i in 0..2 {
-        wait_until("the value is repaired", || {
-            let response = cluster.call(i, &Request::get("/kv/v"));
-            assert!(500 <= response.status || response.body == value);
-            response.status == 200
-        });
-        assert_eq!(metric(&cluster, i, "kv_values_repaired_total"), 1);
-        cluster.daemon(i).wait_for_log_text(".pack");
-    }
 }
 
 #[test]
@@ -363,9 +159,7 @@ fn old_values_are_converted_and_move_once_both_clusters_have_files() {
     assert_eq!(metric(&sharded.clusters[0], 0, "kv_values_bytes"), 6_000_000);
 
     // The refusal has another reason until the store has made its id.
-    wait_until("the store has an id", || {
-        !sharded.clusters[0].call(0, &Request::get("/carp")).header("kv-store-id").is_empty()
-    });
+    sharded.settle();
     let member = sharded.member(1);
     let body = json!({ "id": member.id, "urls": member.urls }).to_string();
     let refusal = sharded.clusters[0].call(0, &Request::post("/carp/members", body.as_bytes()));
