@@ -910,3 +910,15 @@ fn a_learner_that_blocks_the_election_leads_and_hands_over() {
     assert!(story.leads(1) || story.leads(2));
     assert_eq!(story.log(1), story.log(4));
 }
+
+/// pitfall 23: the leader reaches only one follower, which alone reaches all nodes. That follower
+/// takes over and stays. This is the quorum loss of the OmniPaxos paper (EuroSys 2023).
+#[test]
+fn pitfall_23_the_only_node_that_reaches_all_others_takes_over() {
+    let cut_commands = "cut 1 3\ncut 1 4\ncut 1 5\ncut 3 4\ncut 3 5\ncut 4 5";
+    let mut story = Story::from_commands(&format!("cluster 5\nlead 1\n{cut_commands}\nrun 5s"));
+    let term = story.status(2).term;
+    story.run("run 20s\nput 2 a\nrun 1s");
+    assert!(story.leads(2) && story.status(2).term == term);
+    assert_eq!(story.applied(2), ["a"]);
+}

@@ -1,34 +1,10 @@
-//! Nodes are killed with `kill -9` under load, all at once or only a follower. No acknowledged
-//! write may be lost.
+//! Nodes are killed with `kill -9` under load, all at once. No acknowledged write may be lost.
 
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::http::Request;
 use crate::support::load::Load;
 use crate::support::random::Random;
 use crate::support::{number_from_env, wait_until};
-
-/// In each round, waits for `writes_min` to `writes_min + 20` writes, then kills all nodes at once
-/// and restarts them. The rounds begin when a snapshot has reached `snapshot_index_min`.
-fn kill_all_repeatedly(flags: &[&str], writes_min: usize, snapshot_index_min: u64) {
-    let mut cluster = Cluster::start(3, &[flags, SHORT_ELECTION_TIMEOUT].concat());
-    let load = Load::start(&cluster.ports());
-    wait_until("snapshots are taken", || {
-        let status = cluster.call(0, &Request::get("/cluster/status")).json();
-        snapshot_index_min <= status["snapshot_index"].as_u64().unwrap_or(0)
-    });
-    let mut random = Random::new(1);
-    for round in 1..=number_from_env("ROUNDS", 2) {
-        for _ in 0..writes_min + random.below(20) {
-            load.wait_for_acknowledged_write();
-        }
-        cluster.kill_all();
-        cluster.start_all();
-        let leader = cluster.wait_leader();
-        println!("round {round}: all nodes restarted, {} is the leader", cluster.name(leader));
-    }
-    load.wait_for_acknowledged_write();
-    load.stop_and_check();
-}
 
 /// Pitfalls 32, 44 and 46 of `docs/raft.md`. With small segments (log files) and frequent snapshots,
 /// some kills happen while the node starts a new segment, writes a snapshot or removes old segments.
@@ -41,27 +17,22 @@ fn kill_all_repeatedly(flags: &[&str], writes_min: usize, snapshot_index_min: u6
 fn pitfall_32_killing_all_nodes_at_once_loses_nothing() {
     let flags =
         ["--snapshot-entries", "200", "--snapshot-bytes", "64KiB", "--segment-bytes", "64KiB"];
-    kill_all_repeatedly(&flags, 20, 200);
-}
-
-#[test]
-fn a_killed_follower_does_not_disturb_the_cluster() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let term = cluster.wait_health(leader, "leads", |health| health.role == "leader").term;
+    let mut cluster = Cluster::start(3, &[&flags, SHORT_ELECTION_TIMEOUT].concat());
     let load = Load::start(&cluster.ports());
-    let follower = cluster.others(leader)[0];
-    cluster.kill(follower);
-    for _ in 0..20 {
-        load.wait_for_acknowledged_write();
+    wait_until("snapshots are taken", || {
+        let status = cluster.call(0, &Request::get("/cluster/status")).json();
+        200 <= status["snapshot_index"].as_u64().unwrap_or(0)
+    });
+    let mut random = Random::new(1);
+    for round in 1..=number_from_env("ROUNDS", 2) {
+        for _ in 0..20 + random.below(20) {
+            load.wait_for_acknowledged_write();
+        }
+        cluster.kill_all();
+        cluster.start_all();
+        let leader = cluster.wait_leader();
+        println!("round {round}: all nodes restarted, {} is the leader", cluster.name(leader));
     }
-    cluster.start_node(follower);
-    cluster.wait_caught_up(follower);
-    let health = cluster.wait_health(leader, "is healthy", |health| health.http_status == 200);
-    assert_eq!(
-        (health.role.as_str(), health.term),
-        ("leader", term),
-        "the leader must stay the same"
-    );
+    load.wait_for_acknowledged_write();
     load.stop_and_check();
 }

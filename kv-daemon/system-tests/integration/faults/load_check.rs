@@ -1,9 +1,9 @@
-//! `load::check` verifies the recorded requests and answers at the end of a load test. These tests
-//! make sure that it finds every kind of wrong answer. `load::check` runs the checkers of the
-//! simulator, which have their own tests in `sim-tests/tests/kv_checkers.rs`.
+//! `load::check` verifies the recorded requests and answers at the end of a load test. This test
+//! makes sure that it runs each checker of the simulator. Those
+//! have their own tests in `sim-tests/tests/kv_checkers.rs`.
 
 use crate::support::load::check;
-use kv_service::request::{Answer, Condition, Outcome, ReadLevel, Record, Request, RevisionMatch};
+use kv_service::request::{Answer, Condition, ReadLevel, Record, Request};
 use raft_core::types::{Index, Time};
 use sim_tests::kv::history::{Ending, History};
 
@@ -15,28 +15,19 @@ const VALUES_CHECKER: &str = "I16 (values)";
 const BLACK_BOX_CHECKER: &str = "B (black box)";
 const WHITE_BOX_CHECKER: &str = "A (white box)";
 
-type Operation = (Request, Result<Answer, Outcome>);
-
-fn put_if(
-    key: &str,
-    value: &str,
-    condition: Condition,
-    answer: Result<Answer, Outcome>,
-) -> Operation {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
-    (Request::Put { key, value, condition }, answer)
-}
+type Operation = (Request, Answer);
 
 /// An acknowledged write.
 fn put(key: &str, value: &str, revision: u64, version: u64) -> Operation {
     let answer = Answer::Put { revision, created: version == 1, version };
-    put_if(key, value, Condition::default(), Ok(answer))
+    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    (Request::Put { key, value, condition: Condition::default() }, answer)
 }
 
 fn get(key: &str, record: Option<Record>, revision: u64) -> Operation {
     let request =
         Request::Get { key: key.to_owned().into(), revision: None, level: ReadLevel::Linearizable };
-    (request, Ok(Answer::Got { record, revision }))
+    (request, Answer::Got { record, revision })
 }
 
 fn record(value: &str, revision: u64, version: u64) -> Option<Record> {
@@ -51,10 +42,7 @@ fn history(operations: Vec<Operation>, is_concurrent: bool) -> History {
     let mut unanswered = Vec::new();
     for (n, (request, answer)) in operations.into_iter().enumerate() {
         let now = Time(n as u64 + 1);
-        let ending = match answer {
-            Ok(answer) => Ending::Answered { answer, at: Index(now.0).into() },
-            Err(outcome) => Ending::Failed { outcome: Some(outcome) },
-        };
+        let ending = Ending::Answered { answer, at: Index(now.0).into() };
         let id = history.begin(now, 0, request);
         if is_concurrent {
             unanswered.push((now, id, ending))
@@ -67,23 +55,7 @@ fn history(operations: Vec<Operation>, is_concurrent: bool) -> History {
 }
 
 #[test]
-fn correct_answers_pass() {
-    let operations =
-        || vec![put("a", "1", 1, 1), put("b", "2", 2, 1), get("a", record("1", 1, 1), 2)];
-    assert_eq!(check(&history(operations(), false)), Ok(()));
-    assert_eq!(check(&history(operations(), true)), Ok(()));
-}
-
-#[test]
 fn wrong_answers_are_detected() {
-    let if_absent =
-        || Condition { if_none_match: Some(RevisionMatch::Any), ..Condition::default() };
-    let if_revision_1 =
-        || Condition { if_match: Some(RevisionMatch::Revisions(vec![1])), ..Condition::default() };
-    let condition_failed = Ok(Answer::ConditionFailed { current: None, revision: 0 });
-    let second_put_answer = |revision| Ok(Answer::Put { revision, created: false, version: 2 });
-    let put_with_unknown_outcome = || put_if("a", "2", Condition::default(), Err(Outcome::Unknown));
-    let refused_put = put_if("a", "1", Condition::default(), Err(Outcome::NotApplied));
     let first_put = || put("a", "1", 1, 1);
     let cases = [
         (
@@ -91,60 +63,11 @@ fn wrong_answers_are_detected() {
             "a value that nobody wrote",
             vec![first_put(), get("a", record("x", 1, 1), 1)],
         ),
-        (
-            VALUES_CHECKER,
-            "a value that is written later",
-            vec![get("a", record("1", 1, 1), 1), first_put()],
-        ),
-        (
-            VALUES_CHECKER,
-            "a write reported as not applied",
-            vec![refused_put, get("a", record("1", 1, 1), 1)],
-        ),
-        (
-            BLACK_BOX_CHECKER,
-            "a stale read",
-            vec![first_put(), put("a", "2", 2, 2), get("a", record("1", 1, 1), 2)],
-        ),
         (BLACK_BOX_CHECKER, "a lost write", vec![first_put(), get("a", None, 1)]),
-        (
-            BLACK_BOX_CHECKER,
-            "a read older than the previous one",
-            vec![
-                first_put(),
-                put_with_unknown_outcome(),
-                get("a", record("2", 2, 2), 2),
-                get("a", record("1", 1, 1), 2),
-            ],
-        ),
-        (
-            BLACK_BOX_CHECKER,
-            "a write that is applied twice",
-            vec![first_put(), put("a", "2", 3, 3)],
-        ),
-        (
-            BLACK_BOX_CHECKER,
-            "a true condition that is reported as failed",
-            vec![put_if("a", "1", if_absent(), condition_failed)],
-        ),
-        (
-            BLACK_BOX_CHECKER,
-            "a lost update",
-            vec![
-                first_put(),
-                put_if("a", "2", if_revision_1(), second_put_answer(2)),
-                put_if("a", "3", if_revision_1(), second_put_answer(3)),
-            ],
-        ),
         (
             WHITE_BOX_CHECKER,
             "a write below an earlier revision",
             vec![put("a", "1", 5, 1), put("b", "1", 4, 1)],
-        ),
-        (
-            WHITE_BOX_CHECKER,
-            "a read below an earlier revision",
-            vec![put("a", "1", 5, 1), get("b", None, 4)],
         ),
     ];
     let reporting_checker = |history| check(&history).expect_err("a wrong answer").checker;

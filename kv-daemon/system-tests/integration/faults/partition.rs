@@ -26,7 +26,8 @@ fn a_follower_that_was_disconnected_catches_up() {
         let mut connection = Connection::open(PORT, Duration::from_secs(30)).expect("a connection");
         while !is_done.load(Ordering::SeqCst) {
             let next = last_written.load(Ordering::SeqCst) + 1;
-            let answer = connection.call(&Request::put("/kv/count", next.to_string().as_bytes()));
+            let answer = connection
+                .call(&Request::put("/kv/count?timeout=25s", next.to_string().as_bytes()));
             assert!(answer.expect("the leader responds").status < 300);
             last_written.store(next, Ordering::SeqCst);
             thread::sleep(Duration::from_millis(2));

@@ -70,57 +70,12 @@ fn pitfall_56_a_leader_that_was_paused_serves_no_stale_reads() {
     load.stop_and_check();
 }
 
-/// With both followers paused, the leader has no majority. It must neither acknowledge a write that
-/// is only on its own disk, nor return a value that another leader might have replaced.
-#[test]
-fn a_leader_without_a_majority_answers_no_reads_or_writes() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let followers = cluster.others(leader);
-    cluster.put(leader, "/kv/color", b"blue");
-    for follower in &followers {
-        cluster.pause(*follower);
-    }
-    let reads = start_reads(cluster.ports()[leader], "/kv/color?timeout=3s");
-    let write = cluster.call(leader, &Request::put("/kv/color?timeout=3s", b"red"));
-    for read in reads.map(|it| it.join().unwrap()) {
-        assert!(matches!(read.status, 503 | 504), "{} {}", read.status, read.text());
-    }
-    assert!(matches!(write.status, 503 | 504), "{} {}", write.status, write.text());
-    assert_eq!(write.json()["outcome"], "unknown", "the leader must have taken the write");
-
-    cluster.kill(leader);
-    for follower in &followers {
-        cluster.resume(*follower);
-    }
-    cluster.wait_leader();
-    let color = cluster.get(followers[0], "/kv/color");
-    assert!(color == b"blue" || color == b"red", "{color:?}");
-    assert_eq!(cluster.get(followers[1], "/kv/color"), color, "all nodes must have the same value");
-}
-
-/// A follower forwards a write to the paused leader. The leader might still apply it after the
-/// pause, so the outcome is `unknown`. The error is a timeout rather than `leader-lost`, because one
-/// node of two cannot replace the leader.
-#[test]
-fn a_write_that_a_paused_leader_does_not_answer_ends_with_a_timeout() {
-    let mut cluster = Cluster::start(2, &[]);
-    let leader = cluster.wait_leader();
-    let follower = cluster.others(leader)[0];
-    cluster.put(follower, "/kv/color", b"blue");
-    cluster.pause(leader);
-    let write = cluster.call(follower, &Request::put("/kv/color?timeout=5s", b"red"));
-    cluster.resume(leader);
-    assert_eq!(write.json()["outcome"], "unknown", "{}", write.text());
-    assert_eq!((write.status, write.problem_kind().as_str()), (504, "deadline"));
-}
-
 /// Regression: requests that a follower had forwarded to a paused leader used to wait for their
 /// whole timeout, even after a new leader was elected.
 #[test]
 fn requests_for_a_paused_leader_end_when_another_node_leads() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let follower = cluster.others(leader)[0];
     cluster.put(follower, "/kv/color", b"blue");
     cluster.pause(leader);

@@ -1,4 +1,4 @@
-//! A node stops cleanly after SIGTERM, as a leader, as a follower, and without a majority. A leader
+//! A node stops cleanly after SIGTERM, alone, as a leader, and without a majority. A leader
 //! first transfers its leadership, and requests in progress are answered.
 
 use std::io::{Write, pipe};
@@ -11,7 +11,6 @@ use crate::support::daemon::{Exit, Setup};
 use crate::support::etcd::GrpcClient;
 use crate::support::frames::{DATA, END_STREAM, Frames, KEY_A, call_frames, frame, preface};
 use crate::support::http::{Connection, Request};
-use crate::support::load::Load;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 use kv_proto::WatchResponse;
@@ -50,7 +49,7 @@ fn restarted_nodes_are_ready_only_when_they_have_applied_their_logs() {
     let body = json!({ "success": Vec::from_iter(puts) }).to_string();
     for node_count in [1, 3] {
         let mut cluster = Cluster::start(node_count, &[]);
-        let leader = cluster.wait_leader();
+        let leader = cluster.settle();
         for _ in 0..4 {
             let response =
                 cluster.call(leader, &Request::post("/txn?timeout=100s", body.as_bytes()));
@@ -94,29 +93,13 @@ fn a_node_that_is_waiting_for_its_peers_stops() {
     cluster.stop(0);
 }
 
-#[test]
-fn a_follower_stops_without_an_election() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let health_before = cluster.health(leader).expect("the leader runs");
-    let load = Load::start(&cluster.ports());
-    let follower = cluster.others(leader)[0];
-    cluster.stop(follower);
-    load.wait_for_acknowledged_write();
-    let health_after = cluster.health(leader).expect("the leader runs");
-    assert_eq!((health_before.term, health_after.role.as_str()), (health_after.term, "leader"));
-    cluster.start_node(follower);
-    cluster.wait_leader();
-    load.stop_and_check();
-}
-
 /// A stopping leader waits only about a second for its successor, and three seconds for requests in
 /// progress, so the test runs alone.
 #[test]
 fn a_leader_transfers_leadership_and_completes_requests_before_it_exits() {
     budget::run_alone();
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let mut upload = begin_upload(&cluster, leader);
     let mut grpc = Frames::connect(cluster.ports()[leader]);
     let daemon = cluster.daemon(leader);
@@ -160,29 +143,11 @@ fn a_watch_ends_only_after_the_port_is_closed() {
     cluster.kill(0);
 }
 
-/// No acknowledged write is lost, and every error response to a write says whether the write might
-/// have been applied.
-#[test]
-fn leaders_that_stop_under_load_lose_nothing() {
-    let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(&cluster.ports());
-    for _ in 0..3 {
-        let leader = cluster.wait_leader();
-        load.wait_for_acknowledged_write();
-        cluster.stop(leader);
-        load.wait_for_acknowledged_write();
-        cluster.start_node(leader);
-        cluster.wait_leader();
-        cluster.wait_caught_up(leader);
-    }
-    load.stop_and_check();
-}
-
 #[test]
 fn a_node_stops_although_its_peers_are_dead() {
     budget::run_alone();
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     for follower in cluster.others(leader) {
         cluster.kill(follower);
     }

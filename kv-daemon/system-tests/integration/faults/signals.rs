@@ -18,7 +18,7 @@ fn a_node_that_stops_during_an_upload_drops_its_chunks() {
     // A stopping node has only 400 ms for that.
     crate::support::budget::run_alone();
     let mut cluster = start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let mut upload = Connection::to_port(cluster.ports()[leader]);
     upload.begin_chunked_put("/kv/a").unwrap();
     upload.send_chunk(&value(1, 5 << 20)).unwrap();
