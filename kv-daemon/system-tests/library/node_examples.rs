@@ -128,7 +128,9 @@ fn three_processes_lose_no_word() {
     let mut acknowledged_words = Vec::new();
     let mut add_word = |process: &mut Process, word: &str| {
         // If the leader has just died, the outcome can be unknown. Then try another word.
-        let mut attempts = (0..5).map(|attempt| format!("{word}.{attempt}"));
+        let started_at = Instant::now();
+        let attempts = (0..).take_while(|_| started_at.elapsed() < TIMEOUT);
+        let mut attempts = attempts.map(|attempt| format!("{word}.{attempt}"));
         acknowledged_words
             .push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
     };
@@ -189,9 +191,8 @@ fn a_wiped_first_process_stops_serving_when_its_cluster_returns() {
     // The node is in doubt even after a restart.
     let mut first = start(0);
     let mut others = [1, 2].map(start);
-    ask_until(&mut first, "lost", "failed");
-    assert!(first.ask("?").contains("expects a member at this address"));
     ask_until(&mut first, "lost", "has stopped or failed");
+    assert!(first.ask("?").contains("expects a member at this address"));
     ask_until(&mut others[0], "new", "added");
     drop((first, others));
     let lines = Vec::from_iter(spawn(0).stdout_lines.iter().take_while(|it| !it.contains("ready")));

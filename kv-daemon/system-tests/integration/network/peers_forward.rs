@@ -47,21 +47,7 @@ fn each_of_hundreds_of_concurrent_requests_gets_its_own_answer() {
     );
 }
 
-#[test]
-fn an_unreachable_node_is_reported_as_nothing_sent() {
-    let (one, mut two) = start_pair();
-    two.kill();
-    for size in [10, 100_000] {
-        let call = one.forward(NodeId(2), put(size), LONG_TIMEOUT);
-        assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
-    }
-    // A node that is not a member has no known address.
-    let call = one.forward(NodeId(9), put(1), LONG_TIMEOUT);
-    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
-    let to_itself = one.forward(NodeId(1), put(1), LONG_TIMEOUT);
-    assert_eq!(one.block_on(to_itself).expect("no panic"), ForwardResult::NothingSent);
-}
-
+/// A node of another cluster runs at the address of a member.
 #[test]
 fn a_refused_stream_is_reported_as_nothing_sent() {
     let listeners: Vec<TcpListener> = bind_listeners(2);
@@ -81,8 +67,11 @@ fn a_refused_stream_is_reported_as_nothing_sent() {
     let two = start_node(2, ClusterId(0xf0));
     let call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
     assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
-    assert!(one.peers.stats()[0].refusal_reason.is_some());
     assert!(two.service.calls().is_empty());
+    let reason = one.peers.stats()[0].refusal_reason.clone().expect("a refusal");
+    for name in [&CLUSTER.to_string(), &ClusterId(0xf0).to_string(), "n1", "n2"] {
+        assert!(reason.contains(name), "{name} is not named in {reason:?}");
+    }
 }
 
 /// The leader may have applied the request before it died, so the result must not be `NothingSent`.
@@ -94,17 +83,26 @@ fn a_request_sent_before_the_leader_died_is_reported_as_unanswered() {
     wait_until("the leader has the request", || two.service.calls().len() == 1);
     two.kill();
     assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::Unanswered);
-    let next_call = one.forward(NodeId(2), put(10), LONG_TIMEOUT);
-    assert_eq!(one.block_on(next_call).expect("no panic"), ForwardResult::NothingSent);
+    // The dead node, one that is not a member, and the node itself.
+    for (to, size) in [(2, 10), (2, 100_000), (9, 1), (1, 1)] {
+        let call = one.forward(NodeId(to), put(size), LONG_TIMEOUT);
+        assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::NothingSent);
+    }
 }
 
 #[test]
 fn a_request_that_times_out_is_reported_as_unanswered() {
     let (one, two) = start_pair();
     two.service.hold_answers();
-    let call = one.forward(NodeId(2), put(10), Duration::from_secs(2));
-    wait_until("the leader has the request", || two.service.calls().len() == 1);
-    assert_eq!(one.block_on(call).expect("no panic"), ForwardResult::Unanswered);
+    // The deadline passes once the leader has the request.
+    let timer = async {
+        while two.service.calls().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let request = put(10);
+    let call = one.peers.forward(NodeId(2), &request, Instant::now() + LONG_TIMEOUT, timer, 1);
+    assert_eq!(one.block_on(call), ForwardResult::Unanswered);
 }
 
 /// If the leader answers right at the deadline, the answer arrives slightly late. The forwarding

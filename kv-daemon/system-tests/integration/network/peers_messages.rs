@@ -1,11 +1,9 @@
-//! Messages between two nodes over real sockets: every request gets its answer, large messages do
-//! not delay small ones, a killed peer is noticed, and messages from outside the cluster are
-//! refused. The nodes have the real transport, and a fake Raft core (`core`) that records the
+//! Messages between two nodes over real sockets: a slow disk does not delay them, a killed peer is
+//! noticed, and messages from outside the cluster are refused. `embedding.rs` checks the rules that all
+//! transports share. The nodes have the real transport, and a fake Raft core (`core`) that records the
 //! messages it receives. `message(from, to, id, body)` builds a message.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::support::peers::{
@@ -13,7 +11,7 @@ use crate::support::peers::{
     send_http, start_nodes, start_pair,
 };
 use crate::support::wait_until;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use kv_daemon::cluster::transport::{LocalNode, PeersConfig};
 use raft_core::codec::encode_frame;
 use raft_core::membership::Membership;
@@ -24,81 +22,6 @@ use raft_core::write::SnapshotMeta;
 
 fn last_position() -> LogPosition {
     LogPosition::new(Index(5), Term(2))
-}
-
-/// Blocks until the mutex is free, while tokio moves this worker's other tasks to another thread.
-fn block_on_mutex(mutex: &Mutex<()>) {
-    tokio::task::block_in_place(|| drop(mutex.lock()));
-}
-
-#[test]
-fn each_request_on_the_control_stream_gets_its_answer() {
-    let (one, two) = start_pair();
-    one.open_streams_to(&two);
-    let errors_before = one.peers.stats()[0].error_count;
-    one.send(message(1, 2, 11, Body::PreVote { last: last_position() }));
-    one.send(message(1, 2, 12, Body::RequestVote { last: last_position(), is_transfer: false }));
-    one.send(message(1, 2, 13, Body::ReadIndex));
-    one.send(message(1, 2, 14, heartbeat(9)));
-    one.send(message(1, 2, 15, Body::TimeoutNow { last: last_position() }));
-    wait_until("all four answers have arrived", || {
-        one.core.received_ids(Body::is_reply).len() == 4
-    });
-    wait_until("`TimeoutNow`, which has no answer, has arrived too", || {
-        two.core.received_ids(|_| true).len() == 5
-    });
-    let answers = one.core.received_messages.lock().expect("not poisoned");
-    let received: Vec<(u64, &str)> = answers.iter().map(|a| (a.id, a.body.kind())).collect();
-    let expected = [
-        (11, "pre-vote-reply"),
-        (12, "vote-reply"),
-        (13, "read-index-reply"),
-        (14, "heartbeat-reply"),
-    ];
-    assert_eq!(received, expected);
-    let stats = &one.peers.stats()[0];
-    assert!(stats.rtt.is_some() && 0 < stats.sent_bytes);
-    assert_eq!((stats.id, stats.is_up, stats.error_count), (NodeId(2), Some(true), errors_before));
-}
-
-#[test]
-fn appends_arrive_in_order_and_are_answered() {
-    let (one, two) = start_pair();
-    one.open_streams_to(&two);
-    let dropped_before = one.peers.stats()[0].dropped_messages;
-    for id in 1..=500 {
-        one.send(message(1, 2, id, append(id, (id as usize * 37) % 5000)));
-    }
-    let is_append = |body: &Body| matches!(body, Body::Append { .. });
-    wait_until("all appends have arrived", || two.core.received_ids(is_append).len() == 500);
-    assert_eq!(two.core.received_ids(is_append), (1..=500).collect::<Vec<_>>());
-    wait_until("the last one is answered", || {
-        one.core.received_ids(Body::is_reply).last() == Some(&500)
-    });
-    assert_eq!(one.peers.stats()[0].dropped_messages, dropped_before);
-}
-
-#[test]
-fn a_snapshot_is_sent_in_chunks() {
-    let (one, two) = start_pair();
-    let meta = SnapshotMeta {
-        position: last_position(),
-        membership: one.core.membership(),
-        body_bytes: 3 << 20,
-        digest: 1,
-    };
-    for chunk in 0..3u64 {
-        let data = Bytes::from(vec![chunk as u8; 1 << 20]);
-        let body = Body::InstallSnapshot { meta: meta.clone(), offset: chunk << 20, data };
-        // Like the Raft core, send the next chunk after the answer to this one.
-        one.send(message(1, 2, chunk + 1, body));
-        wait_until("the chunk is answered", || {
-            one.core.received_ids(Body::is_reply).contains(&(chunk + 1))
-        });
-    }
-    assert_eq!(two.core.received_ids(|_| true), [1, 2, 3]);
-    let final_reply = Body::SnapshotReply { position: last_position(), next_offset: None };
-    assert_eq!(one.core.received_bodies().last(), Some(&final_reply));
 }
 
 /// Node 2 is new, and has no membership. The snapshot does not list its sender.
@@ -123,36 +46,6 @@ fn values_travel_in_both_directions_while_a_chunk_waits_for_its_answer() {
             nodes[to as usize - 1].core.received_ids(|body| *body == values) == [1, 2, 3, 4]
         });
     }
-}
-
-/// The receiver blocks while it handles an append. Heartbeats are still answered.
-#[test]
-fn heartbeats_are_answered_while_a_large_append_is_blocked() {
-    let append_gate = Arc::new(Mutex::new(()));
-    let guard = append_gate.lock().expect("not poisoned");
-    let nodes = start_nodes(2, |_| {
-        let append_gate = append_gate.clone();
-        Box::new(move |message| {
-            if matches!(message.body, Body::Append { .. }) {
-                block_on_mutex(&append_gate);
-            }
-            answer_with_success(message)
-        })
-    });
-    let (one, two) = (&nodes[0], &nodes[1]);
-    one.open_streams_to(two);
-    for id in 1..=3 {
-        one.send(message(1, 2, id, append(id, 20 << 20)));
-    }
-    for round in 1..=20 {
-        one.send(message(1, 2, 100 + round, heartbeat(round)));
-        wait_until("the heartbeat is answered", || {
-            one.core.received_ids(Body::is_reply).contains(&(100 + round))
-        });
-    }
-    assert_eq!(two.core.received_ids(|body| matches!(body, Body::Append { .. })), [] as [u64; 0]);
-    drop(guard);
-    wait_until("the appends are answered", || one.core.received_ids(Body::is_reply).contains(&3));
 }
 
 /// One disk sync of the follower takes very long. The follower must still receive entries.
@@ -210,21 +103,6 @@ fn a_stream_that_opens_during_a_sync_is_read() {
     });
 }
 
-/// When a leader is killed, its streams (long-lived connections) break at once, and its followers
-/// notice the failure without waiting for a timeout.
-#[test]
-fn a_killed_leader_is_reported_to_the_core_of_its_follower() {
-    let (mut leader, follower) = start_pair();
-    leader.open_streams_to(&follower);
-    // The follower itself never sends a request.
-    leader.send(message(1, 2, 1, append(1, 10)));
-    wait_until("the stream is open", || leader.core.received_ids(Body::is_reply) == [1]);
-    leader.kill();
-    wait_until("the follower reports the leader as gone", || {
-        *follower.core.down_peers.lock().expect("not poisoned") == [NodeId(1)]
-    });
-}
-
 /// The leader's core is told that a follower was killed, and the leader reconnects when the
 /// follower is back.
 #[test]
@@ -263,35 +141,6 @@ fn a_killed_follower_is_reported_and_reconnected_when_it_is_back() {
         kinds.len() == 2
     });
     wait_until("the follower counts as up", || leader.peers.stats()[0].is_up == Some(true));
-}
-
-/// Pitfall 15 in `docs/raft.md`: a node of another cluster runs at the address of a member.
-/// Messages between that node and a member are refused with an explanation, and change nothing on
-/// either side.
-#[test]
-fn pitfall_15_a_node_of_another_cluster_is_refused_and_the_error_names_both_clusters() {
-    let mut listeners = bind_listeners(2);
-    let membership = membership_at(&listeners);
-    let (second, first) = (listeners.pop().expect("two"), listeners.pop().expect("two"));
-    let make_answer = || Box::new(answer_with_success);
-    let one = Node::start(NodeId(1), CLUSTER, first, membership.clone(), make_answer());
-    let foreign_cluster = ClusterId(0xf0);
-    let two = Node::start(NodeId(2), foreign_cluster, second, membership, make_answer());
-    wait_until("the refusal has arrived", || {
-        one.send(message(1, 2, 1, append(1, 10)));
-        one.send(message(1, 2, 2, heartbeat(1)));
-        one.peers.stats()[0].refusal_reason.is_some()
-    });
-    let refusal_reason = one.peers.stats()[0].refusal_reason.clone().expect("a refusal");
-    for expected_text in
-        [CLUSTER.to_string(), foreign_cluster.to_string(), "n1".to_owned(), "n2".to_owned()]
-    {
-        assert!(
-            refusal_reason.contains(&expected_text),
-            "{expected_text} is not named in {refusal_reason:?}"
-        );
-    }
-    assert!(two.core.received_bodies().is_empty() && one.core.received_bodies().is_empty());
 }
 
 #[test]
