@@ -276,4 +276,23 @@ mod tests {
         assert_eq!(with("{pay}/"), "{pay}/ locks/{pay}/");
         assert_eq!(with("{"), "{");
     }
+
+    #[test]
+    fn a_replacement_keeps_the_rights_that_are_not_given_unless_they_are_in_doubt() {
+        let new = |role, prefixes: &[&str], replaced: &[Token]| {
+            let prefixes = prefixes.iter().map(|it| it.to_string()).collect();
+            NewToken { name: "pay".into(), role, prefixes, sha256: String::new() }
+                .with_rights_of(replaced)
+        };
+        let rights = |it: Token| format!("{} {}", it.role, it.prefixes.join(" "));
+        let writer = || new(Some(Role::Write), &["pay/"], &[]).unwrap();
+        for (role, expected) in [(None, "write"), (Some(Role::Read), "read")] {
+            let replacement = new(role, &[], &[writer()]).unwrap();
+            assert_eq!(rights(replacement), format!("{expected} pay/ locks/{{pay/ locks/pay/"));
+        }
+        let both = [writer(), new(None, &[], &[]).unwrap()];
+        for (role, advice) in [(None, "give --role"), (Some(Role::Read), "give --prefix")] {
+            assert!(new(role, &[], &both).err().unwrap().message.contains(advice));
+        }
+    }
 }

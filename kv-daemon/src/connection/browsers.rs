@@ -68,3 +68,18 @@ pub fn unbuffered<B>(mut response: Response<B>) -> Response<B> {
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_post_is_from_another_site_unless_its_origin_is_the_host() {
+        let is_foreign = |origin| {
+            let request = Request::post("/txn").header("host", "db:1").header("origin", origin);
+            is_from_another_site(&request.body(()).unwrap())
+        };
+        let origins = ["http://other.example", "null", "http://db:1"];
+        assert_eq!(origins.map(is_foreign), [true, true, false]);
+    }
+}

@@ -152,3 +152,29 @@ fn verify_server(chain: &[CertificateDer<'_>], trust: &Trust) -> Result<(), Erro
     let (own, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
     trust.verify_server_chain(own, intermediates, UnixTime::now())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::security::PeerCertificates;
+
+    #[test]
+    fn clients_and_nodes_cannot_have_the_same_authority() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["a", "b"] {
+            let authority = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+            std::fs::write(dir.path().join(name), authority.cert.pem()).unwrap();
+        }
+        let own = || CertificateFiles { certificate: "unread".into(), key: "unread".into() };
+        let refusal = |of_clients| {
+            let config = SecurityConfig {
+                client_tls: Some((own(), Some(dir.path().join(of_clients)))),
+                node_tls: Some(PeerCertificates { own: own(), ca_file: dir.path().join("a") }),
+                ..SecurityConfig::default()
+            };
+            Authorities::read(&config).err()
+        };
+        assert!(refusal("a").unwrap().contains("have the same authority"));
+        assert_eq!(refusal("b"), None);
+    }
+}

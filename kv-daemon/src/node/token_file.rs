@@ -173,4 +173,10 @@ mod tests {
             assert_eq!(result.is_ok(), is_allowed, "{start} {end}");
         }
     }
+
+    #[test]
+    fn a_prefix_that_looks_like_a_pattern_does_not_make_the_file_invalid() {
+        let tokens = Tokens::parse(&token_line("a", "read", "x", r#"["old/*"]"#)).unwrap();
+        assert_eq!(tokens.lines().count(), 1);
+    }
 }

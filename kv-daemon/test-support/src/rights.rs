@@ -74,6 +74,14 @@ impl Caller {
         grpc
     }
 
+    /// The messages of the node's problems with this code, as this client sees them.
+    pub fn problems(&self, code: &str) -> Vec<String> {
+        let health = self.expect(200, "GET /health").json();
+        let problems = health["problems"].as_array().unwrap().iter();
+        let problems = problems.filter(|it| it["code"] == code);
+        problems.map(|it| it["message"].as_str().unwrap().to_owned()).collect()
+    }
+
     /// Turns rights on, and returns `root`.
     pub fn enable(&self) -> Caller {
         self.with_token_in(&self.expect(200, "POST /auth/enable").json())

@@ -1,7 +1,7 @@
 //! Runs the README and the transcripts, and compares the tables of flags, limits and levels with the
-//! program. The system tests run the other pages.
+//! program. Checks the files in `deploy/` that need no process. The system tests run the other pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
@@ -231,4 +231,37 @@ fn daemon_output(flag: &str) -> String {
     let output = daemon.env_clear().arg(flag).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// The compiler decides which musl is linked, so an older one would bring back that library's bugs.
+#[test]
+fn the_images_have_the_compiler_of_the_archives_and_their_notices() {
+    let release = read_deploy_file("../../.ci/release");
+    let version = release.split(".ci/toolchain ").nth(1).unwrap().split(' ').next().unwrap();
+    for (file, package) in
+        [("Dockerfile", "kv-daemon"), ("../operator/Dockerfile", "kv-daemon/operator")]
+    {
+        let dockerfile = read_deploy_file(file);
+        for line in [
+            format!("\nFROM rust:{version}-alpine AS build\n"),
+            format!("\nRUN kv-daemon/deploy/notices {package} >copyright\n"),
+            "\nCOPY --from=build /src/copyright /usr/share/doc/".to_owned(),
+        ] {
+            assert!(dockerfile.contains(&line), "{file} lacks {line}");
+        }
+        assert!(read_deploy_file(&format!("{file}.dockerignore")).contains("\n!LICENSE\n"));
+    }
+}
+
+#[test]
+fn the_dashboard_is_valid_json() {
+    let dashboard: serde_json::Value =
+        serde_json::from_str(&read_deploy_file("grafana-dashboard.json")).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap();
+    let ids: BTreeSet<u64> = panels.iter().map(|panel| panel["id"].as_u64().unwrap()).collect();
+    assert_eq!(ids.len(), panels.len(), "two panels have the same id");
+}
+
+fn read_deploy_file(name: &str) -> String {
+    fs::read_to_string(workspace_root().join("kv-daemon/deploy").join(name)).unwrap()
 }

@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::support::http::Request;
 use crate::support::one_node::OneNode;
+use crate::support::wait_until;
 
 #[test]
 fn head_is_get_without_a_body() {
@@ -194,4 +195,16 @@ fn pitfall_37_acknowledged_writes_survive_a_restart() {
         ("y", "\"3\"", "2")
     );
     assert_eq!(node.put("/kv/a", b"z").json()["revision"], 4);
+}
+
+#[test]
+fn an_upload_that_streams_has_the_same_limit() {
+    let node = OneNode::start("--max-value-size 8MiB");
+    let mut client = node.connect();
+    client.begin_chunked_put("/kv/a?timeout=100s").unwrap();
+    client.send_chunk(&vec![7; 8 << 20]).unwrap();
+    wait_until("parts are staged", || 0 < node.get("/metrics").metric("kv_values_staged_bytes"));
+    client.send_chunk(b"7").unwrap();
+    assert_eq!(client.receive("PUT").unwrap().status, 413);
+    assert_eq!(node.get("/kv/a").status, 404);
 }

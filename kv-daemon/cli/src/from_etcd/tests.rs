@@ -71,3 +71,16 @@ fn variables_of_clients_and_of_kubernetes_are_not_settings() {
     }
     assert_eq!(flag_of_variable("ETCD_PEER_CERT_FILE").unwrap(), "peer-cert-file");
 }
+
+#[test]
+fn a_member_is_no_more_open_than_before_and_stays_in_its_volume() {
+    let flags = "--name=a, --data-dir=/var/lib/etcd, --listen-client-urls=http://127.0.0.1:2379, \
+        --listen-peer-urls=https://10.0.0.1:2380, --peer-client-cert-auth, --peer-cert-file=c, \
+        --peer-key-file=k, --peer-trusted-ca-file=ca, \
+        '--initial-cluster=a=https://10.0.0.1:2380,b=https://b:2380'";
+    let container =
+        format!("{{command: [etcd, {flags}], volumeMounts: [{{mountPath: /var/lib/etcd}}]}}");
+    let output = translated(&format!("kind: Pod\nspec: {{containers: [{container}]}}")).unwrap();
+    assert!(output.contains("KV_DATA_DIR=/var/lib/etcd/kv\n"), "{output}");
+    assert!(output.contains("\nKV_AUTH_FILE=\n") && !output.contains("KV_INSECURE"), "{output}");
+}

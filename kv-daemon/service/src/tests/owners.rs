@@ -6,12 +6,13 @@ use super::files::{LAYOUT, apply_request, store_with};
 use super::snapshot::{collect_pieces, position_at, restore};
 use super::*;
 use crate::quota::Meter;
-use crate::quota::report::holder_of_quota;
+use crate::quota::report::{command_to_delete, holder_of_quota};
 use crate::rights::{Access, Principal, Role};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_forget_answers, encode_with_idempotency_key};
 use crate::store::command::Operation;
 use crate::store::level::encode_raise;
+use crate::store::owners::{owner_name, user_of};
 use crate::store::shared::SharedStore;
 
 fn team(name: &str) -> Principal {
@@ -80,4 +81,19 @@ fn a_value_counts_for_its_user_only_in_the_quota_that_it_takes() {
     assert!(holder(&memory, &store).contains("pay holds most (100 %)"));
     apply_request(&mut store, &put(&"web".repeat(1000), ""));
     assert!(holder(memory.disk().unwrap(), &store).contains("pay holds most (100 %)"));
+}
+
+#[test]
+fn a_user_is_never_charged_as_a_token_of_the_file() {
+    assert_eq!(user_of(&owner_name("x", true)), None);
+    for name in ["file:x", "user:file:x"] {
+        let owner = owner_name(name, false);
+        assert_eq!((&*owner, user_of(&owner)), (&*format!("user:{name}"), Some(name)));
+    }
+}
+
+#[test]
+fn the_suggested_command_can_be_pasted_for_any_name() {
+    assert_eq!(command_to_delete("-o'b $x").unwrap(), r"kv user delete -- '-o'\''b $x'");
+    assert_eq!(command_to_delete("root"), None);
 }

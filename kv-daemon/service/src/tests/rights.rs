@@ -3,6 +3,8 @@ use raft_core::types::{Index, NodeId, Time};
 
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
+use crate::call::entrance::{Applicant, Entrance, EntryStep, Exemption, Waits};
+use crate::call::readiness::{Readiness, Unready};
 use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
 use crate::internal::Admission;
 use crate::internal::rights::*;
@@ -268,5 +270,20 @@ proptest! {
         let is_covered = (b'0'..=b'7').filter(|it| range(start, end).contains(&[*it])).all(|it| is_readable(&it));
         let access = rights.access_of(&pay).unwrap().unwrap();
         prop_assert_eq!(access.check_range(&range(start, end), Modes::READ).is_ok(), is_covered);
+    }
+}
+
+#[test]
+fn a_node_that_is_cut_off_lets_no_administrator_in_and_refuses_no_user_for_good() {
+    let (store, cut_off) = (store(), Waits { has_caught_up: Some(false), ..Waits::default() });
+    let step = |name, role| {
+        let (readiness, exemption) = (Readiness::default(), Exemption::None);
+        let route = Entrance { readiness, is_copy: false, is_outside_map: false, role, exemption };
+        let who = Applicant { common_name: Some(name), ..Applicant::default() };
+        route.step(Some(&store), &who, cut_off)
+    };
+    assert_eq!(step("pay", Role::Read), EntryStep::Admit(pay()));
+    for (name, role) in [("root", Role::Admin), ("pay", Role::Admin), ("newer", Role::Read)] {
+        assert_eq!(step(name, role), EntryStep::Defer(Unready::RightsOfCluster), "{name}");
     }
 }

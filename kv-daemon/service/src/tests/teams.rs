@@ -16,7 +16,7 @@ use crate::internal::rights::{
     Change, Modes, Principal, Proof, Refusal, RightsCommand, prefix_quotas,
 };
 use crate::quota::Meter;
-use crate::quota::report::use_of_unclaimed_room;
+use crate::quota::report::{holder_of_unclaimed_room, use_of_unclaimed_room};
 use crate::request::{Expiry, LeaseAction};
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::files::Layout;
@@ -200,6 +200,16 @@ fn the_team_with_most_of_the_data_notices_no_leak() {
         assert!(cluster.lock("shop"));
         cluster.check_that_it_can_fill_its_quota("shop");
     }
+}
+
+#[test]
+fn the_team_that_leaks_leases_is_named_and_not_the_largest_one() {
+    let mut cluster = Cluster::new(LEVEL_MAX, &[("shop", 80), ("pay", 10)]);
+    cluster.write("shop", &sized("shop/old", QUOTA * 70 / 100));
+    cluster.leak("pay", |_| grant());
+    cluster.change_leader();
+    let holder = holder_of_unclaimed_room(&cluster.meter, &cluster.store.view(), &[]).unwrap();
+    assert!(holder.ends_with("kv lease revoke --user pay"), "{holder}");
 }
 
 #[test]

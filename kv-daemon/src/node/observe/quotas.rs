@@ -77,3 +77,26 @@ pub fn full_prefixes(all: Vec<PrefixQuota>, visible: Vec<PrefixQuota>) -> Vec<St
 fn percent(used: u64, limit: u64) -> u64 {
     used.saturating_mul(100) / limit.max(1)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_nearly_full_prefix_is_named_to_those_who_may_read_it() {
+        let quota = |prefix: &str, used| PrefixQuota {
+            prefix: prefix.to_owned().into(),
+            used,
+            limit: 1000,
+            is_enforced: true,
+        };
+        let mut all = Vec::from_iter((0..10).map(|it| quota(&format!("other{it}/"), 900)));
+        all.extend([quota("shop/", 910), quota("pay/", 1000), quota("web/", 10)]);
+        let named = full_prefixes(all.clone(), all.clone());
+        assert!(named[0].contains("\"pay/\"") && named[1].contains("\"shop/\""), "{named:?}");
+        assert_eq!(named[10..], ["2 more prefixes use up to 90 % of their quotas"]);
+        let own = r#"a prefix uses 91 % of its quota: "shop/", with 910 of 1000 bytes"#;
+        let others = "11 more prefixes use up to 100 % of their quotas";
+        assert_eq!(full_prefixes(all, vec![quota("shop/", 910)]), [own, others]);
+    }
+}

@@ -139,3 +139,15 @@ fn at_their_level_the_rights_of_others_do_not_hold_up_the_check_of_slots() {
     let found = ["b", "c"].map(|it| Finding { has_rights: true, ..reporting(it, &first_map()) });
     assert_eq!(check_slots(&store, None, &members_to_ask(&store, None), &found), Ok(()));
 }
+
+#[test]
+fn a_node_that_may_lack_the_rights_lets_nobody_in_with_or_without_a_store() {
+    let readiness = Readiness { may_lack_rights: true, ..Readiness::default() };
+    let store = with_rights_on(raised(SharedStore::new()));
+    for store in [None, Some(&store)] {
+        for purpose in [Purpose::Entry, Purpose::Keys, Purpose::All] {
+            assert_eq!(readiness.check(store, purpose), Err(Unready::RightsOfCluster));
+        }
+        assert_eq!(readiness.check(store, Purpose::Cluster), Ok(()));
+    }
+}
