@@ -134,7 +134,7 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     cluster.start_all();
     cluster.daemon(2).wait_for_log_text("is kept in");
     cluster.kill(0);
-    cluster.wait_leader();
+    cluster.settle();
     assert_eq!(cluster.get(2, "/kv/9"), value.as_bytes());
     assert_nothing_is_readable(&data_dir);
 }

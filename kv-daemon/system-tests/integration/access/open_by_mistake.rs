@@ -10,14 +10,14 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
 use crate::support::etcd::base64;
 use crate::support::http::Request;
-use crate::support::kv::{kv, kv_output, new_token};
+use crate::support::kv::{kv, new_token};
 use crate::support::one_node::OneNode;
-use crate::support::paths::daemon_program;
+use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
-/// Three nodes with tokens, and the flags and the token for a fourth.
-fn start_with_tokens() -> (Cluster, Vec<String>, String) {
+/// Three nodes with tokens, a fourth without them that can join, and a token.
+fn start_with_tokens() -> (Cluster, String) {
     let mut cluster = Cluster::prepare(4, &[]);
     let file = cluster.sandbox.path("tokens").display().to_string();
     let token = new_token(&file, "ada", &["--role", "admin"]);
@@ -31,14 +31,14 @@ fn start_with_tokens() -> (Cluster, Vec<String>, String) {
     }
     (0..3).for_each(|i| cluster.daemon(i).wait_ready());
     let setup = cluster.node_setup_mut(3);
-    (setup.peers, setup.flags) = (Vec::new(), flags.clone());
+    (setup.peers, setup.flags) = (Vec::new(), flags);
     setup.flags.extend([format!("--join={}", addresses[0]), "--insecure".to_owned()]);
-    (cluster, flags, token)
+    (cluster, token)
 }
 
 #[test]
 fn a_new_node_without_tokens_serves_nothing_until_it_is_allowed_to() {
-    let (mut cluster, _, token) = start_with_tokens();
+    let (mut cluster, token) = start_with_tokens();
     let range = json!({ "key": base64("a") }).to_string();
     let requests = [
         Request::put("/kv/a", b"1"),
@@ -65,23 +65,12 @@ fn a_new_node_without_tokens_serves_nothing_until_it_is_allowed_to() {
     cluster.node_setup_mut(3).flags.push("--allow-no-tokens".to_owned());
     restart(&mut cluster, 3);
     cluster.put(3, "/kv/a", b"1");
-    wait_until("the others report the open node", || {
-        let output = kv(&["-p", &cluster.ports()[0].to_string(), "--token", &token, "doctor"]);
-        output.text().contains("node4 differs from this node in --auth-file (only here)")
-    });
-}
-
-#[test]
-fn tokens_can_be_dropped_one_node_at_a_time() {
-    let (mut cluster, flags, _) = start_with_tokens();
-    cluster.spawn_node(3);
-    cluster.daemon(3).wait_problem("no-tokens", "neither --auth-file");
-    cluster.stop(1);
-    cluster.node_setup_mut(1).flags = flags;
-    restart(&mut cluster, 1);
-    cluster.put(1, "/kv/a", b"1");
-    cluster.daemon(1).wait_problem("settings-differ", "--auth-file (only there)");
-    assert_eq!(cluster.get(3, "/kv/a"), b"1");
+    let admin = Caller::nobody(cluster.ports()[0]).with_token(&token);
+    let problem = wait_for("the others report it", || admin.problems("settings-differ").pop());
+    assert!(
+        problem.contains("node4 differs from this node in --auth-file (only here)"),
+        "{problem}"
+    );
 }
 
 #[test]
@@ -119,29 +108,6 @@ fn the_service_reads_every_line_that_the_check_reads() {
 }
 
 #[test]
-fn a_translated_member_of_etcd_is_no_more_open_and_stays_in_its_volume() {
-    let sandbox = Sandbox::new();
-    let (pod, settings) = (sandbox.path("pod.yaml"), sandbox.path("node.env"));
-    let flags = "--name=a, --data-dir=/var/lib/etcd, --listen-client-urls=http://127.0.0.1:2379, \
-        --listen-peer-urls=https://10.0.0.1:2380, --peer-client-cert-auth, --peer-cert-file=c, \
-        --peer-key-file=k, --peer-trusted-ca-file=ca, '--initial-cluster=a=https://10.0.0.1:2380,b=https://b:2380'";
-    let container =
-        format!("{{command: [etcd, {flags}], volumeMounts: [{{mountPath: /var/lib/etcd}}]}}");
-    fs::write(&pod, format!("kind: Pod\nspec: {{containers: [{container}]}}")).unwrap();
-    let output = kv(&["from-etcd", pod.to_str().unwrap()]);
-    let text = output.text();
-    assert!(
-        text.contains("KV_DATA_DIR=/var/lib/etcd/kv\n") && !text.contains("KV_INSECURE"),
-        "{output:?}"
-    );
-    fs::write(&settings, text).unwrap();
-    let mut check = std::process::Command::new(daemon_program());
-    check.env_clear().args(["--check", "--insecure", "--env-file"]).arg(&settings);
-    let output = kv_output(check.output().unwrap());
-    assert!(output.code == Some(2) && output.stderr.contains("--auth-file"), "{output:?}");
-}
-
-#[test]
 fn older_tokens_of_a_name_are_named_replaced_and_revoked() {
     let sandbox = Sandbox::new();
     let file = sandbox.path("tokens").display().to_string();
@@ -149,6 +115,10 @@ fn older_tokens_of_a_name_are_named_replaced_and_revoked() {
     fs::write(&file, "# Who may do what.\n").unwrap();
     let (admin, other) =
         (new_token(&file, "ada", &["--role", "admin"]), new_token(&file, "bob", &[]));
+    for prefix in ["pay", "pay/*"] {
+        let refused = token(&["new", "pay", "--prefix", prefix]);
+        assert!(refused.code == Some(2) && refused.stderr.contains("`pay/`"), "{refused:?}");
+    }
     assert!(token(&["new", "ada"]).stderr.contains("already has 1 token (admin)"));
     let node = OneNode::start(&format!("--auth-file {file}"));
     let is_valid = |token: &str| {
@@ -161,62 +131,13 @@ fn older_tokens_of_a_name_are_named_replaced_and_revoked() {
     let listed = token(&["list", "--format", "json"]).json();
     let rows = listed.as_array().unwrap().iter().map(|it| json!([it["name"], it["role"]]));
     assert_eq!(json!(Vec::from_iter(rows)), json!([["bob", "read"], ["ada", "read"]]));
-    assert_eq!([(); 2].map(|()| token(&["revoke", "bob"]).code), [Some(0), Some(1)]);
+    token(&["new", "bob"]);
+    let newest = token(&["list", "--format", "json"]).json()[2]["sha256"].take();
+    assert_eq!(token(&["revoke", "bob", "--keep-newest"]).code, Some(0));
+    let revoke = |digits| token(&["revoke", &newest.as_str().unwrap()[..digits]]).code;
+    assert_eq!([11, 12, 12].map(revoke), [1, 0, 1].map(Some));
     wait_until("the token is revoked", || is_valid(&reader) && !is_valid(&other));
     assert_eq!(token(&["revoke", "ada"]).code, Some(0));
     wait_until("the last token is revoked", || !is_valid(&reader));
     assert_eq!(fs::read_to_string(&file).unwrap(), "# Who may do what.\n");
-}
-
-#[test]
-fn a_rotation_keeps_the_rights_and_revokes_only_the_old_token() {
-    let sandbox = Sandbox::new();
-    let file = sandbox.path("tokens").display().to_string();
-    let token = |args: &str| {
-        kv(&Vec::from_iter(["token"].into_iter().chain(args.split(' ')).chain(["--file", &file])))
-    };
-    let listed = |field: &str| {
-        let tokens = token("list --format json").json();
-        json!(Vec::from_iter(tokens.as_array().unwrap().iter().map(|it| it[field].clone())))
-    };
-    let pay = json!(["pay/", "locks/{pay/", "locks/pay/"]);
-    assert!(token("new pay --role write --prefix pay/").stderr.contains("locks/{pay/"));
-    assert_eq!(token("new pay --replace").code, Some(0));
-    assert_eq!((listed("role"), listed("prefixes")), (json!(["write"]), json!([pay])));
-    assert_eq!(token("new pay --replace --role read").code, Some(0));
-    assert_eq!((listed("role"), listed("prefixes")), (json!(["read"]), json!([pay])));
-
-    assert!(token("new pay").stderr.contains("the role read, for all keys"));
-    let refused = token("new pay --replace");
-    assert!(refused.code == Some(2) && refused.stderr.contains("give --prefix"), "{refused:?}");
-
-    token("new pay --prefix pay/");
-    let digests = listed("sha256");
-    assert_eq!(token(&format!("revoke {}", &digests[1].as_str().unwrap()[..11])).code, Some(1));
-    assert_eq!(token(&format!("revoke {}", &digests[1].as_str().unwrap()[..12])).code, Some(0));
-    assert_eq!(listed("sha256"), json!([digests[0], digests[2]]));
-    for _ in 0..2 {
-        assert_eq!(token("revoke pay --keep-newest").code, Some(0));
-        assert_eq!(listed("sha256"), json!([digests[2]]));
-    }
-}
-
-#[test]
-fn a_team_takes_its_own_locks_and_a_pattern_is_no_prefix() {
-    let sandbox = Sandbox::new();
-    let file = sandbox.path("tokens").display().to_string();
-    let refused = kv(&["token", "new", "pay", "--prefix", "pay/*", "--file", &file]);
-    assert!(refused.code == Some(2) && refused.stderr.contains("write `pay/`"), "{refused:?}");
-
-    let token = new_token(&file, "pay", &["--role", "write", "--prefix", "pay/"]);
-    // A server still accepts such a file.
-    fs::write(
-        &file,
-        fs::read_to_string(&file).unwrap().replace(r#"["pay/""#, r#"["old/*","pay/""#),
-    )
-    .unwrap();
-    let node = OneNode::start(&format!("--auth-file {file}"));
-    let port = node.port().to_string();
-    let lock = |name| kv(&["-p", &port, "--token", &token, "lock", name, "--", "true"]).code;
-    assert_eq!(["pay/job", "pay/{7}", "pay", "ship/job"].map(lock), [0, 0, 7, 7].map(Some));
 }

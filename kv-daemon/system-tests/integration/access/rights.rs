@@ -22,7 +22,7 @@ use crate::support::http::{Connection, Request};
 use crate::support::kv::{kv, new_token};
 use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 /// Three nodes with certificates, and a fourth that can join them.
 fn start_cluster() -> Cluster {
@@ -42,7 +42,7 @@ fn start_cluster() -> Cluster {
 fn a_change_holds_at_once_on_every_node() {
     let mut cluster = start_cluster();
     let ports = cluster.ports();
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let [lagging, other] = [1, 2].map(|it| (leader + it) % 3);
     // The request waits in the socket of a paused follower, and the change behind a large value.
     let mut ask_after_pause = |root: &Caller, line: &str, change: &dyn Fn() -> Caller| {
@@ -90,7 +90,7 @@ fn a_change_holds_at_once_on_every_node() {
 fn a_node_that_may_have_missed_the_rights_serves_no_keys() {
     let mut cluster = start_cluster();
     let ports = cluster.ports();
-    let nobody = Caller::nobody(ports[cluster.wait_leader()]);
+    let nobody = Caller::nobody(ports[cluster.settle()]);
     let reads = ["GET /kv/pay/a?consistency=stale", "GET /kv?consistency=stale"];
     nobody.expect(201, "PUT /kv/pay/a 1");
     // Without a leader, a node gets no further than its snapshot, which has the key and no rights.
@@ -182,11 +182,13 @@ fn check_that_waits_end(root: &Caller, pay: &Caller) {
         assert!(!text.contains("second"), "{text}");
         text.is_empty()
     });
-    wait_until("the watch of etcd ends", || {
-        let WatchResponse { events, cancel_reason, .. } = grpc.next_response(&mut grpc_watch);
+    let reason = wait_for("the watch of etcd ends", || {
+        let WatchResponse { events, canceled, cancel_reason, .. } =
+            grpc.next_response(&mut grpc_watch);
         assert_eq!(events, []);
-        cancel_reason.contains("permission denied")
+        canceled.then_some(cancel_reason)
     });
+    assert!(reason.contains("permission denied"), "{reason}");
     assert_eq!(polls[1].receive("GET").unwrap().status, 403);
     assert_eq!(uploads[1].receive("PUT").unwrap().status, 403);
     assert_eq!(
@@ -204,6 +206,7 @@ fn text_of_chunk(connection: &mut Connection) -> String {
 #[test]
 fn a_cluster_without_certificates_says_what_rights_need() {
     let mut cluster = Cluster::start(3, &[]);
+    cluster.settle();
     for nobody in cluster.ports().into_iter().map(Caller::nobody) {
         assert!(nobody.expect(409, "POST /auth/enable").text().contains("--peer-cert"));
         assert!(nobody.etcd("auth/enable", json!({})).to_string().contains("--peer-cert"));

@@ -11,7 +11,7 @@ use crate::support::etcd::base64;
 use crate::support::kv::new_token;
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 fn start(cluster: &mut Cluster) {
     cluster.spawn_node(0);
@@ -25,6 +25,7 @@ fn rights_reach_every_cluster() {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
     let mut store = ShardedClusters::start_with(layout, |setup| setup.flags.extend(flags.clone()));
+    store.settle();
     assert_eq!(store.shard_map().coordinator().id.as_str(), "a");
     let [a, b, c, d] = [0, 1, 2, 3].map(|i| store.port(i));
     let keys = [0, 1, 2].map(|i| store.key_of(i, "pay/"));
@@ -48,9 +49,10 @@ fn rights_reach_every_cluster() {
 
     // A delete in all clusters has one line in the audit log.
     let range = json!({ "key": base64("pay/"), "range_end": base64("pay0") });
-    for (line, port) in
-        [("DELETE /kv?prefix=pay/&scatter", 0), (&format!("POST /v3/kv/deleterange {range}"), 2)]
-    {
+    for (line, port) in [
+        ("DELETE /kv?prefix=pay/&scatter&timeout=100s", 0),
+        (&format!("POST /v3/kv/deleterange {range}"), 2),
+    ] {
         let response = pay.at(store.port(port)).send(line, &["Grpc-Metadata-Scatter: true"]);
         assert_eq!(response.status, 200, "{}", response.text());
         let text = "user pay at 127.0.0.1: delete the prefix \"pay/\": 3 keys deleted, revision ";
@@ -113,11 +115,12 @@ fn rights_reach_every_cluster() {
     setup.flags = [flags, vec![format!("--restore={}", backup.display())]].concat();
     start(&mut store.clusters[1]);
     let list = "GET /kv?prefix=pay/&consistency=stale&timeout=200ms";
-    wait_until("b says what it waits for", || {
+    let refusal = wait_for("b waits for the rights", || {
         let response = revoked.send(list, &[]);
         assert!([503, 504].contains(&response.status), "{}", response.text());
-        response.text().contains("waits for the rights")
+        Some(response).filter(|it| it.problem_kind() == "no-rights")
     });
+    assert!(refusal.text().contains("waits for the rights"), "{}", refusal.text());
     [0, 2, 3].into_iter().for_each(|i| start(&mut store.clusters[i]));
     root.expect(200, "POST /carp/attach");
     revoked.expect(401, list);

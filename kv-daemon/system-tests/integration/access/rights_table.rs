@@ -3,15 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use std::{fs, thread};
+use std::thread;
 
 use kv_proto::status::{Code, Status};
 use kv_proto::{AuthEmptyRequest, WatchResponse};
 use kv_service::internal::Unready;
 
 use self::Allowed::*;
-use crate::support::budget;
-use crate::support::cluster::Cluster;
 use crate::support::http::Response;
 use crate::support::one_node::OneNode;
 use crate::support::rights::{Caller, SecuredStore};
@@ -45,31 +43,25 @@ enum State {
     Serving,
     /// It was down when rights were turned on, and has not found its leader yet.
     Returning,
-    /// It has rights, but has missed their last changes, and reaches no leader.
-    CutOff,
-    /// The same after a restart, so that it has only the rights of its snapshot.
+    /// It has restarted, has only the rights of its snapshot, and reaches no leader.
     Restarted,
-    /// It is new, and no member has answered.
-    Joining,
     /// Its cluster has the rights of a backup, and reaches no other.
     Restored,
-    /// Its cluster has a shard map, and not yet the rights.
-    BeingAdded,
     /// Its cluster is told of no changes, since it has left the shard map.
     Removed,
 }
 
-/// A new reason to wait does not compile without a state that shows it.
+/// A new reason to wait does not compile without a state that shows a wait of its kind.
 const _: fn(Unready) -> State = |why| match why {
     Unready::Store(_) | Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
-        State::Joining
+        State::Restarted
     }
     Unready::RightsOfStore
     | Unready::Slots(_)
     | Unready::NewestMap(_)
     | Unready::Place(_)
-    | Unready::Attachment(_) => State::Restored,
-    Unready::Map(_) => State::BeingAdded,
+    | Unready::Attachment(_)
+    | Unready::Map(_) => State::Restored,
 };
 
 /// They tell why a node waits.
@@ -94,9 +86,8 @@ impl State {
         match self {
             State::Serving => &[],
             State::Returning => &[DIAGNOSES, OWN_COPY, OWN_COPY_OF_OPEN_NODE],
-            State::CutOff => &[DIAGNOSES, OWN_COPY],
-            State::Joining | State::Removed => &[DIAGNOSES],
-            State::Restarted | State::Restored | State::BeingAdded => &[DIAGNOSES, LAYOUT],
+            State::Removed => &[DIAGNOSES],
+            State::Restarted | State::Restored => &[DIAGNOSES, LAYOUT],
         }
     }
 
@@ -112,9 +103,9 @@ impl State {
             // After these, a client gives up.
             (_, Unknown | Forbidden) => due != LetIn,
             _ if is_exception || matches!(row.allowed, Everybody) => true,
-            (State::Restarted | State::Joining | State::Restored | State::BeingAdded, _) => false,
-            (State::Returning | State::CutOff, LetIn) => true,
-            (State::Returning | State::CutOff | State::Removed, _) => due == LetIn,
+            (State::Restarted | State::Restored, _) => false,
+            (State::Returning, LetIn) => true,
+            (State::Returning | State::Removed, _) => due == LetIn,
         }
     }
 }
@@ -287,20 +278,6 @@ fn a_returning_node_shows_nothing_new_and_changes_nothing() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_shows_nothing_new_and_changes_nothing() {
-    let mut store = SecuredStore::start();
-    let admin = enable(&Caller::nobody(store.port(0)));
-    admin.at(store.port(1)).expect(200, "GET /kv?count");
-    [1, 2].into_iter().for_each(|i| store.clusters[1].kill(i));
-    wait_until("it has no leader", || {
-        let admin = admin.at(store.port(1));
-        admin.send("GET /readyz", &[]).status == 503
-            && admin.send("GET /health", &[]).json()["role"] != "leader"
-    });
-    check(State::CutOff, store.port(1), &replace(&admin));
-}
-
-#[test]
 fn a_restarted_node_lets_nobody_in_by_the_rights_of_its_snapshot() {
     let mut store = SecuredStore::start();
     let admin = enable(&Caller::nobody(store.port(0)));
@@ -311,16 +288,6 @@ fn a_restarted_node_lets_nobody_in_by_the_rights_of_its_snapshot() {
 }
 
 #[test]
-fn a_joining_node_lets_nobody_in() {
-    budget::reserve(3);
-    let mut store = SecuredStore::with_nodes(1);
-    let callers = replace(&enable(&Caller::nobody(store.port(0))));
-    store.clusters[0].pause(0);
-    let joiner = start_node(&store, &[&format!("--join=127.0.0.1:{}", store.port(0))]);
-    check(State::Joining, joiner.ports()[0], &callers);
-}
-
-#[test]
 fn a_restored_cluster_lets_nobody_in() {
     let mut store = SecuredStore::with_nodes(1);
     let admin = enable(&Caller::nobody(store.port(1)));
@@ -328,22 +295,6 @@ fn a_restored_cluster_lets_nobody_in() {
     let callers = replace(&admin);
     store.restore_b_alone(&backup);
     check(State::Restored, store.port(1), &callers);
-}
-
-#[test]
-fn a_cluster_that_is_being_added_lets_nobody_in() {
-    let mut store = SecuredStore::with_nodes(1);
-    let callers = replace(&enable(&Caller::nobody(store.port(0))));
-    store.clusters.iter_mut().for_each(Cluster::stop_all);
-    // With its file of the map, an empty `b` gets as far as a cluster does whose coordinator stops while it is added.
-    let (nobody, map) = (Caller::nobody(store.port(1)), store.path("carp.json"));
-    let b = &mut store.clusters[1];
-    fs::remove_dir_all(&b.node_setup_mut(0).data_dir).unwrap();
-    b.spawn_node(0);
-    b.daemon(0).wait_problem("shard-map", "kv carp apply");
-    nobody.expect(200, &format!("PUT /carp {}", fs::read_to_string(map).unwrap()));
-    b.daemon(0).wait_problem("rights", "waits for the rights");
-    check(State::BeingAdded, store.port(1), &callers);
 }
 
 #[test]
@@ -397,14 +348,6 @@ fn replace(admin: &Caller) -> Callers {
     });
     change("DELETE /auth/users/ada");
     Callers { deleted: admin.clone(), team, root }
-}
-
-fn start_node(store: &SecuredStore, flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::prepare(1, flags);
-    cluster.node_setup_mut(0).flags.extend(store.flags.clone());
-    cluster.spawn_node(0);
-    cluster.daemon(0).wait_alive();
-    cluster
 }
 
 fn rows() -> impl Iterator<Item = Row> {

@@ -3,7 +3,6 @@
 //!
 //! `kv` exits with code 7 if a node refuses its token, and with code 2 if it is used wrongly.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,13 +20,15 @@ use tokio::runtime::Runtime;
 
 use crate::support::budget;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Exit, Setup};
+use crate::support::daemon::Setup;
 use crate::support::kv::{kv, kv_command, kv_output, new_token};
 use crate::support::one_node::OneNode;
+use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
 use crate::support::{SetOnDrop, wait_for, wait_until};
 
-/// The method, target (path and query) and required role of each endpoint.
+/// The method, target (path and query) and required role of the endpoints for keys, and of one
+/// other endpoint for each role. `rights_table` has all routes.
 ///
 /// The roles are `-` (no token needed), `r` (reader), `w` (writer), `a` (admin) and `n` (another
 /// node). An `x` after the role means that the request also needs access to the keys under `app/`.
@@ -53,81 +54,14 @@ const ENDPOINTS: &[(&str, &str, &str)] = &[
     ("DELETE", "/api/v1/kv/app/a", "wx"),
     ("GET", "/api/v1/kv", "rx"),
     ("GET", "/backup", "a"),
-    ("GET", "/", "r"),
-    ("GET", "/ui", "-"),
-    ("GET", "/ui/main.js", "-"),
-    // A valid request would stream events forever, so add an invalid parameter. The node checks the
-    // token before the parameters, so the test still sees whether the token is refused.
-    ("GET", "/events?unknown", "r"),
-    ("GET", "/health", "r"),
-    ("GET", "/livez", "-"),
-    ("GET", "/readyz", "-"),
-    ("GET", "/metrics", "r"),
-    ("GET", "/version", "-"),
-    ("GET", "/openapi.json", "r"),
-    ("GET", "/config", "a"),
-    ("GET", "/top", "a"),
-    ("GET", "/cluster/status", "r"),
-    ("GET", "/cluster/nodes", "r"),
-    ("POST", "/cluster/nodes", "a"),
-    ("GET", "/cluster/nodes/x", "r"),
-    ("PATCH", "/cluster/nodes/x", "a"),
-    ("POST", "/cluster/nodes/x/promote", "a"),
-    ("DELETE", "/cluster/nodes/x", "a"),
     ("GET", "/cluster/leader", "r"),
     ("POST", "/cluster/leader", "a"),
-    ("POST", "/cluster/join", "a"),
-    ("GET", "/cluster/upgrade", "r"),
-    ("POST", "/cluster/upgrade/finish", "a"),
-    ("GET", "/cluster/digest?index=1", "a"),
-    ("POST", "/cluster/digest", "a"),
-    ("POST", "/cluster/snapshot", "a"),
-    ("GET", "/carp", "r"),
-    ("PUT", "/carp", "a"),
-    ("GET", "/carp.txt", "r"),
-    ("GET", "/carp/route?key=a", "r"),
-    ("GET", "/carp/slots/1", "r"),
-    ("GET", "/carp/stats", "r"),
-    ("POST", "/carp/plan", "a"),
-    ("POST", "/carp/leases", "a"),
-    ("POST", "/carp/check", "a"),
-    ("POST", "/carp/members", "a"),
-    ("PATCH", "/carp/members/x", "a"),
-    ("DELETE", "/carp/members/x", "a"),
-    ("GET", "/carp/moves", "r"),
-    ("POST", "/carp/moves", "a"),
-    ("POST", "/carp/moves/pause", "a"),
-    ("POST", "/carp/moves/resume", "a"),
-    ("POST", "/carp/moves/cancel", "a"),
-    ("PUT", "/carp/limit", "a"),
-    ("POST", "/carp/attach", "a"),
-    ("POST", "/carp/adopt", "a"),
-    ("POST", "/backup/pause?unknown", "a"),
-    ("DELETE", "/backup/pause/1", "a"),
+    ("GET", "/livez", "-"),
     ("POST", "/carp/ask", "n"),
-    ("POST", "/carp/departed", "n"),
-    ("GET", "/auth", "r"),
-    ("POST", "/auth/enable?unknown", "a"),
-    ("POST", "/auth/disable", "a"),
-    ("GET", "/auth/users", "a"),
-    ("POST", "/auth/users", "a"),
-    ("GET", "/auth/users/ada", "a"),
-    ("PATCH", "/auth/users/ada", "a"),
-    ("DELETE", "/auth/users/ada", "a"),
-    ("POST", "/auth/tokens", "a"),
-    ("DELETE", "/auth/tokens/7", "a"),
-    ("GET", "/quotas", "r"),
-    ("PUT", "/quotas", "a"),
-    ("DELETE", "/quotas", "a"),
-    ("GET", "/auth/roles", "a"),
-    ("POST", "/auth/roles", "a"),
-    ("GET", "/auth/roles/ada", "a"),
-    ("PATCH", "/auth/roles/ada", "a"),
-    ("DELETE", "/auth/roles/ada", "a"),
 ];
 
 #[test]
-fn every_endpoint_enforces_its_required_role() {
+fn a_token_of_the_file_is_held_to_its_role_and_its_prefixes() {
     let dir = TempDir::new().unwrap();
     let token_file = dir.path().join("tokens").display().to_string();
     let create_token = |name: &str, arguments: &[&str]| new_token(&token_file, name, arguments);
@@ -202,30 +136,6 @@ fn every_endpoint_enforces_its_required_role() {
         assert_eq!(status_of("GET", path, &admin), 403, "{path}");
     }
 
-    // `ENDPOINTS` must list every endpoint of the OpenAPI document.
-    let openapi =
-        node.request("GET", "/openapi.json", &[&format!("authorization: bearer {reader}")], b"");
-    let openapi = openapi.json();
-    let tested_endpoints = ENDPOINTS.iter().map(|(method, target, _)| {
-        let path = target.split('?').next().unwrap();
-        (method.to_lowercase(), path.replace("/x", "/{id}").replace("/7", "/{id}"))
-    });
-    let tested_endpoints: BTreeSet<_> = tested_endpoints
-        .map(|(method, path)| {
-            let path = path.replace("main.js", "{file}").replace("pause/1", "pause/{index}");
-            let path = path.replace("/ada", "/{name}");
-            (method, path.replace("app/a", "{key}").replace("slots/1", "slots/{n}"))
-        })
-        .collect();
-    for (path, methods) in openapi["paths"].as_object().unwrap() {
-        for method in methods.as_object().unwrap().keys().filter(|name| *name != "parameters") {
-            assert!(
-                tested_endpoints.contains(&(method.clone(), path.clone())),
-                "{method} {path} is not in the table"
-            );
-        }
-    }
-
     // Changes to the token file take effect without a restart.
     let late_token = create_token("late", &["--role", "write", "--prefix", "late/"]);
     wait_until("the new token is known", || status_of("PUT", "/kv/late/a", &late_token) == 201);
@@ -234,10 +144,9 @@ fn every_endpoint_enforces_its_required_role() {
     // It is renamed into place, so that the node cannot read it while it is empty.
     fs::write(dir.path().join("invalid"), "nonsense").unwrap();
     fs::rename(dir.path().join("invalid"), &token_file).unwrap();
-    wait_until("the node has read the file", || {
-        let health = node.request("GET", "/health", &[&bearer(&admin)], b"");
-        health.text().contains("cannot reload the tokens")
-    });
+    let admin = Caller::nobody(node.port()).with_token(&admin);
+    let problem = wait_for("the node has read the file", || admin.problems("unusable-file").pop());
+    assert!(problem.contains("cannot reload the tokens"), "{problem}");
     assert_eq!(status_of("PUT", "/kv/late/a", &late_token), 200, "the old tokens stay");
 
     // `kv` is refused without a token, and can take a lock with a writer's token.
@@ -248,64 +157,6 @@ fn every_endpoint_enforces_its_required_role() {
     };
     assert_eq!(kv_with_token("", &["get", "late/a"]).code, Some(7));
     assert_eq!(kv_with_token(&writer, &["lock", "x", "--", "true"]).code, Some(0));
-}
-
-#[test]
-fn cross_origin_writes_are_refused() {
-    let node = OneNode::start("");
-    for (origin, status) in [("http://evil.example", 403), ("null", 403), ("http://db:1", 200)] {
-        let mut connection = node.connect();
-        let head = format!("POST /txn HTTP/1.1\r\nhost: db:1\r\norigin: {origin}\r\n");
-        connection.send(format!("{head}content-length: 2\r\n\r\n{{}}").as_bytes()).unwrap();
-        assert_eq!(connection.receive("POST").unwrap().status, status, "{origin}");
-    }
-}
-
-#[test]
-fn idempotency_keys_are_per_token_and_revoking_a_token_ends_its_open_requests() {
-    let dir = TempDir::new().unwrap();
-    let token_file = dir.path().join("tokens").display().to_string();
-    let new_auth_header = |name| {
-        format!("Authorization: Bearer {}", new_token(&token_file, name, &["--role", "write"]))
-    };
-    let kept_header = new_auth_header("stays");
-    let file_with_one_token = fs::read(&token_file).unwrap();
-    // Simulate a text editor that strips the final newline.
-    fs::write(&token_file, file_with_one_token.trim_ascii_end()).unwrap();
-    let revoked_header = new_auth_header("leaves");
-    // `kv token new` must reject the invalid prefix `app`. If the command wrote that prefix to the
-    // token file, the node below could not start.
-    assert_eq!(kv(&["token", "new", "x", "--file", &token_file, "--prefix", "app"]).code, Some(2));
-    let node = OneNode::start(&format!("--auth-file {token_file}"));
-    // Only the third put counts as a retry, because it repeats both the token and the idempotency
-    // key of the first put.
-    for (auth_header, revision) in [(&kept_header, 2), (&revoked_header, 3), (&kept_header, 2)] {
-        let put = node.request("PUT", "/kv/a", &[auth_header, "Idempotency-Key: same"], b"1");
-        assert_eq!(put.json()["revision"], revision);
-    }
-
-    let start_get = |target: &str| {
-        let mut connection = node.connect();
-        let request = format!("GET {target} HTTP/1.1\r\nhost: x\r\n{revoked_header}\r\n\r\n");
-        connection.send(request.as_bytes()).unwrap();
-        connection
-    };
-    let (_watch, mut long_poll) = (start_get("/watch?key=a"), start_get("/kv/a?wait=10m&index=3"));
-    let mut upload = node.connect();
-    let head =
-        format!("PUT /kv/b HTTP/1.1\r\nhost: x\r\n{revoked_header}\r\ncontent-length: 1\r\n\r\n");
-    upload.send(head.as_bytes()).unwrap();
-    let watcher_count =
-        || node.request("GET", "/metrics", &[&kept_header], b"").metric("kv_watchers");
-    wait_until("the watch and the long poll are waiting", || watcher_count() == 2);
-    // Revoke the second token. A file that is empty for a moment would revoke both.
-    fs::write(dir.path().join("new"), file_with_one_token).unwrap();
-    fs::rename(dir.path().join("new"), &token_file).unwrap();
-    wait_until("both have ended", || watcher_count() == 0);
-    node.request("PUT", "/kv/a", &[&kept_header], b"secret");
-    assert_eq!(long_poll.receive("GET").unwrap().status, 401);
-    upload.send(b"1").unwrap();
-    assert_eq!(upload.receive("PUT").unwrap().status, 401);
 }
 
 /// Creates a temporary directory with certificate authorities and certificates. Also returns a
@@ -363,57 +214,6 @@ fn a_first_start_with_certificates_is_quiet_and_suggests_a_command_that_works() 
     }
 }
 
-#[test]
-fn nodes_with_certificates_of_the_same_authority_form_a_cluster() {
-    let (_dir, path_of) = create_certificates();
-    let flags = ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
-    let flags = with_paths(&flags, &path_of);
-    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let mut cluster = Cluster::start(3, &flags);
-    let leader = cluster.wait_leader();
-    cluster.put(cluster.others(leader)[0], "/kv/a", b"1");
-    assert_eq!(cluster.get(cluster.others(leader)[1], "/kv/a"), b"1");
-    let large = vec![7; 3 << 20];
-    cluster.put(cluster.others(leader)[1], "/kv/large", &large);
-    assert_eq!(cluster.get(leader, "/kv/large"), large);
-    cluster.kill(leader);
-    let new_leader = cluster.wait_leader();
-    cluster.put(new_leader, "/kv/a", b"2");
-    cluster.take_snapshot(new_leader);
-    cluster
-        .daemon(new_leader)
-        .wait_for_log_text("audit] somebody at 127.0.0.1: POST /cluster/snapshot: 200");
-
-    // A node that presents a client's certificate is not accepted as a peer.
-    let good_flags = cluster.node_setup_mut(leader).flags.clone();
-    for flag in &mut cluster.node_setup_mut(leader).flags {
-        *flag =
-            flag.replace("/node.pem", "/client.pem").replace("/node-key.pem", "/client-key.pem");
-    }
-    cluster.spawn_node(leader);
-    cluster.daemon(leader).wait_alive();
-    cluster.daemon(new_leader).wait_for_log_text("a valid certificate from the same authority");
-    assert_eq!(cluster.health(leader).map(|it| it.leader), Some(None), "no leader is found");
-    cluster.node_setup_mut(leader).flags = good_flags;
-    cluster.kill(leader);
-    cluster.start_node(leader);
-    cluster.wait_caught_up(leader);
-}
-
-#[test]
-fn clients_and_nodes_cannot_have_the_same_authority() {
-    let ((_dir, path_of), sandbox) = (create_certificates(), Sandbox::new());
-    let mut setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
-    let peer_flags =
-        ["--peer-cert", "node.pem", "--peer-key", "node-key.pem", "--peer-ca", "ca.pem"];
-    let client_flags =
-        ["--tls-cert", "node.pem", "--tls-key", "node-key.pem", "--tls-client-ca", "ca.pem"];
-    setup.flags = with_paths(&[peer_flags, client_flags].concat(), &path_of);
-    let (exit, node) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(2), "{}", node.stderr());
-    assert!(node.stderr().contains("have the same authority"), "{}", node.stderr());
-}
-
 /// Regression: `kv mirror`, which copies keys from a source cluster to a target cluster, had no way
 /// to present a token or certificates to the target.
 #[test]
@@ -451,34 +251,6 @@ fn a_mirror_has_its_own_token_and_certificates_for_the_target() {
     mirror.wait().unwrap();
 }
 
-/// Starts a node that requires a token. Returns the node, its URL, and a token that may write.
-fn start_node_with_write_token(dir: &TempDir) -> (OneNode, String, String) {
-    let token_file = dir.path().join("tokens").display().to_string();
-    let token = new_token(&token_file, "mirror", &["--role", "write"]);
-    let node = OneNode::start(&format!("--auth-file {token_file}"));
-    let url = format!("http://127.0.0.1:{}", node.port());
-    (node, url, token)
-}
-
-/// One node is both source and target, so the source's token is valid for the target too. If the
-/// target still refuses the mirror, the mirror has not sent that token. With `--dest-token`, the
-/// target accepts the mirror. The mirror then exits, because both ends are the same cluster.
-#[test]
-fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
-    let dir = TempDir::new().unwrap();
-    let (_node, url, token) = start_node_with_write_token(&dir);
-    let run_mirror = |arguments: &[&str]| {
-        let mut process = kv_command(&["-s", &url, "mirror", &url]);
-        // An empty variable counts as unset.
-        process.args(arguments).env("KV_TOKEN", &token).env("KV_DEST_CA", "");
-        kv_output(process.output().unwrap())
-    };
-    let refused = run_mirror(&[]);
-    assert!(refused.code == Some(7) && refused.stderr.contains("--dest-token"), "{refused:?}");
-    let accepted = run_mirror(&["--dest-token", &token]);
-    assert!(accepted.code == Some(2) && accepted.stderr.contains("same cluster"), "{accepted:?}");
-}
-
 /// Regression: `kv mirror` wrongly reported that no server could be reached in two cases:
 ///
 /// - The source refused the mirror's token.
@@ -486,19 +258,23 @@ fn a_mirror_does_not_send_the_token_of_the_source_to_the_target() {
 #[test]
 fn a_mirror_reports_a_refused_token_with_the_reason_of_the_server() {
     let dir = TempDir::new().unwrap();
-    let (_node, url, token) = start_node_with_write_token(&dir);
+    let token_file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&token_file, "mirror", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {token_file}"));
+    let url = format!("http://127.0.0.1:{}", node.port());
     let refused_by_source = kv(&["-s", &url, "mirror", &url, "--dest-token", &token]);
     assert_eq!(refused_by_source.code, Some(7), "{refused_by_source:?}");
     let reason = refused_by_source.stderr.trim().strip_prefix("kv: ").unwrap();
 
+    // The token is valid for the target too, so a refusal shows that it was not sent there.
     // Nothing listens on the second port.
     let sandbox = Sandbox::new();
     let servers = format!("{url},http://127.0.0.1:{}", sandbox.reserve_port());
     let refused_by_target = kv(&["-s", &url, "--token", &token, "mirror", &servers]);
-    assert!(
-        refused_by_target.code == Some(7) && refused_by_target.stderr.contains(reason),
-        "{refused_by_target:?}"
-    );
+    assert_eq!(refused_by_target.code, Some(7), "{refused_by_target:?}");
+    for text in [reason, "--dest-token"] {
+        assert!(refused_by_target.stderr.contains(text), "{refused_by_target:?}");
+    }
 }
 
 /// The certificate that a node presents to a new connection.

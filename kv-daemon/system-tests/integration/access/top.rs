@@ -50,11 +50,14 @@ fn top_counts_each_request_once_over_all_nodes_and_names_the_missing_ones() {
 
     store.clusters[0].kill(1);
     store.clusters[1].kill_all();
-    let top = wait_for("the others have a leader, and name who is missing", || {
-        let top = kv_at(root.port, &format!("--token {} top", root.token));
-        Some(top)
-            .filter(|it| it.stderr.contains("of cluster a does not answer; cluster b does not"))
+    let run = |flags: &str| kv_at(root.port, &format!("--token {} top{flags}", root.token));
+    let report = wait_for("only the killed nodes are missing", || {
+        Some(run(" --format json"))
+            .filter(|it| it.code == Some(8) && it.json()["missing"].get(2).is_none())
     });
+    let missing = "of cluster a does not answer; cluster b does not";
+    assert!(report.stderr.contains(missing), "{report:?}");
+    let top = run("");
     assert!(top.code == Some(8) && top.text().contains("user "), "{top:?}");
 }
 

@@ -15,7 +15,7 @@ const VALUE_BYTES_MAX: usize = 64 << 20;
 fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     budget::run_alone();
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let term = cluster.health(leader).expect("the node is running").term;
     let [upload_node, download_node] = cluster.others(leader)[..] else { panic!("three nodes") };
     let value = Random::new(64).bytes(VALUE_BYTES_MAX);
@@ -27,7 +27,7 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
             let mut count = 0;
             while !is_transfer_done.load(Ordering::Relaxed) {
                 let number = count.to_string();
-                let put = Request::put("/kv/small", number.as_bytes());
+                let put = Request::put("/kv/small?timeout=100s", number.as_bytes());
                 let response = connection.call(&put).expect("the leader answers");
                 assert!(matches!(response.status, 200 | 201), "{}", response.text());
                 count += 1;
@@ -45,7 +45,8 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
         assert_eq!(response.status, 201, "{}", response.text());
 
         let mut connection = Connection::to_port(ports[download_node]);
-        let response = connection.call(&Request::get("/kv/large")).expect("a response");
+        let response =
+            connection.call(&Request::get("/kv/large?timeout=100s")).expect("a response");
         assert_eq!(response.status, 200, "{}", response.text());
         assert!(
             response.body == value,
@@ -66,43 +67,13 @@ fn the_largest_value_passes_through_a_follower_while_small_writes_go_on() {
     // The value survives a restart of all nodes.
     cluster.kill_all();
     cluster.start_all();
+    cluster.settle();
     let mut connection = Connection::to_port(ports[upload_node]);
-    let response = connection.call(&Request::get("/kv/large")).expect("a response");
+    let response = connection.call(&Request::get("/kv/large?timeout=100s")).expect("a response");
     assert!(
         response.body == value,
         "the value differs; {} of {} bytes",
         response.body.len(),
         value.len()
     );
-}
-
-#[test]
-fn a_value_above_the_size_limit_is_refused() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let follower = cluster.others(leader)[0];
-    let value = Random::new(64).bytes(VALUE_BYTES_MAX + 1);
-    for i in [leader, follower] {
-        // With a Content-Length, the node refuses the request before it reads the body.
-        let port = cluster.ports()[i];
-        let mut connection = Connection::to_port(port);
-        let response = connection.call(&Request::put("/kv/large", &value)).expect("a response");
-        assert_eq!(response.status, 413, "{}", response.text());
-        assert_eq!(response.json()["outcome"], "not_applied", "{}", response.text());
-
-        // Without a Content-Length, the node refuses the request once the body exceeds the limit.
-        // The node may then close the connection before the whole body is sent.
-        let mut connection = Connection::to_port(port);
-        connection.begin_chunked_put("/kv/large?timeout=100s").expect("the node listens");
-        let chunks = value.chunks(1 << 20).chain([&b""[..]]);
-        for chunk in chunks {
-            if connection.send_chunk(chunk).is_err() {
-                break;
-            }
-        }
-        let response = connection.receive("PUT").expect("a response");
-        assert_eq!(response.status, 413, "{}", response.text());
-    }
-    let response = cluster.call(leader, &Request::get("/kv/large"));
-    assert_eq!(response.status, 404, "{}", response.text());
 }

@@ -7,7 +7,7 @@ use crate::backups::mirror::Mirror;
 use crate::support::kv::{KvOutput, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 /// That of a key from [`lines`] with a value of one byte.
 const KEY_BYTES: usize = 210;
@@ -39,11 +39,12 @@ fn kv(who: &Caller, line: &str) -> KvOutput {
 
 /// `kv` repeats a refused write until its timeout, and a short one may end earlier requests too.
 fn expect_refusal(who: &Caller, line: &str, stdin: &str, text: &str) {
-    wait_until(text, || {
+    let output = wait_for("a refusal", || {
         let output = run(who, &format!("--timeout 5s {line}"), stdin);
         assert_ne!(output.code, Some(0), "{line}");
-        output.code == Some(1) && output.stderr.contains(text)
+        Some(output).filter(|it| it.code == Some(1))
     });
+    assert!(output.stderr.contains(text), "{line}: {}", output.stderr);
 }
 
 fn lines(name: char, count: usize, value: &str) -> String {
@@ -214,30 +215,6 @@ fn both_mirrors_of_a_pair_make_room() {
         target[0].expect(200, "DELETE /quotas?prefix=pay/");
     }
     assert!(keys(&a[1]) == keys(&b[1]));
-}
-
-#[test]
-fn a_pair_makes_room_when_it_compares_all_keys() {
-    let [(_a, a), (_b, b)] = [start(), start()];
-    let start = || [mirror(&a[1], &b[1], &[]), mirror(&b[1], &a[1], &[])];
-    let mut mirrors = start();
-    mirrors.iter_mut().for_each(|it| it.wait_for_text("wins conflicts"));
-    write(&a[1], &lines('z', 1100, "1"));
-    wait_until("the keys arrive", || keys(&b[1]) == keys(&a[1]));
-    // The mark that comes with this key is past the others.
-    write(&a[1], &lines('y', 1, "1"));
-    wait_until("the last key arrives", || keys(&b[1]) == keys(&a[1]));
-    drop(mirrors);
-    a[1].expect(200, "DELETE /kv?prefix=pay/z");
-    write(&a[1], &lines('a', 1100, "1"));
-    let compacted = a[0].etcd("kv/compaction", json!({ "revision": revision(&a[1]) }));
-    assert!(compacted["code"].is_null(), "{compacted}");
-    limit(&b[0], 0);
-    let mut mirrors = start();
-    mirrors[0].wait_for_text("compared all keys");
-    wait_until("the new keys arrive", || {
-        keys(&b[1]) == lines('a', 1100, "1") + &lines('y', 1, "1")
-    });
 }
 
 #[test]

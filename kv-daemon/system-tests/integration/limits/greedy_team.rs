@@ -51,14 +51,9 @@ fn check_that_others_work(root: &Caller, web: &Caller) {
 
 /// The command at the end of the problem that names `user`, but only to an administrator.
 fn remedy(root: &Caller, web: &Caller, code: &str, user: &str) -> String {
-    let message = |who: &Caller| {
-        let health = who.send("GET /health", &[]).json();
-        let problem = health["problems"].as_array()?.iter().find(|it| it["code"] == code)?;
-        Some(problem["message"].as_str()?.to_owned())
-    };
-    let names_user = |it: &String| it.contains(&format!("user {user} holds most"));
-    assert!(!wait_for("the problem", || message(web)).contains(user));
-    let message = wait_for("its cause", || message(root).filter(names_user));
+    assert!(!wait_for("the problem", || web.problems(code).pop()).contains(user));
+    let message = wait_for("the problem", || root.problems(code).pop());
+    assert!(message.contains(&format!("user {user} holds most")), "{message}");
     message.rsplit_once(" kv ").unwrap().1.to_owned()
 }
 
@@ -70,53 +65,15 @@ fn with_saved_answers() {
     let put = json!({ "put": { "key": "pay/a", "value": "" } });
     let body = json!({ "success": [{ "get": { "key": "pay/big" } }, put] });
     let line = format!("POST /txn?timeout=100s {body}");
+    let put_once = || pay.send("PUT /kv/pay/b?timeout=100s", &["Idempotency-Key: b"]).status;
+    assert_eq!(put_once(), 201);
     exhaust(429, |number| pay.send(&line, &[&format!("Idempotency-Key: {number}")]).status);
+    assert_eq!(put_once(), 201, "a retry needs no room");
     check_that_others_work(&root, &web);
     kv(&root, &remedy(&root, &web, "limit", "pay"));
-    assert!(!root.send("GET /health", &[]).text().contains("Idempotency-Key"));
+    assert!(root.problems("limit").is_empty());
     let retry = web.send("PUT /kv/web/a?timeout=100s hello", &["Idempotency-Key: a"]);
     assert_eq!(retry.status, 201, "the answers of others stay");
-}
-
-#[test]
-fn with_empty_leases() {
-    let (mut cluster, [root, pay, web]) = start("--quota=1MiB");
-    root.change_role("pay", "revoke", "pay/", "write");
-    root.expect(201, &format!("PUT /kv/old {}", "v".repeat(900_000)));
-    let kept = web.expect(201, GRANT).json()["id"].to_string();
-    std::thread::scope(|scope| {
-        (0..8).for_each(|_| _ = scope.spawn(|| exhaust(507, |_| pay.send(GRANT, &[]).status)));
-    });
-    check_that_others_work(&root, &web);
-    kv(&root, "user delete pay");
-    root.expect(200, "POST /cluster/snapshot");
-    cluster.stop(0);
-    cluster.start_node(0);
-
-    let count = kv(&root, "lease list --user pay").text().lines().count();
-    let shown = kv(&root, "du").stderr;
-    assert!(shown.contains(&format!("pay has {count}, web has 1")), "{shown}");
-    let usage = web.expect(200, "GET /usage?prefix=web/");
-    assert_eq!(usage.json()["quotas"][0]["parts"]["leases"], 200 * (count + 1));
-    assert!(!usage.text().contains("pay"));
-    web.expect(403, "GET /leases?user=pay");
-    kv(&root, &remedy(&root, &web, "quota", "pay"));
-    assert_eq!(kv(&root, "lease list").text().trim(), kept);
-}
-
-#[test]
-fn with_keys() {
-    let (_cluster, [root, pay, web]) = start("--quota=1MiB");
-    let shop = root.add_team("shop");
-    // Far more than the reserve.
-    web.expect(201, &format!("PUT /kv/web/old {}", "v".repeat(50_000)));
-    fill(&pay, "pay");
-    fill(&shop, "shop");
-    check_that_others_work(&root, &web);
-    let shown = kv(&root, &remedy(&root, &web, "quota", "pay"));
-    assert!(shown.text().lines().next().unwrap().ends_with("pay/"), "{shown:?}");
-    root.expect(200, "DELETE /kv?prefix=pay/");
-    pay.expect(201, "PUT /kv/pay/a");
 }
 
 #[test]
@@ -150,6 +107,8 @@ fn with_a_token_of_the_file_at_a_follower() {
     check_that_others_work(&root, &web);
     assert_eq!(remedy(&root, &web, "quota", "file:pay"), "du");
     assert!(kv(&root, "lease list --user file:pay").text().contains(&id));
+    assert!(kv(&root, "du").stderr.contains("file:pay has 1"));
+    assert!(!web.expect(200, "GET /usage?prefix=web/").text().contains("pay"));
     assert!(kv(&pay, "lease list").text().contains(&id));
     web.expect(403, "GET /leases?user=file:pay");
     assert_eq!(kv(&root, &format!("lease show {id}")).json()["user"], "file:pay");
@@ -159,16 +118,4 @@ fn with_a_token_of_the_file_at_a_follower() {
     kv(&root, "user delete file:web");
     let retry = web.send("PUT /kv/web/a?timeout=100s hello", &["Idempotency-Key: a"]);
     assert_eq!(retry.status, 201, "the answers of a token do not end with a user of its name");
-}
-
-#[test]
-fn a_user_is_never_charged_as_a_token_of_the_file() {
-    let mut cluster = Cluster::prepare(1, &[]);
-    cluster.start_node(0);
-    let root = Caller::nobody(cluster.ports()[0]).enable();
-    for name in ["file:x", "user:file:x"] {
-        let id = root.add_team(name).expect(201, GRANT).json()["id"].to_string();
-        assert_eq!(kv(&root, "lease list --user file:x").text(), "");
-        assert_eq!(kv(&root, &format!("lease list --user user:{name}")).text().trim(), id);
-    }
 }

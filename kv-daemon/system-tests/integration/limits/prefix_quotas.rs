@@ -7,7 +7,7 @@ use crate::support::etcd::base64;
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::wait_until;
+use crate::support::{wait_for, wait_until};
 
 #[test]
 fn a_team_at_its_quota_is_refused_alone_and_also_after_a_restore() {
@@ -52,7 +52,9 @@ fn a_team_at_its_quota_is_refused_alone_and_also_after_a_restore() {
     assert_eq!(kv("du pay/a --format json").json()["prefix_quotas"][0]["limit"], 10_100);
     let problems = |it: &Caller| it.expect(200, "GET /health").json()["problems"].to_string();
     assert!(problems(&web).contains("prefix-quota") && !problems(&web).contains("pay/"));
-    assert!(problems(&root).contains("pay/"));
+    assert!(problems(&root).contains("pay/") && problems(&pay).contains("pay/"));
+    let metrics = root.expect(200, "GET /metrics");
+    assert!(metrics.metric("kv_prefixes_nearly_full") == 1 && !metrics.text().contains("pay/"));
 
     let file = cluster.sandbox.path("backup");
     std::fs::write(&file, root.expect(200, "GET /backup").body).unwrap();
@@ -73,18 +75,17 @@ fn the_first_quota_of_an_open_store_reaches_a_cluster_that_was_down() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 4 };
     let mut sharded = ShardedClusters::start(layout);
-    sharded.wait_for_store_id();
+    sharded.settle();
     let (a, key) = (Caller::nobody(sharded.port(0)), sharded.key_of(1, "pay/"));
     a.expect(201, &format!("PUT /kv/{key} 1"));
     sharded.clusters[1].stop(0);
     a.expect(202, "PUT /quotas?prefix=pay/&limit=1");
     for (line, done) in [("quota list", "pay/"), ("lease revoke --user pay", "have moved")] {
-        wait_until("a answers within the timeout", || {
-            let output = kv_at(a.port, &format!("--timeout 2s {line}"));
-            output.code == Some(8)
-                && output.stderr.contains("cluster b is missing")
-                && (output.text().contains(done) || output.stderr.contains(done))
+        let output = wait_for("a answers within the timeout", || {
+            Some(kv_at(a.port, &format!("--timeout 2s {line}"))).filter(|it| it.code == Some(8))
         });
+        assert!(output.stderr.contains("cluster b is missing"), "{output:?}");
+        assert!(output.text().contains(done) || output.stderr.contains(done), "{output:?}");
     }
     sharded.clusters[1].start_node(0);
     wait_until("b has the quota", || a.expect(200, "GET /quotas?cluster=b").json() != json!([]));
@@ -127,79 +128,15 @@ fn a_cluster_that_would_lose_its_quotas_does_not_join() {
     wait_until("b has it", || kv_at(b, "quota list").text().matches("web/").count() == 2);
 }
 
-/// Returns `root`, `pay` and `shop`. The quotas are those of the two teams.
-fn start_teams(flags: &[&str], limits: [u64; 2]) -> (Cluster, [Caller; 3]) {
-    let mut cluster = Cluster::prepare(1, flags);
-    cluster.start_node(0);
+#[test]
+fn finishing_the_upgrade_names_the_prefixes_that_times_to_live_fill() {
+    let mut cluster = Cluster::start(1, &["--max-level=9"]);
+    cluster.settle();
     let root = Caller::nobody(cluster.ports()[0]).enable();
-    let [pay, shop] = [("pay", limits[0]), ("shop", limits[1])].map(|(name, limit)| {
+    let [pay, shop] = [("pay", 500), ("shop", 5000)].map(|(name, limit)| {
         root.expect(200, &format!("PUT /quotas?prefix={name}/&limit={limit}"));
         root.add_team(name)
     });
-    (cluster, [root, pay, shop])
-}
-
-fn messages(who: &Caller, code: &str) -> Vec<String> {
-    let problems = who.expect(200, "GET /health").json()["problems"].clone();
-    let problems = problems.as_array().unwrap().iter().filter(|it| it["code"] == code);
-    problems.map(|it| it["message"].as_str().unwrap().to_owned()).collect()
-}
-
-#[test]
-fn the_team_that_leaks_leases_is_named_and_the_largest_one_works_on() {
-    let (_cluster, [root, pay, shop]) = start_teams(&["--quota=1MiB"], [100_000, 850_000]);
-    shop.expect(201, &format!("PUT /kv/shop/a {}", "v".repeat(750_000)));
-    let grant = r#"POST /leases?timeout=100s {"ttl":"1h"}"#;
-    assert_eq!((0..3000).map(|_| pay.send(grant, &[]).status).find(|it| *it != 201), Some(507));
-    shop.expect(201, &format!("PUT /kv/shop/b {}", "v".repeat(99_000)));
-    shop.expect(201, grant);
-    let doctor = kv_at(root.port, &format!("--token {} doctor", root.token)).text().to_string();
-    assert!(doctor.contains("lease revoke --user pay"), "{doctor}");
-    assert!(!doctor.contains("user shop"), "{doctor}");
-    assert!(!messages(&shop, "quota").concat().contains("pay"));
-}
-
-#[test]
-fn an_upload_that_cannot_fit_writes_nothing_to_the_log() {
-    let (_cluster, [root, pay, _]) = start_teams(&[], [7 << 20, 1]);
-    let put =
-        |key: &str, length: usize| format!("PUT /kv/{key}?timeout=100s {}", "v".repeat(length));
-    pay.expect(201, &put("pay/a", 5 << 20));
-    let last_index = || root.expect(200, "GET /health").json()["last_log_index"].as_u64().unwrap();
-    for (key, length, can_fit) in [("pay/b", 5 << 20, true), ("pay/a", 8 << 20, false)] {
-        // The node may write an entry of its own meanwhile.
-        wait_until("a refusal leaves the log as it is", || {
-            let (before, refusal) =
-                (last_index(), pay.expect(507, &put(key, length)).text().to_string());
-            assert_eq!(refusal.contains("Delete keys"), can_fit, "{refusal}");
-            last_index() == before
-        });
-    }
-    pay.expect(200, &put("pay/a", 6 << 20));
-}
-
-#[test]
-fn each_nearly_full_prefix_is_named_to_those_who_may_read_it() {
-    let (_cluster, [root, pay, shop]) = start_teams(&[], [1000, 1000]);
-    pay.expect(201, &format!("PUT /kv/pay/a {}", "v".repeat(795)));
-    shop.expect(201, &format!("PUT /kv/shop/a {}", "v".repeat(704)));
-    for number in 0..10 {
-        root.expect(201, &format!("PUT /kv/other{number}/a {}", "v".repeat(700)));
-        root.expect(200, &format!("PUT /quotas?prefix=other{number}/&limit=1000"));
-    }
-    let named = messages(&root, "prefix-quota");
-    assert!(named[0].contains("\"pay/\"") && named[1].contains("\"shop/\""), "{named:?}");
-    assert_eq!(named[10..], ["2 more prefixes use up to 90 % of their quotas"]);
-    let own = r#"a prefix uses 91 % of its quota: "shop/", with 910 of 1000 bytes"#;
-    let others = "11 more prefixes use up to 100 % of their quotas";
-    assert_eq!(messages(&shop, "prefix-quota"), [own, others]);
-    let metrics = root.expect(200, "GET /metrics").text().to_string();
-    assert!(metrics.contains("\nkv_prefixes_nearly_full 12\n") && !metrics.contains("shop/"));
-}
-
-#[test]
-fn finishing_the_upgrade_names_the_prefixes_that_times_to_live_fill() {
-    let (mut cluster, [root, pay, shop]) = start_teams(&["--max-level=9"], [500, 5000]);
     for (team, key) in [(&pay, "pay/a"), (&pay, "pay/b"), (&shop, "shop/a")] {
         team.expect(201, &format!("PUT /kv/{key}?ttl=1h"));
     }

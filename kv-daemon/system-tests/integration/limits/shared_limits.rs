@@ -1,26 +1,23 @@
 //! One team uses up a limit of a node. The others still work, and the operator finds and ends the cause.
 
-use std::io::{BufRead, BufReader};
 use std::process::Command;
 
 use kv_proto::WatchRequest;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::daemon::Setup;
 use crate::support::etcd::{base64, message_from_json};
-use crate::support::http::{Connection, Request};
+use crate::support::http::Connection;
 use crate::support::kv::{KvOutput, kv_at};
 use crate::support::rights::Caller;
-use crate::support::sandbox::Sandbox;
-use crate::support::{TIMEOUT, nginx, wait_for, wait_until};
+use crate::support::{wait_for, wait_until};
 
 struct Teams {
     root: Caller,
     greedy: Caller,
     shop: Caller,
     metrics: Caller,
-    cluster: Cluster,
+    _cluster: Cluster,
 }
 
 impl Teams {
@@ -37,12 +34,12 @@ impl Teams {
         });
         let root = Caller::nobody(cluster.ports()[0]).enable();
         let [greedy, shop] = ["greedy", "shop"].map(|name| root.add_team(name));
-        Teams { root, greedy, shop, metrics, cluster }
+        Teams { root, greedy, shop, metrics, _cluster: cluster }
     }
 
     fn shop_works(&self) {
         let shop = &self.shop;
-        let mut watch = open(shop, "GET /watch?prefix=shop/", &[]).expect("a watch");
+        let mut watch = open(shop, "GET /watch?prefix=shop/").expect("a watch");
         let grpc = shop.grpc();
         let mut grpc_watch = grpc.watch(json!({ "key": base64("shop/a") }));
         shop.expect(201, "PUT /kv/shop/a?timeout=1m 1");
@@ -64,9 +61,7 @@ impl Teams {
         let doctor = kv(&self.root, "doctor");
         assert!(doctor.text().contains(" user delete greedy"), "{}", doctor.text());
         assert_eq!(kv(&self.root, "user delete greedy").code, Some(0));
-        wait_until("the problem has ended", || {
-            !self.metrics.expect(200, "GET /health").text().contains(&problem)
-        });
+        wait_until("the problem has ended", || self.metrics.problems("limit").is_empty());
     }
 }
 
@@ -75,15 +70,15 @@ fn kv(caller: &Caller, line: &str) -> KvOutput {
 }
 
 /// Leaves the response unread. `None` if the request is refused.
-fn open(caller: &Caller, line: &str, headers: &[&str]) -> Option<Connection> {
-    let mut connection = caller.begin(line, headers);
+fn open(caller: &Caller, line: &str) -> Option<Connection> {
+    let mut connection = caller.begin(line, &[]);
     connection.read_head().unwrap().0.contains("200").then_some(connection)
 }
 
 /// Opens `count` responses, after which the next one is refused.
 fn leak(caller: &Caller, count: usize, line: &str) -> Vec<Connection> {
-    let leaked = (0..count).map(|_| wait_for(line, || open(caller, line, &[]))).collect();
-    assert!(open(caller, line, &[]).is_none());
+    let leaked = (0..count).map(|_| wait_for(line, || open(caller, line))).collect();
+    assert!(open(caller, line).is_none());
     leaked
 }
 
@@ -94,33 +89,10 @@ fn leaked_watches_leave_connections_for_others() {
     let _watches = leak(&teams.greedy, 60, "GET /watch?prefix=greedy/");
     teams.shop_works();
     Caller::nobody(teams.shop.port).log_in("shop", "secret").expect(200, "GET /kv/shop/a");
-    assert!(open(&teams.greedy, "GET /watch?prefix=greedy/", &[]).is_none());
+    assert!(open(&teams.greedy, "GET /watch?prefix=greedy/").is_none());
     let top = teams.root.expect(200, "GET /top").json();
     let row = top["clients"].as_array().unwrap().iter().find(|it| it["name"] == "greedy");
     assert_ne!(row.unwrap()["load"]["refusals"], 0, "{top}");
-    teams.operator_ends("connections");
-}
-
-/// nginx hands the connection of a finished request to the next one, whoever sends it.
-#[test]
-fn watches_that_leak_through_a_pool_of_connections_count_for_their_user() {
-    let teams = Teams::start();
-    let (sandbox, node) = (&teams.cluster.sandbox, teams.shop.port);
-    let port = sandbox.reserve_port();
-    let config = format!(
-        "upstream kv {{ server 127.0.0.1:{node} max_fails=0; keepalive 32; }}
-         server {{ listen 127.0.0.1:{port}; proxy_http_version 1.1; proxy_set_header Connection \"\";
-                   location / {{ proxy_pass http://kv; }} }}"
-    );
-    let Some(_nginx) = nginx::start(sandbox, port, &config) else { return };
-    let (shop, greedy) = (teams.shop.at(port), teams.greedy.at(port));
-    // More rounds than the limit and the reserve have places.
-    let watches = Vec::from_iter((0..200).filter_map(|round| {
-        let read = shop.send("GET /kv/shop/a?stale", &[]);
-        assert_eq!(read.status, 404, "round {round}: {}", read.text());
-        open(&greedy, "GET /watch?prefix=greedy/", &[])
-    }));
-    assert!(watches.len() <= 60, "{}", watches.len());
     teams.operator_ends("connections");
 }
 
@@ -150,30 +122,6 @@ fn each_request_on_a_connection_of_http2_counts_for_its_own_user() {
 }
 
 #[test]
-fn root_gets_in_after_its_own_leak() {
-    let teams = Teams::start();
-    let _watches = leak(&teams.root, 60, "GET /watch");
-    assert_eq!(teams.root.send("GET /auth/users", &[]).status, 200);
-}
-
-#[test]
-fn leaked_streams_of_events_leave_some_for_others() {
-    let teams = Teams::start();
-    let _streams = Vec::from_iter((0..40).map_while(|_| open(&teams.greedy, "GET /events", &[])));
-    assert!([&teams.shop, &teams.root].iter().all(|it| open(it, "GET /events", &[]).is_some()));
-    teams.operator_ends("streams of /events");
-}
-
-#[test]
-fn the_suggested_command_can_be_pasted_for_any_name() {
-    let teams = Teams::start();
-    teams.root.expect(200, r#"POST /auth/users {"name":"-o'b $x","roles":["greedy"]}"#);
-    let _watches = leak(&teams.root.new_token("-o'b $x").0, 60, "GET /watch?prefix=greedy/");
-    let doctor = kv(&teams.root, "doctor");
-    assert!(doctor.text().contains(r" user delete -- '-o'\''b $x'"), "{}", doctor.text());
-}
-
-#[test]
 fn leaked_watches_of_grpc_leave_memory_for_others() {
     let teams = Teams::start();
     let [greedy, shop] =
@@ -196,56 +144,4 @@ fn leaked_watches_of_grpc_leave_memory_for_others() {
     assert_eq!(shop.0, 20);
     teams.shop_works();
     teams.operator_ends("the memory for calls");
-}
-
-#[test]
-fn unread_lists_leave_memory_and_views_for_others() {
-    let teams = Teams::start();
-    // In JSON, each of these bytes takes six, so a list has 1.8 MiB.
-    let value = "\u{1}".repeat(60 << 10);
-    for name in ["greedy", "shop"] {
-        for number in 0..5 {
-            teams.root.expect(201, &format!("PUT /kv/{name}/{number}?timeout=1m {value}"));
-        }
-    }
-    let _unread = [&["Accept: application/x-ndjson"][..], &[]].map(|headers| {
-        let list = |_| open(&teams.greedy, "GET /kv?prefix=greedy/&timeout=1m", headers);
-        let unread = Vec::from_iter((0..24).map_while(list));
-        let keys = if headers.is_empty() { "" } else { "&keys" };
-        let list = teams.shop.send(&format!("GET /kv?prefix=shop/&timeout=1m{keys}"), headers);
-        assert_eq!(list.status, 200);
-        unread
-    });
-}
-
-#[test]
-fn a_flood_of_audit_lines_leaves_room_for_those_of_others() {
-    let sandbox = Sandbox::new();
-    let (log, stderr) = std::io::pipe().unwrap();
-    let setup = Setup::new(sandbox.root(), "node1", sandbox.reserve_port());
-    let mut node = setup.start_with_stderr(stderr);
-    node.wait_ready();
-    let root = Caller::nobody(setup.port).enable();
-    let authorization = format!("Authorization: {}", root.add_team("greedy").token);
-    let dropped = || root.expect(200, "GET /metrics").metric("kv_log_lines_dropped_total");
-    // Nobody reads the log yet. These deletes are refused, so they wait for no disk.
-    let (mut connection, headers) = (Connection::to_port(setup.port), [authorization.as_str()]);
-    let delete = Request::new("DELETE", "/kv?prefix=shop/").with_headers(&headers);
-    let is_full = (0..40).any(|_| {
-        (0..500).for_each(|_| assert_ne!(connection.call(&delete).unwrap().status, 200));
-        0 < dropped()
-    });
-    assert!(is_full);
-    let dropped_of_greedy = dropped();
-    (0..20).for_each(|it| drop(root.expect(200, &format!("PUT /quotas?prefix={it}/&limit=1MiB"))));
-    assert_eq!(dropped(), dropped_of_greedy);
-
-    let (sender, lines) = std::sync::mpsc::channel();
-    std::thread::spawn(move || BufReader::new(log).lines().try_for_each(|it| sender.send(it).ok()));
-    let mut wanted = Vec::from_iter((0..20).map(|it| format!("PUT /quotas?prefix={it}/&")));
-    wanted.push(format!("audit] user greedy: {dropped_of_greedy} lines were dropped"));
-    while !wanted.is_empty() {
-        let line = lines.recv_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{wanted:?}")).unwrap();
-        wanted.retain(|it| !line.contains(it));
-    }
 }

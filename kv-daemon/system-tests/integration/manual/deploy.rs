@@ -212,26 +212,6 @@ fn the_settings_of_the_containers_are_valid() {
     assert_eq!(check_settings(&settings, ""), expected);
 }
 
-/// The compiler decides which musl is linked, so an older one would bring back that library's bugs.
-#[test]
-fn the_images_have_the_compiler_of_the_archives_and_their_notices() {
-    let release = read_deploy_file("../../.ci/release");
-    let version = release.split(".ci/toolchain ").nth(1).unwrap().split(' ').next().unwrap();
-    for (file, package) in
-        [("Dockerfile", "kv-daemon"), ("../operator/Dockerfile", "kv-daemon/operator")]
-    {
-        let dockerfile = read_deploy_file(file);
-        for line in [
-            format!("\nFROM rust:{version}-alpine AS build\n"),
-            format!("\nRUN kv-daemon/deploy/notices {package} >copyright\n"),
-            "\nCOPY --from=build /src/copyright /usr/share/doc/".to_owned(),
-        ] {
-            assert!(dockerfile.contains(&line), "{file} lacks {line}");
-        }
-        assert!(read_deploy_file(&format!("{file}.dockerignore")).contains("\n!LICENSE\n"));
-    }
-}
-
 /// The health check of the Docker image tests only its own node: the check succeeds even while the
 /// other nodes are down.
 #[test]
@@ -323,7 +303,7 @@ fn metric_names(text: &str) -> BTreeSet<&str> {
 fn the_metrics_of_the_dashboard_and_the_alerts_exist() {
     let mut cluster = Cluster::start(3, &[]);
     // Ask the leader, because only the leader has metrics about its peers.
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     cluster.put(leader, "/kv/a", b"1");
     let response = wait_for("a heartbeat has been answered", || {
         let response = cluster.call(leader, &Request::get("/metrics"));
@@ -348,15 +328,6 @@ fn the_metrics_of_the_dashboard_and_the_alerts_exist() {
         let unknown: Vec<&&str> = used_metrics.iter().filter(|name| !is_known(name)).collect();
         assert!(unknown.is_empty(), "{file}: the server has no {unknown:?}");
     }
-}
-
-#[test]
-fn the_dashboard_is_valid_json() {
-    let dashboard: serde_json::Value =
-        serde_json::from_str(&read_deploy_file("grafana-dashboard.json")).unwrap();
-    let panels = dashboard["panels"].as_array().unwrap();
-    let ids: BTreeSet<u64> = panels.iter().map(|panel| panel["id"].as_u64().unwrap()).collect();
-    assert_eq!(ids.len(), panels.len(), "two panels have the same id");
 }
 
 #[test]

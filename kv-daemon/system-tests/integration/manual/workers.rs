@@ -46,6 +46,7 @@ fn the_workers_follow_their_configuration_and_keep_their_locks_while_nodes_die()
     // Node's client connects to a random node, so each one has to die.
     for victim in 0..3 {
         cluster.start_all();
+        cluster.settle();
         cluster.kill(victim);
         let (survivor, config) = ((victim + 1) % 3, format!("without-{victim}"));
         for ((job, worker), fence) in workers.iter().zip(fences) {

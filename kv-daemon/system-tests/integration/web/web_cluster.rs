@@ -34,7 +34,7 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
         cluster.node_setup_mut(node).peers.retain(|peer| *peer != fourth_address);
         cluster.spawn_node(node);
     }
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let follower = (leader + 1) % 3;
     let tab = browser.open_panel(cluster.ports()[follower], "cluster");
     tab.wait_text(
@@ -96,7 +96,7 @@ fn each_member_shows_its_leader_priority() {
 fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let follower = cluster.others(leader)[0];
     let port = cluster.ports()[follower];
     let tab = browser.open_panel(port, "log");
@@ -127,7 +127,7 @@ fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
 
         tab.click("nav a", "Rates");
         std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
-        assert_eq!(cluster.call(follower, &Request::post("/cluster/snapshot", b"")).status, 200);
+        cluster.take_snapshot(follower);
         std::thread::sleep(Duration::from_secs(number_from_env("RATES_SECONDS", 0) as u64 / 2));
         tab.wait_text(".legend", "taken 1");
         for legend_label in ["HTTP", "p99", "syncs", "process"] {
@@ -150,7 +150,7 @@ fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
 fn a_write_waits_while_two_of_three_nodes_are_dead_and_the_page_says_why() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = Cluster::start(3, &[]);
-    let survivor = cluster.wait_leader();
+    let survivor = cluster.settle();
     for key in ["color", "shape", "size", "owner", "price"] {
         cluster.put(survivor, &format!("/kv/{key}"), b"1");
     }

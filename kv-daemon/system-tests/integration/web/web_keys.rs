@@ -31,7 +31,8 @@ fn write_until_highlighted(cluster: &Cluster, tab: &Tab<'_>, key: &str) {
 #[test]
 fn keys_are_browsed_edited_uploaded_and_downloaded() {
     let Some(browser) = Browser::start() else { return };
-    let cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.settle();
     for (key, value) in [
         ("app/config", &br#"{"retries":1}"#[..]),
         ("app/config", br#"{"retries":2}"#),
@@ -111,8 +112,9 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 #[test]
 fn only_one_of_two_concurrent_edits_is_written() {
     let Some(browser) = Browser::start() else { return };
-    let cluster = Cluster::start(3, &[]);
-    cluster.put(0, "/kv/color", b"blue");
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.settle();
+    cluster.put(0, "/kv/color?ttl=1h", b"blue");
     let values = ["red", "green"];
     let tabs = [0, 1].map(|node| {
         let tab = browser.open_panel(cluster.ports()[node], "keys");
@@ -134,6 +136,9 @@ fn only_one_of_two_concurrent_edits_is_written() {
     tabs[loser].wait_red_buttons(".editor .warn", &["Load theirs", "Overwrite it"]);
     tabs[loser].click("button", "Overwrite it");
     wait_for_editor_value(&tabs[1 - loser], values[loser]);
+    // Regression: "Overwrite it" made the key permanent.
+    let overwritten = cluster.call(2, &Request::get("/kv/color?timeout=100s"));
+    assert_eq!(overwritten.header("kv-ttl-ms"), "3600000");
     browser.assert_clean_console(&["412"]);
 }
 
@@ -154,7 +159,7 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     wait_until("the keys are written", || {
         cluster.call(0, &Request::post("/txn", batch.as_bytes())).status == 200
     });
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let tab = browser.open_panel(cluster.ports()[cluster.others(leader)[0]], "keys");
     tab.click(".row", "user/");
     tab.wait_text(".row", "00001");
@@ -321,19 +326,4 @@ fn one_undo_takes_back_a_delete_in_two_clusters_or_says_what_remains() {
     tab.click("button", "History");
     tab.wait_text(".editor td", "first");
     browser.assert_clean_console(&[]);
-}
-
-/// Regression: "Overwrite it" made the key permanent.
-#[test]
-fn overwriting_somebody_else_s_change_keeps_the_expiry() {
-    let Some(browser) = Browser::start() else { return };
-    let cluster = Cluster::start(1, &[]);
-    cluster.put(0, "/kv/session?ttl=1h", b"first");
-    let tab = browser.open_panel(cluster.ports()[0], "keys?key=session");
-    wait_for_editor_value(&tab, "first");
-    tab.fill("textarea", "mine");
-    cluster.put(0, "/kv/session?ttl=2h", b"theirs");
-    tab.click("button", "Overwrite it");
-    tab.wait_text(".editor", "Saved");
-    assert_eq!(cluster.call(0, &Request::get("/kv/session")).header("kv-ttl-ms"), "7200000");
 }

@@ -43,13 +43,13 @@ fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
         assert!(response.status < 300, "{}: {}", request.target, response.text());
     };
     for number in 0..300 {
-        send_successfully(Request::put(&format!("/kv/{number}"), &[b'x'; 4000]));
+        send_successfully(Request::put(&format!("/kv/{number}?timeout=100s"), &[b'x'; 4000]));
     }
     let mut setup = Setup::new(dev.sandbox.root(), "d1", dev.sandbox.reserve_port());
     setup.flags = vec!["--cluster-name".to_owned(), "d".to_owned()];
     let mut new_cluster = setup.start();
     new_cluster.wait_ready();
-    send_successfully(Request::post("/carp/moves/pause", b""));
+    send_successfully(Request::post("/carp/moves/pause?timeout=100s", b""));
 
     let tab = browser.open_panel(port, "shards");
     let confirm_dialog = || {
@@ -79,14 +79,14 @@ fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
     confirm_dialog();
     tab.wait_for(r"/\n[12],\d+ of 4,096.*left|No slots are moving/.test(document.body.innerText)");
     tab.check_width_and_screenshot("shards");
-    send_successfully(Request::put("/carp/limit", br#"{"bytes_per_s":0}"#));
+    send_successfully(Request::put("/carp/limit?timeout=100s", br#"{"bytes_per_s":0}"#));
     tab.wait_text("section", "No slots are moving.");
     tab.wait_for("document.querySelector('table').innerText.match(/4,096/g).length == 4");
 
-    send_successfully(Request::post("/carp/moves/pause", b""));
+    send_successfully(Request::post("/carp/moves/pause?timeout=100s", b""));
     send_successfully(Request {
         body: br#"{"weight":2}"#,
-        ..Request::new("PATCH", "/carp/members/d")
+        ..Request::new("PATCH", "/carp/members/d?timeout=100s")
     });
     tab.click("button", "Cancel");
     confirm_dialog();
