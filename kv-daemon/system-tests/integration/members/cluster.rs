@@ -56,7 +56,11 @@ fn the_status_says_how_many_more_nodes_may_fail() {
     let check = |cluster: &Cluster, tolerance: Option<u64>, text: &str| {
         wait_until(&format!("the failure tolerance is {tolerance:?}"), || {
             let status = cluster.call(leader, &Request::get("/cluster/status")).json();
+            let members = status["members"].as_array().into_iter().flatten();
+            let reached_count = members.filter(|it| it["reachable"] == true).count() as u64;
             status["failure_tolerance"].as_u64() == tolerance
+                && status["leader"].is_null() == tolerance.is_none()
+                && reached_count == tolerance.map_or(1, |it| it + 2)
         });
         let output = kv(&["-s", &urls.join(","), "cluster-status"]);
         assert!(output.stderr.contains(text), "{output:?}");

@@ -40,7 +40,7 @@ fn a_slow_leader_loses_the_lead_and_is_named() {
         let doctor = kv_at(ports[healthy], "doctor --format json").json();
         doctor["problems"].to_string().contains("slow-follower").then_some(doctor)
     });
-    assert!(doctor["findings"].to_string().contains(&message), "{doctor}");
+    assert!(doctor["problems"].to_string().contains(&message), "{doctor}");
     wait_until("it is ready, and its metric says how slow it is", || {
         let metrics = cluster.call(slow, &Request::get("/metrics"));
         let sample = "kv_node_slow_seconds{part=\"answers\"} ";
