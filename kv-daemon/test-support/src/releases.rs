@@ -6,13 +6,14 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kv_service::store::level::LEVEL_MAX;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::budget;
 use super::daemon::{Daemon, Setup};
 use super::http::{Request, Response};
-use super::kv::kv;
+use super::kv::{KvOutput, kv};
 use super::paths::workspace_root;
 use super::sandbox::Sandbox;
 use super::{wait_for, wait_until};
@@ -75,7 +76,7 @@ impl Fixture {
     }
 
     /// The nodes keep their identity and serve the expected keys. They do so again after a write, a
-    /// snapshot and a kill.
+    /// snapshot and a kill, and at the highest level.
     pub fn check(mut self) {
         let ports: Vec<u16> = list(&self.expected["nodes"]).iter().map(port_of).collect();
         budget::reserve(ports.len());
@@ -110,6 +111,40 @@ impl Fixture {
         self.check_lists("after a snapshot and a second start");
         self.check_requests("requests");
         self.check_requests("last_requests");
+        self.check_highest_level();
+    }
+
+    /// The raise keeps the keys, also when it is replayed, and so does a snapshot of the new level.
+    fn check_highest_level(&mut self) {
+        if self.is_at_highest_level() {
+            return;
+        }
+        // The last requests may have changed keys.
+        self.keys = self.list_keys(&self.nodes[0]);
+        wait_until("kv upgrade finish succeeds", || {
+            self.kv(&["upgrade", "finish"]).code == Some(0)
+        });
+        self.wait_until_ready();
+        self.check_raised_keys("at the highest level");
+        self.nodes.clear();
+        self.start();
+        self.check_raised_keys("at the highest level, after a start");
+        self.run_kv(&["check", "consistency"]);
+        self.nodes.iter().for_each(|node| self.take_snapshot(node));
+        self.nodes.clear();
+        self.start();
+        self.check_raised_keys("at the highest level, after a snapshot");
+        self.check_reads();
+    }
+
+    fn check_raised_keys(&self, when: &str) {
+        assert!(self.is_at_highest_level(), "a node is below level {LEVEL_MAX} {when}");
+        self.check_lists(when);
+    }
+
+    fn is_at_highest_level(&self) -> bool {
+        let status = |node| self.call(node, &Request::get("/cluster/status")).json();
+        self.nodes.iter().all(|node| status(node)["level"] == LEVEL_MAX)
     }
 
     /// A backup gives all its permanent keys without a server.
@@ -155,10 +190,14 @@ impl Fixture {
         Some(self.sandbox.path(self.expected[field].as_str()?).display().to_string())
     }
 
-    fn run_kv(&self, args: &[&str]) {
+    fn kv(&self, args: &[&str]) -> KvOutput {
         let port = self.expected["nodes"][0]["port"].to_string();
         let token = self.expected["token"].as_str().map_or(Vec::new(), |it| vec!["--token", it]);
-        let output = kv(&[&["-p", &port], &token[..], args].concat());
+        kv(&[&["-p", &port], &token[..], args].concat())
+    }
+
+    fn run_kv(&self, args: &[&str]) {
+        let output = self.kv(args);
         assert_eq!(output.code, Some(0), "kv {args:?}: {output:?}");
     }
 

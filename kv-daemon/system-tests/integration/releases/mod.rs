@@ -37,3 +37,8 @@ fn the_data_of_543f868e_opens_whole() {
 fn the_data_of_78cc112d_opens_whole() {
     check_release("78cc112d");
 }
+
+#[test]
+fn the_data_of_88186d2e_opens_whole() {
+    check_release("88186d2e");
+}
