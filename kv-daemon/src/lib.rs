@@ -25,6 +25,9 @@ mod lifecycle;
 mod node;
 mod offline;
 pub mod program;
+#[cfg(test)]
+#[path = "../../raft-core/tests/wire/recording.rs"]
+mod recording;
 pub mod run;
 mod sharding;
 mod spawn;

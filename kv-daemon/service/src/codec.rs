@@ -14,6 +14,10 @@
 //! allocates at most 64 MiB at a time (`HEAD_BYTES_MAX`). The transport limits the size of the
 //! whole message.
 
+#[cfg(test)]
+#[path = "../../tests/wire/requests.rs"]
+mod wire;
+
 use std::mem;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};

@@ -49,6 +49,9 @@ pub mod params;
 #[doc(hidden)]
 pub mod quota;
 mod reader;
+#[cfg(test)]
+#[path = "../../../raft-core/tests/wire/recording.rs"]
+mod recording;
 #[doc(hidden)]
 pub mod reference;
 #[doc(hidden)]

@@ -1,5 +1,9 @@
 //! Carries out the plan that takes revisions back. `kv_service::internal::history` has the rules.
 
+#[cfg(test)]
+#[path = "../../tests/wire/undo.rs"]
+mod wire;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +33,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(6);
 const NAMED_KEYS_MAX: u64 = 5;
 
 /// The revision of the new owner of keys, and for each key its obstacle and whether it loses a time to live.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OwnerAnswer(
     pub u64,
     pub Vec<Option<Obstacle>>,

@@ -9,6 +9,10 @@
 //! address, so a request has the id of its store in `KV-Store-Id`. One to a member of the map also names
 //! that map in `KV-Shard-Map`, and the member in `Carp-Cluster`.
 
+#[cfg(test)]
+#[path = "../../tests/wire/clusters.rs"]
+mod wire;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

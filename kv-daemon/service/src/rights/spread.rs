@@ -56,7 +56,7 @@ pub enum RightsCommand {
 }
 
 /// What a cluster says about its rights.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub version: u64,
     /// Unless nobody needs them.
@@ -167,7 +167,7 @@ impl Report {
         }
     }
 
-    fn of(answer: &Answer) -> Option<Report> {
+    pub(crate) fn of(answer: &Answer) -> Option<Report> {
         let Answer::Transaction(result) = answer else { return None };
         let [OperationResult::Got(Some(record))] = &result.operations[..] else { return None };
         codec::decode(&record.value).ok()

@@ -46,7 +46,7 @@ pub struct Reversal {
 }
 
 /// A key that has moved away. Only its new owner knows whether it has changed there.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DepartedKey {
     key: Vec<u8>,
     left_at: u64,

@@ -15,46 +15,6 @@ use crate::request::{
 };
 use crate::sharding::{ShardAnswer, ShardRequest};
 
-/// Nodes of different versions talk to each other, so these bytes must not change without a new
-/// version number.
-#[test]
-fn the_encoding_of_requests_does_not_change() {
-    let encoded =
-        encode_request(&put_if("key", "value", if_match(RevisionMatch::Revisions(vec![7]))));
-    let expected = [
-        &b"\x05\x01\0\0\0"[..],                                // version 5, put
-        b"\x03\0\0\0\0\0\0\0key",                              // the key
-        b"\0\0\0\0\0\0\0\0",                                   // empty value; its bytes come last
-        b"\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0", // if_match: revision 7
-        b"\0\0",                         // no if_none_match, no idempotency key
-        b"\x01\0\0\0\0\0\0\0\x05\0\0\0", // one value of 5 bytes
-    ];
-    assert_eq!((&encoded.head[..], &encoded.values[..]), (&expected.concat()[..], &b"value"[..]));
-    let expected = b"\x05\x02\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0\0\0\0\0";
-    assert_eq!(&encode_request(&delete("k")).to_bytes()[..], expected);
-}
-
-#[test]
-fn the_encoding_of_results_does_not_change() {
-    let put = Ok(Answer::Put { revision: 9, created: true, version: 1 });
-    let expected = [
-        &b"\x05\0\0\0\0\x01\0\0\0"[..],              // version 5, success, put
-        b"\x09\0\0\0\0\0\0\0\x01\x01\0\0\0\0\0\0\0", // revision 9, created, version 1
-        b"\0\0\0\0\0\0\0\0",                         // no values
-    ];
-    assert_eq!(encode_result(&put).to_bytes(), expected.concat());
-    let failure = Err(Failure { reason: Reason::LeaderLost, outcome: Some(Outcome::Unknown) });
-    let expected = b"\x05\x01\0\0\0\x01\0\0\0\x01\x01\0\0\0\0\0\0\0\0\0\0\0";
-    assert_eq!(&encode_result(&failure).to_bytes()[..], expected);
-    let record =
-        Record { value: bytes("v"), create_revision: 1, mod_revision: 2, version: 3, lease: 0 };
-    let items = vec![(bytes("a"), record.clone()), (bytes("b"), record)];
-    let listed = ListResult { items, count: 2, revision: 4, ..ListResult::default() };
-    let encoded = encode_result(&Ok(Answer::Listed(listed)));
-    assert!(encoded.head.ends_with(b"\x02\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0"));
-    assert_eq!(&encoded.values[..], b"vv");
-}
-
 #[test]
 fn encoding_and_decoding_do_not_copy_a_value() {
     let request = put("key", "value");

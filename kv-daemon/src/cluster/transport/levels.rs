@@ -20,7 +20,7 @@ const VERSION_WITHOUT_LEVELS: &str = "0.1.0";
 const VERSION_BYTES_MAX: usize = 100;
 
 /// The body of `POST /raft/level`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PrepareLevel {
     /// The node that is meant, since another one may have taken over its address.
     #[serde(with = "hex_id")]

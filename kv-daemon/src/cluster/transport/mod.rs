@@ -49,6 +49,9 @@ mod reachability;
 mod shared;
 mod snapshots;
 mod stream_io;
+#[cfg(test)]
+#[path = "../../../tests/wire/peers.rs"]
+mod wire;
 
 pub use self::config::{PeerThreads, PeersConfig};
 pub use self::endpoints::{PeerServer, routes};

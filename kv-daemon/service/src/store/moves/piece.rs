@@ -9,6 +9,10 @@
 //!    has applied it, both clusters have exactly the same data in these slots. The last piece
 //!    carries a digest (checksum), with which the destination verifies its copy.
 
+#[cfg(test)]
+#[path = "../../../../tests/wire/pieces.rs"]
+mod wire;
+
 use std::hash::Hasher;
 
 use bytes::Bytes;
@@ -31,7 +35,7 @@ use crate::store::{Store, codec};
 pub(super) const MOVED_COUNTER_MAX: u64 = COUNTER_MAX / 2;
 
 /// One part of the data that a move transfers.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub start: Cursor,
     /// Where the next piece begins.
@@ -48,14 +52,14 @@ pub(super) struct Piece {
 }
 
 /// The record of a key, and the time to live that was set directly on the key, if any.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct MovedRecord {
     pub stored: StoredRecord,
     pub ttl_ms: Option<u64>,
 }
 
 /// The extra data in the last piece, which is read while the slots are frozen.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Trailer {
     /// The slots that move, each with its slot epoch (the version of its ownership).
     pub slots: Vec<(Slot, u32)>,
