@@ -9,10 +9,10 @@ use raft_core::storage::{Storage, StorageOptions};
 use raft_core::types::{Entry, LogPosition, Payload, WriteId};
 use raft_core::write::Write;
 
-use super::upgrade::{STAND_IN, check_start_is_refused, kv_until, prepared_level, status};
+use super::upgrade::{STAND_IN, check_start_is_refused, check_upgrade, prepared_level, wait_level};
+use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
-use crate::support::{budget, wait_until};
 
 #[test]
 fn a_new_cluster_is_at_the_highest_level_when_it_is_ready() {
@@ -20,8 +20,8 @@ fn a_new_cluster_is_at_the_highest_level_when_it_is_ready() {
     for node_count in [1, 3] {
         let mut cluster = Cluster::prepare(node_count, &[]);
         cluster.start_all();
+        wait_level(&cluster, LEVEL_MAX);
         for i in 0..node_count {
-            wait_until("the level has risen", || status(&cluster, i)["level"] == LEVEL_MAX);
             assert_eq!(prepared_level(cluster.node_setup_mut(i)), LEVEL_MAX);
         }
     }
@@ -31,7 +31,7 @@ fn a_new_cluster_is_at_the_highest_level_when_it_is_ready() {
 fn finish_is_refused_while_all_members_are_held_by_the_flag() {
     let mut cluster = Cluster::start(1, &[STAND_IN]);
     cluster.daemon(0).wait_ready();
-    kv_until(&cluster, 0, &["upgrade", "finish"], 8, "node1 runs with --max-level");
+    check_upgrade(&cluster, 0, "finish", 8, "node1 runs with --max-level");
 }
 
 /// The setup of a single node that has stored a key, and has stopped.

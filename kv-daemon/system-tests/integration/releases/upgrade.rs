@@ -63,11 +63,36 @@ fn kv_at(cluster: &Cluster, i: usize, args: &[&str]) -> KvOutput {
     kv(&[&["-p", &cluster.ports()[i].to_string()], args].concat())
 }
 
-/// Repeats a command that can fail during an election.
-pub fn kv_until(cluster: &Cluster, i: usize, args: &[&str], code: i32, text: &str) -> KvOutput {
-    wait_for(&format!("kv {args:?} exits with {code}: {text}"), || {
-        Some(kv_at(cluster, i, args)).filter(|it| it.code == Some(code) && it.stderr.contains(text))
-    })
+/// Repeats a command that can fail during an election. A cluster under load cannot settle.
+fn kv_until_done(cluster: &Cluster, i: usize, args: &[&str]) {
+    wait_until(&format!("kv {args:?} succeeds"), || kv_at(cluster, i, args).code == Some(0));
+}
+
+/// Repeats `kv upgrade` until it has heard from all members but the stopped ones, and checks what it
+/// says then.
+pub fn check_upgrade(cluster: &Cluster, i: usize, command: &str, code: i32, text: &str) {
+    let stopped_count = cluster.ports().len() - cluster.running().len();
+    let has_heard_all = |report: &Value| {
+        let members = report["status"]["members"].as_array();
+        members.map(|it| it.iter().filter(|it| it["max_level"].is_null()).count())
+            == Some(stopped_count)
+    };
+    let output = wait_for(&format!("kv upgrade {command} hears from the members"), || {
+        let output = kv_at(cluster, i, &["upgrade", command, "--format", "json"]);
+        let json: Value = serde_json::from_str(output.text()).ok()?;
+        json["clusters"].as_array()?.iter().all(has_heard_all).then_some(output)
+    });
+    assert!(output.code == Some(code) && output.stderr.contains(text), "{text}: {output:?}");
+}
+
+/// A node may serve before its new cluster has risen, if another founder is slow.
+pub fn wait_level(cluster: &Cluster, level: u32) {
+    for i in cluster.running() {
+        // The status of 21019b6f has no level.
+        wait_until(&format!("{} is at level {level}", cluster.name(i)), || {
+            status(cluster, i)["level"].as_u64().unwrap_or(0) == u64::from(level)
+        });
+    }
 }
 
 fn check_digests(cluster: &Cluster) {
@@ -78,7 +103,7 @@ fn check_digests(cluster: &Cluster) {
     });
 }
 
-pub fn status(cluster: &Cluster, i: usize) -> Value {
+fn status(cluster: &Cluster, i: usize) -> Value {
     cluster.call(i, &Request::get("/cluster/status")).json()
 }
 
@@ -100,17 +125,18 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     let mut cluster = Cluster::prepare(3, &["--snapshot-entries", "200"]);
     (0..3).for_each(|i| use_old_program(cluster.node_setup_mut(i)));
     cluster.start_all();
+    wait_level(&cluster, old_level());
     let load = Load::start(&cluster.ports());
     let (new, old): (Program, Program) = (use_new_program, use_old_program);
     for (i, program) in [(0, new), (1, new), (1, old), (1, new)] {
         restart_with(&mut cluster, i, program);
         // Each program leads in turn, and has to read its own snapshot after the next restart.
-        kv_until(&cluster, i, &["leader", "transfer", cluster.name(i)], 0, "");
+        kv_until_done(&cluster, i, &["leader", "transfer", cluster.name(i)]);
         load.wait_for_acknowledged_write();
-        kv_until(&cluster, i, &["snapshot"], 0, "");
+        kv_until_done(&cluster, i, &["snapshot"]);
         if has_new_level() {
             let reason = format!("node3 supports levels up to {}", old_level());
-            kv_until(&cluster, 2, &["upgrade", "finish"], 8, &reason);
+            check_upgrade(&cluster, 2, "finish", 8, &reason);
             wait_until("the HTTP API names the same reason", || {
                 let refusal = cluster.call(0, &Request::post("/cluster/upgrade/finish", b""));
                 assert!(refusal.status != 200, "{}", refusal.text());
@@ -125,19 +151,20 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     if has_new_level() {
         check_unfinished_upgrade(&mut cluster);
     }
-    kv_until(&cluster, 0, &["upgrade", "finish"], 0, &format!("at level {LEVEL_MAX}"));
+    check_upgrade(&cluster, 0, "finish", 0, &format!("at level {LEVEL_MAX}"));
     load.wait_for_acknowledged_write();
     check_digests(&cluster);
+    wait_level(&cluster, LEVEL_MAX);
     for i in 0..3 {
-        assert_eq!(status(&cluster, i)["level"], LEVEL_MAX);
         let metrics = cluster.call(i, &Request::get("/metrics"));
         assert_eq!(metrics.metric("kv_cluster_level"), u64::from(LEVEL_MAX));
     }
 
     cluster.stop(1);
-    if let Some(program) = previous_release()
-        && has_new_level()
-    {
+    if !has_new_level() {
+        // The way back stays open.
+        use_old_program(cluster.node_setup_mut(1));
+    } else if let Some(program) = previous_release() {
         let setup = Setup { program, ..cluster.node_setup_mut(1).clone() };
         check_start_is_refused(&setup, "Start the newer program");
     }
@@ -147,21 +174,23 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
 }
 
 fn check_unfinished_upgrade(cluster: &mut Cluster) {
-    wait_until("the doctor advises to finish the upgrade", || {
-        let findings = kv_at(cluster, 0, &["doctor"]);
-        findings.code == Some(8) && findings.text().contains(" upgrade finish, which")
-    });
+    check_upgrade(cluster, 0, "status", 0, &format!("all members support level {LEVEL_MAX}"));
+    let findings = kv_at(cluster, 0, &["doctor"]);
+    assert!(
+        findings.code == Some(8) && findings.text().contains(" upgrade finish, which"),
+        "{findings:?}"
+    );
 
     cluster.kill(2);
-    kv_until(cluster, 0, &["upgrade", "finish"], 8, "node3 does not confirm");
+    check_upgrade(cluster, 0, "finish", 8, "node3 does not confirm");
     assert_eq!(prepared_level(cluster.node_setup_mut(0)), old_level());
     // As if an attempt had been interrupted between its two steps.
     let node_id = cluster.daemon(1).health().unwrap()["node_id"].clone();
     let prepare = serde_json::json!({ "node_id": node_id, "level": LEVEL_MAX }).to_string();
     assert_eq!(cluster.call(1, &Request::post("/raft/level", prepare.as_bytes())).status, 200);
-    kv_until(cluster, 0, &["upgrade", "finish"], 8, "older programs refuse node2 already");
+    check_upgrade(cluster, 0, "finish", 8, "older programs refuse node2 already");
     cluster.start_node(2);
-    kv_until(cluster, 0, &["upgrade", "status"], 0, "older programs refuse node2 already");
+    check_upgrade(cluster, 0, "status", 0, "older programs refuse node2 already");
 }
 
 #[test]
@@ -169,6 +198,7 @@ fn two_clusters_are_upgraded_while_slots_move() {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 3, slot_bits: 10 };
     let mut sharded = ShardedClusters::start_with(layout, use_old_program);
+    sharded.clusters.iter().for_each(|cluster| wait_level(cluster, old_level()));
     let mut keys: Vec<String> = (0..600).map(|i| format!("key{i}")).collect();
     sharded.write_keys(&keys, 1000);
     sharded.start_change(MapChange::LimitCopyRate(2000));
@@ -183,7 +213,7 @@ fn two_clusters_are_upgraded_while_slots_move() {
         check_digests(&sharded.clusters[0]);
     }
     if has_new_level() {
-        kv_until(&sharded.clusters[0], 0, &["upgrade", "finish"], 8, "b: level");
+        check_upgrade(&sharded.clusters[0], 0, "finish", 8, "b: level");
     }
     assert_eq!(status(&sharded.clusters[0], 0)["level"], old_level(), "one cluster has gone ahead");
 
@@ -191,18 +221,13 @@ fn two_clusters_are_upgraded_while_slots_move() {
     wait_until("the first cluster has risen", || {
         sharded.clusters[0].call(0, &Request::post("/cluster/upgrade/finish", b"")).status == 200
     });
+    wait_level(&sharded.clusters[0], LEVEL_MAX);
     let moves = sharded.clusters[0].call(0, &Request::get("/carp/moves")).json();
     assert_ne!(moves["slots_left"], 0, "the move has ended too early");
     sharded.wait_for_moves(sharded.start_change(MapChange::LimitCopyRate(0)));
     check_digests(&sharded.clusters[0]);
     restart_with(&mut sharded.clusters[1], 2, new);
-    kv_until(
-        &sharded.clusters[0],
-        0,
-        &["upgrade", "finish"],
-        0,
-        &format!("b: at level {LEVEL_MAX}"),
-    );
+    check_upgrade(&sharded.clusters[0], 0, "finish", 0, &format!("b: at level {LEVEL_MAX}"));
     check_digests(&sharded.clusters[0]);
     keys.sort();
     assert_eq!(sharded.kv(&["list", "--keys", "--all"]).text().lines().collect::<Vec<_>>(), keys);
@@ -221,14 +246,14 @@ fn old_and_new_nodes_form_a_cluster_that_stays_at_the_old_level() {
                 && members[i]["version"].is_string()
         })
     });
-    restart_with(&mut cluster, 2, use_new_program);
     // A new cluster rises to the highest level of its members, or not at all.
-    let expected = if has_new_level() {
-        "at level 0; all members support".to_owned()
-    } else {
-        format!("at level {LEVEL_MAX}")
+    let (level, expected) = match has_new_level() {
+        true => (0, "at level 0; all members support".to_owned()),
+        false => (LEVEL_MAX, format!("at level {LEVEL_MAX}, the highest")),
     };
-    kv_until(&cluster, 2, &["upgrade", "status"], 0, &expected);
+    wait_level(&cluster, level);
+    restart_with(&mut cluster, 2, use_new_program);
+    check_upgrade(&cluster, 2, "status", 0, &expected);
 }
 
 #[test]
