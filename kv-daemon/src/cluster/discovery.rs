@@ -1,16 +1,13 @@
 //! Single requests to a node: for its hello, to be added to its cluster, or any other.
 
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use raft_core::internal::Deadlines;
-use raft_core::types::Time;
 use tokio::time::timeout;
 
-use crate::cluster::transport::PeerServer;
 use crate::cluster::transport::headers::{JSON_CONTENT_TYPE, problem_detail};
 use crate::cluster::transport::http1::{full_body, open, unexpected_status_message};
 use crate::connection::user_header;
@@ -18,44 +15,10 @@ use kv_client::connect::look_up;
 use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
 use kv_client::tls::ClientTls;
 use kv_service::internal::rights::Principal;
-use raft_core::bootstrap::{Bootstrap, BootstrapDecision, Hello, Identity};
+use raft_core::bootstrap::{Hello, Identity};
 
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
-
-/// The state of a node that has no cluster yet.
-pub type SharedBootstrap = Arc<Mutex<Bootstrap>>;
-
-/// Polls the peers of a bare [`Bootstrap`] until it has decided. `now` must be its clock. The server
-/// itself uses [`raft_core::cluster`].
-pub async fn run(
-    bootstrap: SharedBootstrap,
-    peer_server: &PeerServer,
-    wants_to_vote: bool,
-    tls: Option<Arc<ClientTls>>,
-    now: impl Fn() -> Time,
-) -> BootstrapDecision {
-    let lock = || bootstrap.lock().expect("no code panics while it holds this lock");
-    let deadlines = Deadlines::default();
-    while matches!(lock().decision(), BootstrapDecision::Wait(_)) {
-        let pause = lock().deadline().since(now());
-        tokio::time::sleep(pause).await;
-        let caller = peer_server.peer_that_expects_us().borrow().clone();
-        caller.into_iter().for_each(|member| lock().record_member_contact(now(), member));
-        let requests = lock().wake(now());
-        for request in requests {
-            let hello = fetch_hello(&request.address, tls.as_deref(), deadlines).await;
-            lock().handle_answer(now(), request.id, hello);
-        }
-        let Some(member) = lock().member_to_ask().map(str::to_owned) else { continue };
-        let me = lock().hello().identity;
-        let admission = request_admission(&member, &me, wants_to_vote, tls.as_deref(), deadlines);
-        if let Err(why) = admission.await {
-            lock().record_refusal(now(), why);
-        }
-    }
-    lock().decision().clone()
-}
 
 /// Asks a member to add this node. The error says why the node was not added.
 pub(crate) async fn request_admission(
