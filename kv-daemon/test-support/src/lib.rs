@@ -10,7 +10,7 @@
 //! | `sharded_clusters` | clusters that share a shard map |
 //! | `settle` | waiting until a cluster, or a sharded store, has come to rest |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
-//! | `etcd` | a blocking gRPC client, and a real etcd process to compare against |
+//! | `etcd`, `range_streams` | a blocking gRPC client, and a real etcd process to compare against; calls of `RangeStream` |
 //! | `rights` | clients with a token, and their users and roles |
 //! | `pages`, `transcript` | running the commands and the requests of a page of the manual |
 //! | `releases` | opening the data that a release has stored |
@@ -40,6 +40,7 @@ pub mod pages;
 pub mod paths;
 pub mod problems;
 pub mod random;
+pub mod range_streams;
 pub mod releases;
 pub mod rights;
 mod settle;

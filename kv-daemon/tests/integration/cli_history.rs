@@ -145,3 +145,104 @@ fn a_full_store_names_the_command_that_shows_what_fills_it() {
     assert_eq!(largest["items"], json!([{ "key": "logs/1/", "keys": 1, "bytes": 600_008 }]));
     assert_eq!((&largest["more"], &largest["bytes"]), (&json!(true), &json!(900_016)));
 }
+
+/// The revision that a write prints.
+fn write(port: u16, line: &str) -> String {
+    let stderr = kv_ok(port, line, "").stderr;
+    stderr.split_once("revision ").unwrap().1.lines().next().unwrap().to_owned()
+}
+
+#[test]
+fn a_key_or_a_prefix_goes_back_to_a_revision() {
+    let node = OneNode::start("");
+    let port = node.port();
+    kv_ok(port, "import -", "app/a\t1\napp/b\t2\n");
+    for line in ["put app/a 2", "put app/a 3", "delete app/b", "put app/c 4", "put other 5"] {
+        run(port, line);
+    }
+    run(port, "undo --to 3 app/a");
+    for (line, code) in [("undo --to 99 app/a", 1), ("undo --to 2", 2), ("undo app/a", 2)] {
+        assert_eq!(kv_at(port, line).code, Some(code), "{line}");
+    }
+    Caller::nobody(port).expect(400, "POST /undo?to=2");
+    Caller::nobody(port).expect(400, r#"POST /undo?to=2&key=other {"dry_run":true}"#);
+    for (keys, note) in [("app/", "use --prefix"), ("--prefix ap", "middle of a name")] {
+        assert!(kv_ok(port, &format!("undo --to 2 {keys} --dry-run"), "").stderr.contains(note));
+    }
+    let permanent = write(port, "put other 5");
+    run(port, "put other 5 --ttl 1h");
+    assert!(
+        kv_ok(port, &format!("undo --to {permanent} other"), "").stderr.contains("restored 1 key")
+    );
+    assert_eq!(
+        run(port, "undo --to 2 --prefix app/ --dry-run"),
+        "restore\tapp/a\nrestore\tapp/b\nremove\tapp/c\n"
+    );
+    assert_eq!(run(port, "list"), "app/a\t2\napp/c\t4\nother\t5\n");
+    for _ in 0..2 {
+        run(port, "undo --to 2 --prefix app/");
+        assert_eq!(run(port, "list"), "app/a\t1\napp/b\t2\nother\t5\n");
+    }
+}
+
+#[test]
+fn the_prefix_may_come_before_its_option() {
+    let node = OneNode::start("");
+    let port = node.port();
+    kv_ok(port, "import -", "app/a\t1\nother\t2\n");
+    for line in
+        ["--to 1 app/ --prefix", "--prefix --to 1 app/", "2 app/ --prefix", "--prefix app/ 2"]
+    {
+        assert_eq!(run(port, &format!("undo {line} --dry-run")), "remove\tapp/a\n", "{line}");
+    }
+    for line in ["2", "2 3", "app/", "--to 1", "--to 1 app/ other"] {
+        assert_eq!(kv_at(port, &format!("undo {line} --prefix")).code, Some(2), "{line}");
+    }
+}
+
+#[test]
+fn a_dry_run_promises_no_key_beyond_a_quota() {
+    let node = OneNode::start("");
+    let port = node.port();
+    wait_until("the level has risen", || 9 <= node.get("/metrics").metric("kv_cluster_level"));
+    for key in ["a", "b"] {
+        node.put(&format!("/kv/app/{key}"), &vec![0; 600_000]);
+    }
+    let revision = write(port, "delete app/ --prefix");
+    let undo = format!("POST /undo?rev={revision}");
+    run(port, "quota set app/ 100KiB");
+    for line in [&format!("{undo}&dry_run"), &undo] {
+        Caller::nobody(port).expect(507, line);
+    }
+    run(port, "quota set app/ 1MiB");
+    let plan = kv_at(port, &format!("undo {revision} --dry-run"));
+    assert_eq!((plan.code, plan.text()), (Some(1), "restore\tapp/a\n"));
+    assert!(plan.stderr.contains("of its quota"), "{plan:?}");
+    Caller::nobody(port).expect(507, &undo);
+    assert_eq!(run(port, "list --keys"), "app/a\n");
+
+    // A value gets the room of the one that it replaces.
+    let replaced = node.put("/kv/app/a", &vec![1; 600_000]).json();
+    assert_eq!(run(port, &format!("undo {} --dry-run", replaced["revision"])), "restore\tapp/a\n");
+}
+
+#[test]
+fn a_dry_run_promises_nothing_that_needs_the_rights_of_another() {
+    let node = OneNode::start("");
+    let (port, root) = (node.port(), Caller::nobody(node.port()).enable());
+    let [as_root, as_team] =
+        [&root, &root.add_team("pay")].map(|it| format!("--token {}", it.token));
+    let lease = run(port, &format!("{as_root} lease grant 1h"));
+    for key in ["pay/a", "secret/b"] {
+        run(port, &format!("{as_root} put {key} 1 --lease {}", lease.trim()));
+    }
+    let undo = format!("{as_team} undo {}", write(port, &format!("{as_team} delete pay/a")));
+    for line in [format!("{undo} --dry-run"), undo] {
+        assert_eq!(kv_at(port, &line).code, Some(7), "{line}");
+    }
+    let map = run(port, &format!("carp new --member a=http://127.0.0.1:{port}"));
+    for (who, is_refused) in [(as_root, false), (as_team, true)] {
+        let plan = kv_ok(port, &format!("{who} carp apply - --dry-run"), &map);
+        assert_eq!(plan.stderr.contains("would be refused"), is_refused, "{plan:?}");
+    }
+}

@@ -1,12 +1,14 @@
 //! Tests of the `kv` subcommands `check`, `doctor`, `debug`, `leader`, `snapshot`, `shell`,
-//! `completions` and `man`, of `kv list --format ndjson`, and of `kv serve --print-config`.
+//! `completions` and `man`, of `kv list --format ndjson`, and of `kv serve --print-config`; and what
+//! `watch`, `lock`, `member` and `dev up` report with at most one node.
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::fake_server::{FakeServer, answer, error_answer};
-use crate::support::kv::{kv, kv_command, kv_output};
+use crate::support::kv::{kv, kv_at, kv_command, kv_ok, kv_output};
 use crate::support::one_node::OneNode;
+use crate::support::sandbox::Sandbox;
 use crate::support::{budget, wait_until};
 
 /// Regression: `kv check perf` used to delete the keys of an earlier `kv bench` too.
@@ -192,4 +194,63 @@ fn checks_do_not_skip_a_member_whose_url_is_invalid() {
     assert_eq!(server.requests_to("/metrics").len(), 1, "the doctor must examine member a");
     let report = kv(&["-p", &port, "check", "consistency", "--format", "json"]).json();
     assert_eq!((&report["equal"], &report["members"][0]["member"]), (&json!(null), &json!("a")));
+}
+
+#[test]
+fn a_watch_reports_a_command_that_fails() {
+    let node = OneNode::start("");
+    node.put("/kv/color", b"blue");
+    for (command, line) in
+        [("true", ""), ("false", "false has failed for `color`, with exit status: 1\n")]
+    {
+        assert_eq!(
+            kv_ok(node.port(), &format!("-q watch color --from 1 --count 1 -- {command}"), "")
+                .stderr,
+            line
+        );
+    }
+}
+
+#[test]
+fn only_locks_of_the_same_name_are_waited_for() {
+    let node = OneNode::start("");
+    let port = node.port().to_string();
+    let lease: u64 = kv(&["-p", &port, "lease", "grant", "1h"]).text().trim().parse().unwrap();
+    for rest in [
+        "note".to_owned(),
+        "0123456789abcdef".to_owned(),
+        format!("fedcba9876543210?lease={lease}"),
+        // The holder of the lock `{a}/b`.
+        format!("b/{lease:016x}?lease={lease}"),
+        // The name that the next lease would give its key.
+        format!("{:016x}", lease + 1),
+    ] {
+        node.put(&format!("/kv/locks/%7Ba%7D/{rest}"), b"mine");
+    }
+    for (name, code) in [("a", 0), ("a/b", 0), ("{a}/b", 5)] {
+        let output = kv(&["-p", &port, "lock", "--wait", "0s", name, "--", "true"]);
+        assert_eq!(output.code, Some(code), "{name}: {output:?}");
+    }
+    assert_eq!(kv(&["-p", &port, "list"]).text().matches("mine").count(), 5);
+}
+
+/// Regression: a command with a mistyped member name used to succeed silently.
+#[test]
+fn a_wrong_name_is_answered_with_the_names_of_the_members() {
+    let node = OneNode::start("");
+    for line in ["member remove node4", "member promote node4"] {
+        let output = kv_at(node.port(), line);
+        let expected_error = "`node4` is not among the members: node1";
+        assert!(output.code == Some(1) && output.stderr.contains(expected_error), "{output:?}");
+    }
+}
+
+#[test]
+fn dev_up_reports_a_port_that_is_in_use() {
+    let (sandbox, listener) = (Sandbox::new(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let (dir, port) = (sandbox.path("kv-dev"), listener.local_addr().unwrap().port().to_string());
+    let up = kv(&["dev", "up", "-n", "1", "--port-base", &port, "--dir", dir.to_str().unwrap()]);
+    assert_eq!(up.code, Some(1));
+    assert!(up.stderr.contains(&format!("port {port} is already in use")), "{up:?}");
+    assert!(!dir.join("dev.json").exists(), "nothing must be started");
 }

@@ -1,5 +1,5 @@
 //! Tests the parts of our etcd API that cannot be tested by comparison with a real etcd: tokens,
-//! limits, and `kv --protocol grpc`.
+//! limits, newer fields, and `kv --protocol grpc`.
 //!
 //! etcd's JSON has keys and values in base64: `YQ==` is `a`, and `AA==` is a zero byte. As a
 //! `range_end`, a zero byte means that the range has no upper bound.
@@ -10,10 +10,14 @@ use kv_proto::status::{Code, Status};
 use kv_proto::{StatusRequest, StatusResponse, WatchRequest, WatchResponse};
 use serde_json::{Value, json};
 
+use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, message_from_json, post_json};
+use crate::support::http::{Connection, Request};
 use crate::support::kv::kv;
 use crate::support::one_node::OneNode;
+use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
+use crate::support::wait_until;
 
 #[test]
 fn every_method_checks_the_token() {
@@ -190,4 +194,102 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
     let metrics = grpc_node.get("/metrics");
     assert_eq!(metrics.metric(r#"kv_etcd_calls_total{method="KV/Range",code="Ok"}"#), 7);
     assert!(!metrics.text().contains(r#"route="/kv"#));
+}
+
+#[test]
+fn only_the_last_part_of_a_snapshot_has_no_remaining_bytes() {
+    let node = OneNode::start("");
+    node.put("/kv/large", &vec![7; 3_000_000]);
+    let response = node.request("POST", "/v3/maintenance/snapshot", &[], b"{}");
+    let parts = response.text().lines().map(|it| serde_json::from_str::<Value>(it).unwrap());
+    let mut has_more = Vec::from_iter(parts.map(|it| !it["result"]["remaining_bytes"].is_null()));
+    assert_eq!(has_more.pop(), Some(false));
+    assert!(100 < has_more.len() && has_more.iter().all(|it| *it), "{has_more:?}");
+}
+
+#[test]
+fn whole_numbers_may_have_a_point_unless_they_may_be_rounded() {
+    let node = OneNode::start("");
+    let post =
+        |path: &str, body: &str| node.request("POST", &format!("/v3/{path}"), &[], body.as_bytes());
+    for ttl in ["30.0", "3e1", r#""30.0""#] {
+        assert_eq!(
+            post("lease/grant", &format!(r#"{{"TTL":{ttl}}}"#)).json()["TTL"],
+            "30",
+            "{ttl}"
+        );
+    }
+    assert_eq!(post("lease/grant", r#"{"TTL":30.5}"#).status, 400);
+    let statuses = [(); 2].map(|()| post("lease/grant", r#"{"TTL":30,"ID":7}"#).status);
+    assert_eq!(statuses, [200, 400]);
+    let watch = r#"{"create_request":{"key":"YQ==","start_revision":1.8858654270751e+15}}"#;
+    for response in [post("watch", watch), node.get("/kv/a?rev=1.8858654270751e%2B15")] {
+        assert!(
+            response.status == 400 && response.text().contains("--restore-revision-bump"),
+            "{response:?}"
+        );
+    }
+    let status = post("auth/status", "{}");
+    assert!(status.status == 200 && status.json()["enabled"].is_null(), "{status:?}");
+}
+
+#[test]
+fn an_idempotency_key_and_a_negative_revision_are_refused() {
+    let node = OneNode::start("");
+    let post = |path| node.request("POST", path, &["Idempotency-Key: 1"], br#"{"key":"YQ=="}"#);
+    assert!(post("/v3/kv/put").text().contains("does not support Idempotency-Key"));
+    assert_eq!(post("/v3/kv/range").json()["header"]["revision"], "1");
+    // As from etcd 3.5.24 on.
+    let grpc = GrpcClient::connect(node.port());
+    let mut watch = grpc.open_stream("Watch/Watch");
+    let request = json!({ "create_request": { "key": "YQ==", "start_revision": -1 } });
+    watch.send(&message_from_json::<WatchRequest>(request));
+    assert_eq!(grpc.next_response(&mut watch).cancel_reason, Status::COMPACTED.message);
+}
+
+/// etcd's client 3.7 with `RejectOldCluster` refuses a version below 3.6.
+#[test]
+fn a_node_can_report_version_3_6_with_the_fields_that_it_has_added() {
+    let cluster = Cluster::start(1, &["--etcd-version=3.6", "--quota=64MiB"]);
+    let status = post_json(cluster.ports()[0], "maintenance/status", json!({}));
+    let fields =
+        ["version", "storageVersion", "dbSizeQuota", "downgradeInfo"].map(|it| &status[it]);
+    assert_eq!(json!(fields), json!(["3.6.5", "3.6.0", "67108864", {}]));
+    let version = cluster.call(0, &Request::get("/version")).json();
+    let fields = ["etcdserver", "etcdcluster", "storage"].map(|it| &version[it]);
+    assert_eq!(fields, ["3.6.5", "3.6.0", "3.6.0"]);
+}
+
+fn lock(port: u16, lease: i64) -> Value {
+    post_json(port, "lock/lock", json!({ "name": base64("x"), "lease": lease }))
+}
+
+fn begin_lock(port: u16, lease: i64) -> Connection {
+    let body = json!({ "name": base64("x"), "lease": lease }).to_string();
+    let length = format!("Content-Length: {}", body.len());
+    let mut connection = Caller::nobody(port).begin("POST /v3/lock/lock", &[&length]);
+    connection.send(body.as_bytes()).unwrap();
+    connection
+}
+
+/// A proxy may close the first attempt only after that has begun to wait.
+#[test]
+fn a_late_call_that_has_queued_does_not_undo_its_retry() {
+    let node = OneNode::start("");
+    let port = node.port();
+    for id in [10, 11] {
+        post_json(port, "lease/grant", json!({ "ID": id, "TTL": 3600 }));
+    }
+    assert_eq!(lock(port, 10)["key"], base64("x/a"));
+    let wait_for_waiters = |count| {
+        wait_until("the calls wait", || node.get("/metrics").metric("kv_watchers") == count)
+    };
+    let mut retry = begin_lock(port, 11);
+    wait_for_waiters(1);
+    let late = begin_lock(port, 11);
+    wait_for_waiters(2);
+    drop(late);
+    wait_until("the late call has ended", || node.get("/metrics").metric("kv_watchers") < 2);
+    post_json(port, "lock/unlock", json!({ "key": base64("x/a") }));
+    assert_eq!(retry.receive("POST").unwrap().json()["key"], base64("x/b"));
 }

@@ -1,11 +1,10 @@
-//! `kv export`, `import` and `list` lose no key, and the commands take whatever the store takes.
+//! `kv export`, `import` and `list` lose no key.
 
 use std::io::{Read, Write};
 use std::process::Stdio;
 
 use carp::Change;
 use kv_client::json::parse_item;
-use tempfile::NamedTempFile;
 
 use super::mirror::Mirror;
 use crate::support::budget;
@@ -18,31 +17,6 @@ fn run(node: &OneNode, arguments: &[&str], stdin: &[u8]) -> KvOutput {
     let output = kv_with_stdin(&[&["-p", &node.port().to_string()], arguments].concat(), stdin);
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     output
-}
-
-/// Regression: every key with a name like a lock's was left out, silently.
-#[test]
-fn only_held_locks_are_left_out() {
-    budget::reserve(2);
-    let [source, target] = [(); 2].map(|()| OneNode::start(""));
-    let lock = "/kv/locks/%7Ba%7D/0000000000000007";
-    source.request("POST", "/leases", &[], br#"{"ttl":"1h","id":7}"#);
-    source.put(&format!("{lock}?lease=7"), b"process 1");
-    for key in ["locks/front-door/0123456789abcdef", ".kv-mirror/mine", "session?lease=7"] {
-        source.put(&format!("/kv/{key}"), b"1");
-    }
-    let remarks = "; left out 1 lock; 1 key had a lease, and is copied without it";
-    let export = run(&source, &["export"], b"");
-    assert!(export.text().lines().count() == 3 && export.stderr.contains(remarks), "{export:?}");
-    Mirror::start(source.port(), target.port(), &[]).wait_for_text(&format!("3 keys{remarks}"));
-    let all = source.request("GET", "/kv", &["Accept: application/x-ndjson"], b"");
-    assert!(run(&target, &["import", "-"], &all.body).stderr.contains(&format!("3 keys{remarks}")));
-
-    let mut file = NamedTempFile::new().unwrap();
-    file.write_all(b"locks/back-door\t1\n").unwrap();
-    let import =
-        run(&source, &["import", file.path().to_str().unwrap(), "--replace", "locks/"], b"");
-    assert!(import.stderr.contains("deleted 1 key") && source.get(lock).status == 200);
 }
 
 /// Regression: batches were too large for a transaction, or their JSON for a request.
@@ -63,37 +37,6 @@ fn many_large_values_and_control_characters_are_copied() {
     wait_until("all is copied again", || mirror.log().contains("copied 1001 keys"));
     assert!(target.get("/kv/%7Btag%7D/zeros").body == zeros.as_bytes());
     assert!(target.get("/kv/999").text() == format!("{:10000}", 999));
-}
-
-#[test]
-fn every_command_takes_every_key() {
-    let node = OneNode::start("");
-    for key in [".", "..", "{", r"\x2dv", r"\u{0}\n\xff", &r"\xfe".repeat(4096)] {
-        let run = |arguments: &[&str]| run(&node, &[&["--escaped"], arguments].concat(), b"");
-        run(&["put", key, r"\x00"]);
-        run(&["cas", key, r"\x00", "1"]);
-        run(&["incr", key]);
-        assert_eq!(run(&["get", key]).text(), "2");
-        let listed = run(&["list", key, "--start", key, "--end", &r"\xff".repeat(4096)]);
-        assert_eq!(listed.text(), format!("{}\t2\n", key.replace(r"\x2d", "-")));
-        assert!(
-            run(&["watch", key, "--from", "1", "--count", "3"]).text().ends_with(listed.text())
-        );
-        let export = run(&["export", key]);
-        assert!(run(&["delete", key]).stderr.starts_with("deleted"));
-        self::run(&node, &["import", "-"], &export.stdout);
-        assert!(run(&["delete", key, "--prefix"]).stderr.starts_with("deleted 1 key"));
-    }
-    assert_eq!(run(&node, &["shell"], b"put \xff \xfe\nget \xff\n").stdout, b"\xfe");
-}
-
-#[test]
-fn a_value_may_be_too_large_for_grpc_and_for_a_variable() {
-    let (node, value) = (OneNode::start(""), vec![b'x'; 10 << 20]);
-    run(&node, &["--protocol", "grpc", "put", "large", "-"], &value);
-    let script = "/bin/cat \"$KV_VALUE_FILE\"";
-    let watch = ["watch", "--from", "1", "--count", "1", "--", "/bin/sh", "-c", script];
-    assert!(run(&node, &watch, b"").stdout == value);
 }
 
 /// The pipes hold the commands up in the middle.

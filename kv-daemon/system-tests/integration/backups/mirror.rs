@@ -7,12 +7,11 @@ use carp::Change;
 use kv_client::MapChange;
 use rustix::process::Signal;
 use serde_json::json;
-use tempfile::TempDir;
 
 use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::http::{Request, send_once};
-use crate::support::kv::{kv, kv_with_stdin, new_token, spawn_kv};
+use crate::support::kv::{kv, kv_with_stdin, spawn_kv};
 use crate::support::one_node::OneNode;
 use crate::support::process::{Exit, Process};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -86,11 +85,9 @@ fn compact(port: u16) {
 }
 
 /// Starts another cluster at the same address.
-fn replace(cluster: &mut Cluster, flags: &[&str]) {
+fn replace(cluster: &mut Cluster) {
     cluster.kill_all();
-    let setup = cluster.node_setup_mut(0);
-    fs::remove_dir_all(&setup.data_dir).unwrap();
-    setup.flags.extend(flags.iter().map(|flag| flag.to_string()));
+    fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).unwrap();
     cluster.start_node(0);
 }
 
@@ -116,51 +113,6 @@ fn the_last_write_stays_in_a_pair_and_reaches_a_third_cluster() {
     assert_eq!(counts, [31, 31, 30]);
 }
 
-#[test]
-fn a_pair_resolves_what_happened_while_it_was_stopped() {
-    budget::reserve(2);
-    let nodes = [(); 2].map(|()| OneNode::start(""));
-    let mut ports = nodes.each_ref().map(OneNode::port);
-    change(ports[0], "a=0 b=0 c=0 d=0");
-    change(ports[1], "e=0 f=0 g=0");
-    let mirrors = Mirror::pair(ports, &[]);
-    expect(&ports, "a=0 b=0 c=0 d=0 e=0 f=0 g=0");
-    if mirrors[1].log().contains("the source wins") {
-        ports.reverse();
-    }
-    drop(mirrors);
-    change(ports[0], "a=p b c=p d=p");
-    change(ports[1], "a=s b=s c e=s");
-    let mut mirrors = Mirror::pair(ports, &["--delete"]);
-    expect(&ports, "a=p c=p d=p e=s f=0 g=0");
-    mirrors[1].wait_for_text("both clusters changed `a`");
-
-    drop(mirrors);
-    change(ports[0], "a=P e=P f");
-    change(ports[1], "a=S d=S g");
-    ports.into_iter().for_each(compact);
-    let _mirrors = Mirror::pair(ports, &[]);
-    expect(&ports, "a=P c=p d=S e=P");
-}
-
-#[test]
-fn a_restored_cluster_of_a_pair_catches_up() {
-    budget::reserve(2);
-    let (node, mut cluster) = (OneNode::start(""), Cluster::start(1, &[]));
-    let ports = [node.port(), cluster.ports()[0]];
-    change(ports[0], "a=1 b=1 c=1");
-    let _mirrors = Mirror::pair(ports, &[]);
-    expect(&ports, "a=1 b=1 c=1");
-    let file = cluster.sandbox.path("backup").display().to_string();
-    assert_eq!(kv(&["-p", &ports[1].to_string(), "backup", &file]).code, Some(0));
-    change(ports[0], "a=2 b");
-    change(ports[1], "c=2 d=2");
-    expect(&ports, "a=2 c=2 d=2");
-    replace(&mut cluster, &["--restore", &file]);
-    change(ports[1], "e=3");
-    expect(&ports, "a=2 c=2 d=2 e=3");
-}
-
 /// Regression: a mirror ended if the new cluster appeared between two requests of one reconnect.
 #[test]
 fn a_cluster_can_be_replaced_while_a_mirror_reconnects() {
@@ -179,43 +131,9 @@ fn a_cluster_can_be_replaced_while_a_mirror_reconnects() {
     let first_request = wait_for("the next attempt begins", || listener.accept().ok());
     drop(listener);
     wait_until("the port is free", || TcpStream::connect(address).is_err());
-    replace(&mut cluster, &[]);
+    replace(&mut cluster);
     drop(first_request);
     mirror.wait_for_text("the destination is another cluster now");
-}
-
-#[test]
-fn a_pair_needs_only_tokens_for_its_prefix() {
-    budget::reserve(2);
-    let dir = TempDir::new().unwrap();
-    let file = dir.path().join("tokens").display().to_string();
-    let [read, write] =
-        ["read", "write"].map(|role| new_token(&file, role, &["--role", role, "--prefix", "app/"]));
-    let nodes = [(); 2].map(|()| OneNode::start(&format!("--auth-file {file}")));
-    let flags = ["--prefix", "app/", "--token", &read, "--dest-token", &write];
-    let _mirrors = Mirror::pair(nodes.each_ref().map(OneNode::port), &flags);
-    let bearer = format!("Authorization: Bearer {write}");
-    for side in [0, 1] {
-        nodes[side].request("PUT", "/kv/app/k", &[&bearer], &[side as u8]);
-        wait_until("the key is copied", || {
-            nodes[1 - side].request("GET", "/kv/app/k", &[&bearer], b"").body == [side as u8]
-        });
-    }
-}
-
-#[test]
-fn a_ring_and_overlapping_prefixes_are_refused() {
-    budget::reserve(3);
-    let nodes = [(); 3].map(|()| OneNode::start(""));
-    let [a, b, c] = nodes.each_ref().map(OneNode::port);
-    let chain = [Mirror::start(a, b, &[]), Mirror::start(b, c, &[])];
-    change(a, "k=1");
-    expect(&[c], "k=1");
-    Mirror::start(b, a, &["--prefix", "app/"]).wait_for_text("the same --prefix");
-    let mut ring: Vec<Mirror> = chain.into();
-    ring.push(Mirror::start(c, a, &[]));
-    let code = wait_for("a mirror ends", || ring.iter_mut().find_map(Mirror::exit_code));
-    assert!(code == 2 && ring.iter().any(|it| it.log().contains("closes a ring")));
 }
 
 /// After a gap in the history, the mirror deletes its copies of the keys that are gone.
@@ -235,7 +153,7 @@ fn a_mirror_deletes_keys_of_others_only_with_the_delete_flag() {
         mirror.0.pause();
         source.kill(0);
         source.start_node(0);
-        source.wait_leader();
+        source.settle();
         change(port, "old kept=2");
         compact(port);
         mirror.0.signal(Signal::CONT);
@@ -251,9 +169,9 @@ fn an_empty_target_is_filled_again_but_an_empty_source_deletes_nothing() {
     change(source.ports()[0], "a=1");
     let mut mirror = Mirror::start(source.ports()[0], target.ports()[0], &[]);
     expect(&target.ports(), "a=1");
-    replace(&mut target, &[]);
+    replace(&mut target);
     expect(&target.ports(), "a=1");
-    replace(&mut source, &[]);
+    replace(&mut source);
     assert_eq!(wait_for("the mirror ends", || mirror.exit_code()), 1);
     expect(&target.ports(), "a=1");
 }

@@ -11,7 +11,7 @@ use crate::support::files::{find_in_log, read_all};
 use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv};
 use crate::support::sandbox::Sandbox;
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 
 /// `kv recover` adds this number to every revision, so that a conditional write fails if it names a
 /// revision from before the recovery.
@@ -25,18 +25,18 @@ fn recover(dirs: &[&Path], flags: &[&str]) -> KvOutput {
     kv(&args)
 }
 
-/// Like [`recover`], again while a running node is too slow to say who it is.
-fn recover_beside_nodes(dirs: &[&Path], flags: &[&str]) -> KvOutput {
-    wait_for("every running node says who it is", || {
-        Some(recover(dirs, flags)).filter(|it| !it.stderr.contains("does not say who it is"))
-    })
-}
-
 fn assert_refused(output: &KvOutput, message_parts: &[&str]) {
     assert_eq!(output.code, Some(1), "{output:?}");
     for part in message_parts {
         assert!(output.stderr.contains(part), "{part:?} is missing: {output:?}");
     }
+}
+
+/// A node that is slow to answer blocks the recovery too, as a program that may be a member.
+fn assert_blocked_by(output: &KvOutput, node: &Setup) {
+    assert_refused(output, &[&node.address()]);
+    let is_named = output.stderr.contains("is still running") && output.stderr.contains(&node.name);
+    assert!(is_named || output.stderr.contains("does not say who it is"), "{output:?}");
 }
 
 fn revision_of_key(port: u16, key: &str) -> u64 {
@@ -112,15 +112,8 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
             (Vec::new(), vec!["--join".to_owned(), format!("127.0.0.1:{}", ports[0])]);
         cluster.spawn_node(i);
     }
-    let voter_count = |cluster: &Cluster, asked_node| {
-        let nodes = cluster.call(asked_node, &Request::get("/cluster/nodes")).json();
-        let nodes = nodes.as_array().cloned().unwrap_or_default();
-        nodes.iter().filter(|node| node["voter"] == true).count()
-    };
-    wait_until("all three vote", || voter_count(&cluster, 0) == 3);
-    for i in 0..3 {
-        cluster.daemon(i).wait_ready();
-    }
+    cluster.wait_voters(&[0, 1, 2]);
+    cluster.settle();
     assert_serves_numbered_keys(&cluster, 2);
 
     // Start another process on the survivor's old directory. This process finds the new nodes at
@@ -139,7 +132,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     });
     let response = outdated.call(&Request::put("/kv/color?timeout=1s", b"green")).expect("a reply");
     assert!(matches!(response.status, 503 | 504), "{response:?}");
-    assert_eq!(voter_count(&cluster, 0), 3);
+    assert_eq!(cluster.members(0).iter().filter(|node| node["voter"] == true).count(), 3);
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
 }
 
@@ -177,21 +170,16 @@ fn recovery_chooses_the_directory_with_the_newest_log() {
     cluster.put(0, "/kv/color", b"blue");
     cluster.wait_synced(2);
     cluster.kill(2);
-    cluster.wait_leader();
+    cluster.settle();
     cluster.put(0, "/kv/color", b"green");
+    cluster.wait_synced(0);
     let dirs: Vec<_> = (0..3).map(|i| cluster.node_setup_mut(i).data_dir.clone()).collect();
 
     // Recovery is refused while nodes of the old cluster are still running.
     let pid = cluster.daemon(0).pid().to_string();
     assert_refused(&recover(&[&dirs[0]], &["--yes"]), &["in use by process", &pid]);
-    assert_refused(
-        &recover_beside_nodes(&[&dirs[2]], &["--yes"]),
-        &["is still running", "127.0.0.1", "node"],
-    );
-    let commit_index = cluster.health(1).expect("node2 runs").commit_index;
-    cluster.wait_health(0, "has the last value", |health| commit_index <= health.applied_index);
     cluster.kill(1);
-    assert_refused(&recover_beside_nodes(&[&dirs[2]], &[]), &["is still running", "node1"]);
+    assert_blocked_by(&recover(&[&dirs[2]], &["--yes"]), cluster.node_setup_mut(0));
     cluster.kill(0);
 
     let new_dir = cluster.sandbox.path("new");
@@ -242,16 +230,16 @@ fn a_running_removed_node_does_not_block_recovery() {
     cluster.put(0, "/kv/color", b"blue");
     let removed_name = cluster.name(2).to_owned();
     cluster.retry_kv_member(0, &["remove", &removed_name]);
-    let commit_index_of_node2 =
-        |cluster: &Cluster| cluster.health(1).map_or(0, |health| health.commit_index);
-    let commit_index = commit_index_of_node2(&cluster);
-    cluster.wait_health(0, "has the removal", |health| commit_index <= health.applied_index);
+    cluster.wait_voters(&[0, 1]);
+    cluster.wait_synced(0);
     let data_dir = cluster.node_setup_mut(0).data_dir.clone();
     cluster.kill(0);
-    assert_refused(&recover_beside_nodes(&[&data_dir], &["--yes"]), &["node2", "is still running"]);
+    let refusal = recover(&[&data_dir], &["--ignore", &cluster.node_setup_mut(2).address()]);
+    assert_blocked_by(&refusal, cluster.node_setup_mut(1));
     cluster.kill(1);
-    let recovery = recover_beside_nodes(&[&data_dir], &["--yes"]);
-    assert_eq!(recovery.code, Some(0), "{recovery:?}");
+    wait_until("the removed node answers in time, and the recovery succeeds", || {
+        recover(&[&data_dir], &["--yes"]).code == Some(0)
+    });
 }
 
 /// Recovery is refused if a program listens at a member's address but does not identify itself. The

@@ -43,8 +43,13 @@ fn one_node_restores_once_all_agree_and_a_wiped_one_needs_no_file() {
         cluster.kill(2);
     }
     spawn(&mut cluster, 2, &backup, &[]);
-    cluster.wait_leader();
+    wait_until("a founder has the backup, and has answered no stale read without it", || {
+        let status = cluster.daemon(1).get("/kv/large?stale").ok().map(|it| it.status);
+        assert_ne!(status, Some(404));
+        status == Some(200)
+    });
     cluster.wait_voters(&[0, 1, 2]);
+    cluster.settle();
     cluster.put(2, "/kv/shape", b"round");
     for node in 0..3 {
         assert_eq!(cluster.get(node, "/kv/color"), b"blue");
@@ -55,6 +60,7 @@ fn one_node_restores_once_all_agree_and_a_wiped_one_needs_no_file() {
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).unwrap();
     fs::remove_file(&backup).unwrap();
     cluster.start_node(0);
+    cluster.settle();
     assert_eq!(cluster.get(0, "/kv/shape"), b"round");
     assert_eq!(cluster.get(0, "/kv/large"), [7; 100_000]);
     cluster.daemon(0).wait_for_log_text("nothing was restored");
@@ -73,16 +79,4 @@ fn a_backup_that_the_founders_cannot_use_is_refused() {
         let (exit, node) = setup.run_until_exit();
         assert!(exit == Exit::Code(2) && node.stderr().contains(why), "{}", node.stderr());
     }
-}
-
-#[test]
-fn a_founder_answers_no_stale_read_before_it_has_the_backup() {
-    let mut cluster = Cluster::prepare(2, &[]);
-    let [backup, _] = backups(&cluster, |it| it.at(it.port));
-    (0..2).for_each(|node| spawn(&mut cluster, node, &backup, &[]));
-    wait_until("it has the key", || {
-        let status = cluster.daemon(1).get("/kv/large?stale").ok().map(|it| it.status);
-        assert_ne!(status, Some(404));
-        status == Some(200)
-    });
 }

@@ -7,8 +7,7 @@ use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, ELECTION_TIMEOUT, Setup};
 use crate::support::dev::DevDir;
-use crate::support::kv::{kv_at, kv_command, kv_ok, kv_output};
-use crate::support::one_node::OneNode;
+use crate::support::kv::{kv_at, kv_command, kv_output};
 use crate::support::paths::daemon_program;
 use crate::support::{wait_for, wait_until};
 
@@ -70,7 +69,9 @@ fn a_node_that_is_restarted_without_its_flags_suggests_its_id() {
 
     let lone = start("--form-after=0s");
     let refusal = wait_for("a refusal", || {
-        lone.get("/kv/color").ok().filter(|it| it.text().contains("expected-elsewhere"))
+        lone.get("/kv/color")
+            .ok()
+            .filter(|it| it.status == 503 && it.problem_kind() == "expected-elsewhere")
     });
     assert!(refusal.text().contains("start with --id node1."), "{}", refusal.text());
     drop(lone);
@@ -83,21 +84,6 @@ fn a_node_that_is_restarted_without_its_flags_suggests_its_id() {
     let mut node = start(advice);
     node.wait_ready();
     assert_eq!(node.read_value("/kv/color").unwrap(), b"blue");
-}
-
-#[test]
-fn a_watch_reports_a_command_that_fails() {
-    let node = OneNode::start("");
-    node.put("/kv/color", b"blue");
-    for (command, line) in
-        [("true", ""), ("false", "false has failed for `color`, with exit status: 1\n")]
-    {
-        assert_eq!(
-            kv_ok(node.port(), &format!("-q watch color --from 1 --count 1 -- {command}"), "")
-                .stderr,
-            line
-        );
-    }
 }
 
 #[test]
@@ -128,6 +114,7 @@ fn one_cause_is_one_finding_with_its_reason() {
     assert_eq!(findings(ports[0]).len(), 1);
     assert!(kv_at(ports[0], "cluster-status").stderr.contains("all nodes must be running"));
     cluster.start_all();
+    cluster.settle();
     cluster.kill(0);
     wait_until(
         "only the leader's report is left",

@@ -1,12 +1,13 @@
 //! What `kv` tells an operator about a cluster with a problem: a member that is dead, paused or
-//! removed, a wrong name, a leader that is lost in the middle of a change.
+//! removed, or a leader that is lost in the middle of a change.
 //!
 //! The exit codes of `kv` in these tests: 1 general failure, 3 no usable server, 6 outcome unknown,
 //! 8 unhealthy.
 
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
+use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv};
-use crate::support::wait_for;
+use crate::support::{wait_for, wait_until};
 
 /// Runs `kv` against the node with the index `node`.
 fn kv_at(cluster: &Cluster, node: usize, args: &[&str]) -> KvOutput {
@@ -63,7 +64,7 @@ fn a_member_that_does_not_answer_is_reported() {
 #[test]
 fn a_removed_node_tells_its_clients_that_it_was_removed() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let [removed_node, remaining_node] = cluster.others(leader)[..] else {
         panic!("there are three nodes")
     };
@@ -75,14 +76,16 @@ fn a_removed_node_tells_its_clients_that_it_was_removed() {
             cluster.kill(removed_node);
             cluster.spawn_node(removed_node);
         }
-        cluster.wait_health(removed_node, "knows that it was removed", |health| {
-            health.status.contains("removed from its cluster")
+        cluster.daemon(removed_node).wait_alive();
+        wait_until("the node knows that it was removed", || {
+            // A node that is starting does not have this metric yet.
+            let metrics = cluster.call(removed_node, &Request::get("/metrics"));
+            metrics.text().lines().any(|it| it == "kv_raft_is_removed 1")
         });
         for command in [&["get", "color"][..], &["put", "color", "blue"], &["member", "list"]] {
             let args = [&["--timeout", "3s"], command].concat();
             let output = wait_for("the node answers every attempt", || {
-                Some(kv_at(&cluster, removed_node, &args))
-                    .filter(|it| it.code != Some(6) && !it.stderr.contains("in time"))
+                Some(kv_at(&cluster, removed_node, &args)).filter(|it| it.code != Some(6))
             });
             let has_expected_message = output.stderr.contains("was removed from its cluster")
                 && output.stderr.contains(&remaining_address);
@@ -91,22 +94,11 @@ fn a_removed_node_tells_its_clients_that_it_was_removed() {
     }
 }
 
-/// Regression: a command with a mistyped member name used to succeed silently.
-#[test]
-fn a_wrong_name_is_answered_with_the_names_of_the_members() {
-    let cluster = Cluster::start(3, &[]);
-    for command in [&["member", "remove", "node4"][..], &["member", "promote", "node4"]] {
-        let output = kv_at(&cluster, 0, command);
-        let expected_error = "`node4` is not among the members: node1, node2, node3";
-        assert!(output.code == Some(1) && output.stderr.contains(expected_error), "{output:?}");
-    }
-}
-
 /// Regression: a transfer to the current leader used to report that another node leads now.
 #[test]
 fn a_transfer_names_the_new_leader() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let (leader_name, follower) = (cluster.name(leader), cluster.others(leader)[0]);
     let transfer_to_leader = kv_at(&cluster, follower, &["leader", "transfer", leader_name]);
     assert_eq!(
@@ -126,7 +118,7 @@ fn a_transfer_names_the_new_leader() {
 #[test]
 fn a_membership_change_with_unknown_outcome_advises_to_list_the_members() {
     let mut cluster = Cluster::start(3, &["--election-timeout", "5s"]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let (leader_name, asked_node) = (cluster.name(leader).to_owned(), cluster.others(leader)[0]);
     cluster.pause(leader);
     let output =

@@ -5,13 +5,12 @@
 //! Exit codes of `kv` in these tests: 1 is a general failure, 3 means that no server can be
 //! reached, and 8 means unhealthy.
 
-use std::net::{TcpListener, TcpStream};
-use std::path::Path;
+use std::net::TcpStream;
 use std::process::Command;
 
 use crate::support::dev::DevDir;
 use crate::support::kv::{kv, kv_command};
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 use serde_json::Value;
 
 /// Does not listen, because a process that another test starts would hold the port until its `exec`.
@@ -95,15 +94,6 @@ fn several_clusters_serve_every_key_at_every_node() {
     assert!(key_counts.min() != Some(0), "a cluster has no keys: {stats}");
     assert!(kv_at(0, &["carp", "show"]).text().starts_with("a\t1\tactive\t8192\t50.00%"));
 
-    // The client sends the request directly to the owner, with the epoch of its map.
-    let verbose = wait_for("the client gets the map in time", || {
-        Some(kv_at(0, &["--verbose", "get", "key00"])).filter(|it| it.stderr.contains("carp-epoch"))
-    });
-    let requests: Vec<&str> =
-        verbose.stderr.lines().filter(|line| line.contains("/kv/key00")).collect();
-    assert_eq!(requests.len(), 1, "{verbose:?}");
-    assert!(requests[0].contains("-H 'carp-epoch: 1'"), "{verbose:?}");
-
     let check = kv_at(1, &["carp", "check"]);
     assert_eq!((check.code, check.text().matches("same").count()), (Some(0), 2), "{check:?}");
     assert_eq!(kv_at(0, &["health"]).code, Some(0));
@@ -142,15 +132,4 @@ fn another_process_with_the_same_id_is_left_alone() {
     assert!(other_process.try_wait().unwrap().is_none(), "the other process must still run");
     other_process.kill().unwrap();
     other_process.wait().unwrap();
-}
-
-#[test]
-fn up_reports_a_port_that_is_in_use() {
-    let dir = DevDir::new();
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = listener.local_addr().unwrap().port().to_string();
-    let up = dir.run_dev(&["up", "-n", "1", "--port-base", &port]);
-    assert_eq!(up.code, Some(1));
-    assert!(up.stderr.contains(&format!("port {port} is already in use")), "{up:?}");
-    assert!(!Path::new(&dir.sandbox.path("kv-dev/dev.json")).exists(), "nothing must be started");
 }

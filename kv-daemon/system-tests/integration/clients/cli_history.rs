@@ -2,6 +2,7 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
+use crate::support::http::Request;
 use crate::support::kv::{kv_at, kv_ok};
 use crate::support::wait_until;
 
@@ -24,7 +25,7 @@ fn delete(port: u16, prefix: &str) -> String {
 #[test]
 fn many_keys_and_large_values_come_back_through_a_follower_until_the_history_is_gone() {
     let mut cluster = Cluster::start(2, &["--history-bytes=8MiB"]);
-    let follower = 1 - cluster.wait_leader();
+    let follower = 1 - cluster.settle();
     let port = cluster.ports()[follower];
     let lines = String::from_iter((0..3000).map(|number| format!("app/{number:04}\t{number}\n")));
     kv_ok(port, "import -", &lines);
@@ -43,8 +44,10 @@ fn many_keys_and_large_values_come_back_through_a_follower_until_the_history_is_
 
     cluster.put(follower, "/kv/app/large", b"");
     wait_until("the delete has left the history", || {
-        kv_at(port, &format!("{undo} --dry-run")).stderr.contains("has left the history")
+        let dry_run = format!("/undo?rev={}&dry_run", earlier + 1);
+        cluster.call(follower, &Request::post(&dry_run, b"")).status == 410
     });
+    assert!(kv_at(port, &format!("{undo} --dry-run")).stderr.contains("has left the history"));
     assert!(kv_ok(port, "history", "").stderr.contains("the history begins at"));
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
@@ -14,8 +14,8 @@ use crate::support::wait_for;
 #[test]
 fn check_doctor_and_debug_report_the_state_of_a_cluster() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    cluster.put(leader, "/kv/a", b"1");
+    cluster.put(0, "/kv/a", b"1");
+    let leader = cluster.settle();
     let port = cluster.ports()[cluster.others(leader)[0]].to_string();
     let check_output = kv(&["-p", &port, "check", "consistency", "--format", "json"]);
     assert_eq!(check_output.code, Some(0), "{check_output:?}");
@@ -26,13 +26,15 @@ fn check_doctor_and_debug_report_the_state_of_a_cluster() {
 
     // A node that stalls for a second is reported until it has caught up.
     let healthy_doctor = wait_for("no node lags", || {
-        let output = kv(&["-p", &port, "doctor"]);
-        let lags = ["member-down", "behind"].iter().any(|it| output.text().contains(it));
-        (!lags).then_some(output)
+        let output = kv(&["-p", &port, "doctor", "--format", "json"]);
+        let report = output.json();
+        let is_lag = |it: &Value| it["code"] == "member-down" || it["code"] == "behind";
+        (!report["problems"].as_array().unwrap().iter().any(is_lag)).then_some(output)
     });
     // The disk of a busy test machine may really be slow. Any other finding is wrong.
-    let findings = healthy_doctor.text();
-    assert!(findings.lines().all(|line| line.contains("a disk sync takes")), "{findings}");
+    let report = healthy_doctor.json();
+    let findings = report["findings"].as_array().unwrap();
+    assert!(findings.iter().all(|it| it.to_string().contains("slow-disk")), "{report}");
     let expected_code = if findings.is_empty() { 0 } else { 8 };
     assert_eq!(healthy_doctor.code, Some(expected_code), "{healthy_doctor:?}");
     let killed_node = cluster.others(leader)[1];

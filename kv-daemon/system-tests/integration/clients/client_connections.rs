@@ -30,12 +30,13 @@ fn settings(port: u16, timeout: Duration) -> Settings {
 
 #[test]
 fn a_watch_has_begun_in_every_cluster_when_the_call_returns_or_says_so() {
-    let store = ShardedClusters::start(ShardingLayout {
+    let mut store = ShardedClusters::start(ShardingLayout {
         member_count: 2,
         spare_count: 0,
         nodes_per_cluster: 1,
         slot_bits: 8,
     });
+    store.settle();
     let (runtime, client) = (new_runtime(), Client::new(settings(store.port(0), TIMEOUT)));
     for cluster in [0, 1] {
         let key = store.key_of(cluster, "k");

@@ -128,6 +128,7 @@ fn a_follower_stays_equal_to_the_store_through_moves_and_announces_a_fresh_start
         nodes_per_cluster: 1,
         slot_bits: 8,
     });
+    store.settle();
     // The follower falls behind whenever the test does something else.
     let (runtime, port) =
         (Builder::new_current_thread().enable_all().build().unwrap(), store.port(0));
@@ -150,6 +151,7 @@ fn a_follower_stays_equal_to_the_store_through_moves_and_announces_a_fresh_start
     store.clusters[1].kill(0);
     store.clusters[1].node_setup_mut(0).flags.push("--history-bytes=1MiB".into());
     store.clusters[1].start_node(0);
+    store.settle();
     write(5);
     wait_until("the history is gone", || {
         store.clusters[1].put(0, "/kv/filler", &[0; 500_000]);

@@ -1,18 +1,16 @@
-//! The HTTP API on three nodes: redirects, events, and large transactions.
+//! The HTTP API on three nodes: redirects and events.
 
-use std::thread;
-
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::support::cluster::Cluster;
 use crate::support::events::EventStream;
-use crate::support::http::{Connection, Request};
+use crate::support::http::Request;
 use crate::support::wait_until;
 
 #[test]
 fn a_follower_redirects_a_write_only_on_request() {
     let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
+    let leader = cluster.settle();
     let (follower, port) = (cluster.others(leader)[0], cluster.ports()[leader]);
     assert_eq!(cluster.call(follower, &Request::put("/kv/a%20b", b"1")).status, 201);
     for request in [
@@ -61,32 +59,4 @@ fn a_follower_reports_the_log_indexes_of_all_members_and_the_next_election() {
     });
     // An open stream does not keep a node from stopping.
     cluster.stop(follower);
-}
-
-#[test]
-fn batches_of_many_clients_are_all_written() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let (port, batch_count) = (cluster.ports()[leader], 5);
-    let body = |client: usize, batch: usize| {
-        let put = |n| json!({"put": {"key": format!("{client}/{batch}/{n}"), "value": "0123456789abcdef"}});
-        json!({"success": (0..1000).map(put).collect::<Vec<_>>()}).to_string()
-    };
-    let bodies_of = |client| (0..batch_count).map(|batch| body(client, batch)).collect::<Vec<_>>();
-    let bodies_by_client: Vec<_> = (0..8).map(bodies_of).collect();
-    let send_batches = move |bodies: Vec<String>| {
-        let mut connection = Connection::to_port(port);
-        for body in &bodies {
-            let request = Request::post("/txn?timeout=100s", body.as_bytes());
-            assert_eq!(connection.call(&request).unwrap().status, 200);
-        }
-    };
-    let clients: Vec<_> = bodies_by_client
-        .into_iter()
-        .map(|bodies| thread::spawn(move || send_batches(bodies)))
-        .collect();
-    clients.into_iter().for_each(|client| client.join().unwrap());
-    let count = cluster.get(leader, "/kv?count");
-    let count: Value = serde_json::from_slice(&count).unwrap();
-    assert_eq!(count["count"], 8 * batch_count * 1000);
 }

@@ -1,4 +1,4 @@
-//! Tests that `kv lock` has one holder at a time, even while leaders or holders are killed.
+//! Tests that `kv lock` has one holder at a time, even while leaders are killed.
 //!
 //! `LOCKS=20 KILLS=20 cargo test --release -p system-tests locks -- --nocapture`
 //! runs a longer version.
@@ -9,7 +9,7 @@ use std::process::{Child, Stdio};
 use tempfile::TempDir;
 
 use crate::support::cluster::Cluster;
-use crate::support::kv::{kv, kv_command};
+use crate::support::kv::kv_command;
 use crate::support::{number_from_env, wait_until};
 
 /// The script that each lock holder runs. When it begins and when it ends, it appends a line with
@@ -80,60 +80,4 @@ fn one_holder_at_a_time_while_leaders_are_killed() {
         "{} holders, one after the other, while {kill_count} leaders were killed",
         lines.len() / 2
     );
-}
-
-#[test]
-fn another_process_gets_the_lock_after_the_holder_was_killed() {
-    let mut cluster = Cluster::start(1, &[]);
-    cluster.wait_leader();
-    let port = cluster.ports()[0].to_string();
-    let lock_command = |ttl, wait, script| {
-        kv_command(&[
-            "-p", &port, "lock", "--ttl", ttl, "--wait", wait, "job", "--", "sh", "-c", script,
-        ])
-    };
-    let uncontended_run = lock_command("60s", "0s", "true").output().unwrap();
-    assert!(uncontended_run.status.success(), "a free lock was not acquired: {uncontended_run:?}");
-    let mut holder = lock_command("10s", "60s", "exec sleep 200")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    // The holder creates a key below `locks/` with the value `process PID`.
-    wait_until("the holder has the lock", || {
-        kv(&["-p", &port, "list", "locks/"]).text().contains("process")
-    });
-    let contended_run = lock_command("60s", "100ms", "true").output().unwrap();
-    assert_eq!(contended_run.status.code(), Some(5), "{contended_run:?}");
-    // After SIGKILL, the holder cannot release the lock.
-    holder.kill().unwrap();
-    holder.wait().unwrap();
-    // Each new holder gets a higher fencing token. Exit code 9 shows that the script ran and that
-    // its token was above 2.
-    let run_after_kill =
-        lock_command("60s", "60s", "test $KV_FENCE -gt 2 && exit 9").output().unwrap();
-    assert_eq!(run_after_kill.status.code(), Some(9), "{run_after_kill:?}");
-}
-
-#[test]
-fn only_locks_of_the_same_name_are_waited_for() {
-    let cluster = Cluster::start(1, &[]);
-    let port = cluster.ports()[0].to_string();
-    let lease: u64 = kv(&["-p", &port, "lease", "grant", "1h"]).text().trim().parse().unwrap();
-    for rest in [
-        "note".to_owned(),
-        "0123456789abcdef".to_owned(),
-        format!("fedcba9876543210?lease={lease}"),
-        // The holder of the lock `{a}/b`.
-        format!("b/{lease:016x}?lease={lease}"),
-        // The name that the next lease would give its key.
-        format!("{:016x}", lease + 1),
-    ] {
-        cluster.put(0, &format!("/kv/locks/%7Ba%7D/{rest}"), b"mine");
-    }
-    for (name, code) in [("a", 0), ("a/b", 0), ("{a}/b", 5)] {
-        let output = kv(&["-p", &port, "lock", "--wait", "0s", name, "--", "true"]);
-        assert_eq!(output.code, Some(code), "{name}: {output:?}");
-    }
-    assert_eq!(kv(&["-p", &port, "list"]).text().matches("mine").count(), 5);
 }

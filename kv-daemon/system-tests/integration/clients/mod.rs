@@ -15,6 +15,5 @@ mod http_cluster;
 #[cfg(target_os = "linux")]
 mod lock_jobs;
 mod locks;
-mod own_writes;
 mod proxy;
 mod watch;

@@ -2,39 +2,15 @@
 
 use kv_proto::WatchResponse;
 use kv_proto::status::Status;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::budget;
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::dev::DevDir;
 use crate::support::etcd::{GrpcClient, base64, post_json};
+use crate::support::http::Request;
 use crate::support::kv::kv;
-use crate::support::{wait_for, wait_until};
-
-#[test]
-fn members_are_changed_through_a_follower() {
-    let mut cluster = Cluster::start(4, &[]);
-    let leader = cluster.wait_leader();
-    let (port, leaving_name) = (cluster.ports()[(leader + 1) % 4], cluster.name((leader + 2) % 4));
-    let call_and_find_member = |path: &str, body: Value| {
-        let send_request = || post_json(port, &format!("cluster/member/{path}"), body.clone());
-        let answer = wait_for(path, || Some(send_request()).filter(|it| it.get("error").is_none()));
-        answer["members"].as_array().unwrap().iter().find(|it| it["name"] == leaving_name).cloned()
-    };
-    let member = call_and_find_member("list", json!({})).unwrap();
-    assert_eq!(call_and_find_member("remove", member.clone()), None);
-    // Code 5 is gRPC's "not found".
-    assert_eq!(post_json(port, "cluster/member/remove", member.clone())["code"], 5);
-    let added =
-        call_and_find_member("add", json!({ "peerURLs": member["peerURLs"], "isLearner": true }));
-    assert_eq!(added.unwrap()["isLearner"], true);
-    assert_eq!(call_and_find_member("promote", member.clone()), Some(member.clone()));
-    assert_eq!(call_and_find_member("update", member.clone()), Some(member.clone()));
-    wait_until("the re-added member is the leader", || {
-        post_json(port, "maintenance/transfer-leadership", json!({ "targetID": member["ID"] }));
-        post_json(port, "maintenance/status", json!({}))["leader"] == member["ID"]
-    });
-}
+use crate::support::wait_until;
 
 #[test]
 fn single_keys_reach_their_cluster_and_ranges_need_a_tag() {
@@ -92,4 +68,14 @@ fn streams_end_when_there_is_no_leader() {
     assert_eq!(read(true)["header"]["revision"], "1");
     // 14 is gRPC's status code `UNAVAILABLE`.
     assert_eq!(read(false)["code"], 14);
+    // Over JSON, an error before the first message of a stream is its status.
+    let watch = r#"{"create_request":{"key":"YQ=="}}"#;
+    for (path, body) in
+        [("lease/keepalive", r#"{"ID":7}"#), ("maintenance/snapshot", "{}"), ("watch", watch)]
+    {
+        let response =
+            cluster.call(follower, &Request::post(&format!("/v3/{path}"), body.as_bytes()));
+        let code = &response.json()["error"]["grpc_code"];
+        assert_eq!((response.status, code), (503, &json!(14)), "{path}");
+    }
 }

@@ -1,7 +1,6 @@
 //! The services `Lock` and `Election`, on etcd and on raft-kv.
 
 use std::thread;
-use std::time::Duration;
 
 use kv_proto::{LeaderRequest, LeaderResponse, LockRequest, LockResponse};
 use serde_json::{Value, json};
@@ -10,7 +9,6 @@ use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, beside_etcd, post_json};
 use crate::support::http::Connection;
 use crate::support::one_node::OneNode;
-use crate::support::rights::Caller;
 use crate::support::wait_until;
 
 fn with_leases(scenario: impl Fn(u16)) {
@@ -117,72 +115,10 @@ fn an_election_is_observed_from_leader_to_leader() {
     });
 }
 
-/// Regression: the late call deleted the key, and the retry got "session is expired".
-#[test]
-fn a_call_that_timed_out_at_a_frozen_node_does_not_undo_its_retry() {
-    let mut cluster = Cluster::start(3, &[]);
-    let leader = cluster.wait_leader();
-    let follower = cluster.others(leader)[0];
-    let [port, frozen_port] = [leader, follower].map(|i| cluster.ports()[i]);
-    for id in [10, 11] {
-        post_json(port, "lease/grant", json!({ "ID": id, "TTL": 3600 }));
-    }
-    assert_eq!(lock(port, 10)["key"], base64("x/a"));
-    let grpc = GrpcClient::connect(frozen_port);
-    grpc.put("other", b"");
-    cluster.pause(follower);
-    let request = LockRequest { name: "x".into(), lease: 11 };
-    grpc.block_on(async {
-        let call = grpc.channel.call::<LockResponse>("v3lockpb.Lock/Lock", &request);
-        assert!(tokio::time::timeout(Duration::from_millis(200), call).await.is_err());
-        // Lets the client send its reset.
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    });
-    let retry = thread::spawn(move || lock(port, 11));
-    wait_for_contenders(port, "2");
-    cluster.resume(follower);
-    // The node may also see the reset in time to drop the call. Otherwise these outlast what the call does.
-    for _ in 0..20 {
-        grpc.put("other", b"");
-    }
-    post_json(port, "lock/unlock", json!({ "key": base64("x/a") }));
-    assert_eq!(retry.join().unwrap()["key"], base64("x/b"));
-}
-
-fn begin_lock(port: u16, lease: i64) -> Connection {
-    let body = json!({ "name": base64("x"), "lease": lease }).to_string();
-    let length = format!("Content-Length: {}", body.len());
-    let mut connection = Caller::nobody(port).begin("POST /v3/lock/lock", &[&length]);
-    connection.send(body.as_bytes()).unwrap();
-    connection
-}
-
-/// A proxy may close the first attempt only after that has begun to wait.
-#[test]
-fn a_late_call_that_has_queued_does_not_undo_its_retry() {
-    let node = OneNode::start("");
-    let port = node.port();
-    for id in [10, 11] {
-        post_json(port, "lease/grant", json!({ "ID": id, "TTL": 3600 }));
-    }
-    assert_eq!(lock(port, 10)["key"], base64("x/a"));
-    let wait_for_waiters = |count| {
-        wait_until("the calls wait", || node.get("/metrics").metric("kv_watchers") == count)
-    };
-    let mut retry = begin_lock(port, 11);
-    wait_for_waiters(1);
-    let late = begin_lock(port, 11);
-    wait_for_waiters(2);
-    drop(late);
-    wait_until("the late call has ended", || node.get("/metrics").metric("kv_watchers") < 2);
-    post_json(port, "lock/unlock", json!({ "key": base64("x/a") }));
-    assert_eq!(retry.receive("POST").unwrap().json()["key"], base64("x/b"));
-}
-
 #[test]
 fn a_stopping_node_lets_grpc_repeat_a_waiting_call() {
     let mut cluster = Cluster::start(3, &[]);
-    let follower = (cluster.wait_leader() + 1) % 3;
+    let follower = (cluster.settle() + 1) % 3;
     let [port, other_port] = [follower, (follower + 1) % 3].map(|i| cluster.ports()[i]);
     lock(port, 0);
     let waiter = thread::spawn(move || {

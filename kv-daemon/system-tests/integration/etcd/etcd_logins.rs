@@ -2,14 +2,13 @@
 
 use std::process::Command;
 
-use futures_util::future::join_all;
+use kv_proto::WatchRequest;
 use kv_proto::status::{Code, Status};
-use kv_proto::{AuthenticateRequest, AuthenticateResponse, WatchRequest};
 use serde_json::json;
 
 use crate::support::certificates::peer_flags;
 use crate::support::cluster::Cluster;
-use crate::support::etcd::{GrpcClient, base64, beside_etcd, is_installed, message_from_json};
+use crate::support::etcd::{base64, beside_etcd, is_installed, message_from_json};
 use crate::support::one_node::OneNode;
 use crate::support::process::{Exit, Process};
 use crate::support::rights::Caller;
@@ -39,6 +38,7 @@ fn three_nodes() -> Option<(Cluster, Caller)> {
     let flags = peer_flags(&cluster.sandbox.path("certs"));
     (0..3).for_each(|i| cluster.node_setup_mut(i).flags.extend(flags.clone()));
     cluster.start_all();
+    cluster.settle();
     let root = enable(&add_users(cluster.ports()[0]));
     Some((cluster, root))
 }
@@ -68,6 +68,7 @@ fn a_watch_outlasts_the_restart_of_its_only_node() {
     });
     cluster.stop(0);
     cluster.start_node(0);
+    cluster.wait_leader();
     expect_event(&root, &watcher, "restarted");
 }
 
@@ -149,17 +150,6 @@ fn a_watch_without_a_valid_login_is_created_and_cancelled() {
             );
         }
     });
-}
-
-#[test]
-fn a_crowd_of_right_passwords_is_served() {
-    let node = OneNode::start("");
-    enable(&add_users(node.port()));
-    let grpc = GrpcClient::connect(node.port());
-    let request = AuthenticateRequest { name: "ada".into(), password: "p".into() };
-    let logins =
-        (0..300).map(|_| grpc.channel.call::<AuthenticateResponse>("Auth/Authenticate", &request));
-    assert_eq!(grpc.block_on(join_all(logins)).into_iter().find_map(Result::err), None);
 }
 
 #[test]

@@ -2,9 +2,7 @@
 //! members that are added before they start.
 
 use kv_proto::status::{Code, Status};
-use kv_proto::{
-    HealthCheckRequest, HealthCheckResponse, RangeRequest, RangeResponse, WatchRequest,
-};
+use kv_proto::{HealthCheckRequest, HealthCheckResponse, RangeRequest, RangeResponse};
 use serde_json::{Value, json};
 
 use crate::support::budget;
@@ -16,7 +14,7 @@ use crate::support::{wait_for, wait_until};
 
 fn start_and_choose_follower(cluster: &mut Cluster) -> u16 {
     cluster.start_nodes(0..3);
-    cluster.ports()[(cluster.wait_leader() + 1) % 3]
+    cluster.ports()[(cluster.settle() + 1) % 3]
 }
 
 #[test]
@@ -100,11 +98,13 @@ fn every_member_lists_the_alarm_once_a_write_is_refused() {
     let alarms = |port| post_json(port, "maintenance/alarm", json!({}))["alarms"].take();
     let fill = |port| {
         let mut key = 0_u8;
-        wait_until("a write is refused", || {
+        let refusal = wait_for("a write is refused", || {
             key += 1;
             let put = json!({ "key": base64([key]), "value": base64(vec![key; 400_000]) });
-            post_json(port, "kv/put", put)["message"] == *Status::NO_SPACE.message
+            Some(post_json(port, "kv/put", put))
+                .filter(|it| it["code"] == Status::NO_SPACE.code as u16)
         });
+        assert_eq!(refusal["message"], *Status::NO_SPACE.message);
     };
     beside_etcd(port, &["--quota-backend-bytes=1048576"], |port| {
         assert_eq!(alarms(port), Value::Null);
@@ -138,7 +138,7 @@ fn a_member_is_added_before_it_starts() {
         let list = call(port, "list", &json!({ "linearizable": true }));
         list["members"].as_array()?.iter().find(|it| it["peerURLs"] == *urls).cloned()
     };
-    let learner = json!({ "peerURLs": urls[0], "isLearner": true });
+    let (learner, our_port) = (json!({ "peerURLs": urls[0], "isLearner": true }), port);
     beside_etcd(port, &[], |port| {
         let added = call(port, "add", &learner)["member"].take();
         assert_eq!(added, json!({ "ID": added["ID"], "peerURLs": urls[0], "isLearner": true }));
@@ -149,10 +149,10 @@ fn a_member_is_added_before_it_starts() {
                 .unwrap()
                 .ends_with("in sync with leader")
         );
-        // etcd derives the id from the URL and the second.
-        wait_until("the URL is taken", || {
-            call(port, "add", &learner)["message"] == "etcdserver: Peer URLs already exists"
-        });
+        // etcd derives the id from the URL and the second, and reports a taken id first.
+        let message = call(port, "add", &learner)["message"].take();
+        let is_same_second = port != our_port && message == "etcdserver: member ID already exist";
+        assert!(message == "etcdserver: Peer URLs already exists" || is_same_second, "{message}");
         call(port, "remove", &added);
         assert_eq!(find(port, &urls[0]), None);
     });
@@ -164,40 +164,22 @@ fn a_member_is_added_before_it_starts() {
         cluster.join_through(i, 0);
         cluster.start_node(i);
     }
+    wait_until("the voter votes", || {
+        find(port, &urls[1]).is_some_and(|it| it["isLearner"].is_null())
+    });
+    cluster.settle();
     let [learner, voter] = urls.each_ref().map(|urls| find(port, urls).unwrap());
     assert_eq!((&voter["name"], &voter["isLearner"]), (&json!(cluster.name(4)), &Value::Null));
     assert!(learner["isLearner"] == true && learner["ID"] != reserved["ID"], "{learner}");
     wait_until("it is promoted", || call(port, "promote", &reserved).get("error").is_none());
     wait_until("it votes", || find(port, &urls[0]).is_some_and(|it| it.get("isLearner").is_none()));
+    wait_until("the new voter leads", || {
+        post_json(port, "maintenance/transfer-leadership", json!({ "targetID": voter["ID"] }));
+        post_json(port, "maintenance/status", json!({}))["leader"] == voter["ID"]
+    });
     wait_until("it is removed", || {
         call(port, "remove", &reserved);
         call(port, "list", &json!({}))["members"].as_array().is_some_and(|it| it.len() == 4)
     });
-}
-
-#[test]
-fn an_idempotency_key_and_a_negative_revision_are_refused() {
-    let node = OneNode::start("");
-    let post = |path| node.request("POST", path, &["Idempotency-Key: 1"], br#"{"key":"YQ=="}"#);
-    assert!(post("/v3/kv/put").text().contains("does not support Idempotency-Key"));
-    assert_eq!(post("/v3/kv/range").json()["header"]["revision"], "1");
-    // As from etcd 3.5.24 on.
-    let grpc = GrpcClient::connect(node.port());
-    let mut watch = grpc.open_stream("Watch/Watch");
-    let request = json!({ "create_request": { "key": "YQ==", "start_revision": -1 } });
-    watch.send(&message_from_json::<WatchRequest>(request));
-    assert_eq!(grpc.next_response(&mut watch).cancel_reason, Status::COMPACTED.message);
-}
-
-/// etcd's client 3.7 with `RejectOldCluster` refuses a version below 3.6.
-#[test]
-fn a_node_can_report_version_3_6_with_the_fields_that_it_has_added() {
-    let cluster = Cluster::start(1, &["--etcd-version=3.6", "--quota=64MiB"]);
-    let status = post_json(cluster.ports()[0], "maintenance/status", json!({}));
-    let fields =
-        ["version", "storageVersion", "dbSizeQuota", "downgradeInfo"].map(|it| &status[it]);
-    assert_eq!(json!(fields), json!(["3.6.5", "3.6.0", "67108864", {}]));
-    let version = cluster.call(0, &Request::get("/version")).json();
-    let fields = ["etcdserver", "etcdcluster", "storage"].map(|it| &version[it]);
-    assert_eq!(fields, ["3.6.5", "3.6.0", "3.6.0"]);
+    assert_eq!(call(port, "remove", &learner)["code"], Code::NotFound as u16);
 }

@@ -120,24 +120,6 @@ fn the_cluster_with_the_highest_revision_decides() {
 }
 
 #[test]
-fn a_restore_needs_a_new_revision() {
-    budget::reserve(3);
-    let (cluster, mut restored) = (Cluster::start(1, &[]), Cluster::prepare(1, &[]));
-    let (old_port, file) = (cluster.ports()[0], restored.sandbox.path("backup"));
-    kv_ok(old_port, "put color blue", "");
-    kv_ok(old_port, &format!("backup {}", file.display()), "");
-    restored.node_setup_mut(0).flags.push(format!("--restore={}", file.display()));
-    restored.start_node(0);
-    let port = restored.ports()[0];
-    let Some((etcd, _dir)) = etcd_at(advised_revision(old_port, ""), &[]) else { return };
-    assert_fails(port, etcd.port, "watchers would miss changes");
-    drop(etcd);
-    let (etcd, _dir) = etcd_at(advised_revision(port, ""), &[]).unwrap();
-    kv_ok(port, &format!("to-etcd 127.0.0.1:{}", etcd.port), "");
-    assert!(all_keys(port).header.unwrap().revision < all_keys(etcd.port).kvs[0].mod_revision);
-}
-
-#[test]
 fn large_values_are_named_first_and_fit_into_the_advised_limit() {
     budget::reserve(2);
     let cluster = Cluster::start(1, &[]);
