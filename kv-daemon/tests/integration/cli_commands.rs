@@ -9,7 +9,6 @@ use crate::support::fake_server::{
 };
 use crate::support::kv::{KvOutput, kv, kv_command, kv_with_stdin};
 use crate::support::one_node::OneNode;
-use crate::support::wait_for;
 use kv_client::json::status::Health;
 use serde_json::json;
 
@@ -143,14 +142,15 @@ fn each_outcome_has_its_exit_code() {
     assert_eq!(exit_code(&["put", "", "v"]), 1, "an empty key");
 
     let dead_port = closed_address().port().to_string();
-    let refused = wait_for("kv sees the refusal before its timeout", || {
-        let output = kv(&["-p", &dead_port, "--timeout", "200ms", "get", "k"]);
-        assert_eq!(output.code, Some(3), "{output:?}");
-        output.stderr.contains("connection refused").then_some(output)
-    });
+    let refused = kv(&["-p", &dead_port, "--timeout", "200ms", "get", "k"]);
+    assert_eq!(refused.code, Some(3), "{refused:?}");
+    // The timeout may end before the refusal is seen. `health` asks only once, and so can wait.
+    let causes = ["connection refused", "in time"];
+    assert!(causes.iter().any(|it| refused.stderr.contains(it)), "{refused:?}");
     assert!(refused.stderr.contains(&dead_port), "{refused:?}");
     assert!(refused.stderr.contains("choose another node with -s or -p"), "{refused:?}");
-    assert_eq!(kv(&["-p", &dead_port, "health"]).code, Some(3));
+    let health = kv(&["-p", &dead_port, "health"]);
+    assert!(health.code == Some(3) && health.text().contains("connection refused"), "{health:?}");
     let live_and_dead_servers = format!("127.0.0.1:{},127.0.0.1:{dead_port}", node.port);
     assert_eq!(kv(&["-s", &live_and_dead_servers, "health"]).code, Some(8));
 

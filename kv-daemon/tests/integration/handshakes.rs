@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::TcpStream;
 use std::sync::Arc;
+use std::thread;
 use std::time::Instant;
 
 use carp::{Member, ShardMap, SlotBits};
@@ -73,12 +74,16 @@ impl Certificates {
         kv_output(command.current_dir(self.0.root()).output().unwrap())
     }
 
-    /// Repeats the command, because a busy machine may not finish a handshake in time.
-    fn wait_for_refusal(&self, line: &str, texts: [&str; 2]) {
-        wait_until(&format!("`kv {line}` says {texts:?}"), || {
-            let output = self.kv(&format!("--timeout 200ms {line}"));
-            println!("{output:?}");
-            output.code == Some(3) && texts.iter().all(|text| output.stderr.contains(text))
+    /// Each command must fail with its texts. `kv` tries until its timeout, so all run at once.
+    fn assert_refused(&self, cases: &[(String, [&str; 2])]) {
+        thread::scope(|scope| {
+            for (line, texts) in cases {
+                scope.spawn(move || {
+                    let output = self.kv(&format!("--timeout 3s {line}"));
+                    let has_texts = texts.iter().all(|text| output.stderr.contains(text));
+                    assert!(output.code == Some(3) && has_texts, "{line}: {output:?}");
+                });
+            }
         });
     }
 
@@ -144,12 +149,12 @@ fn a_ca_serves_as_a_certificate_where_exactly_it_is_trusted() {
         files.kv(&line(&second, "own-ca", "other-ca")).code == Some(0)
     });
     assert!(!first.stderr().contains("CA:TRUE"), "{}", first.stderr());
-    files.wait_for_refusal(&line(&first, "other-ca", "other-ca"), ["CA:TRUE", "--ca"]);
-    files
-        .wait_for_refusal(&line(&first, "own-ca", "own-ca"), ["refuses our certificate", "--cert"]);
     let expired = files.start(&tls("expired-ca"));
-    files
-        .wait_for_refusal(&line(&expired, "expired-ca", "other-ca"), ["has expired", "--tls-cert"]);
+    files.assert_refused(&[
+        (line(&first, "other-ca", "other-ca"), ["CA:TRUE", "--ca"]),
+        (line(&first, "own-ca", "own-ca"), ["refuses our certificate", "--cert"]),
+        (line(&expired, "expired-ca", "other-ca"), ["has expired", "--tls-cert"]),
+    ]);
 }
 
 #[test]
@@ -164,6 +169,7 @@ fn a_refused_client_learns_why_and_that_nothing_was_written() {
     }
     node.wait_for_log_text("has expired");
     let (address, closed_port) = (node.setup().address(), files.0.reserve_port());
+    let mut cases = Vec::new();
     for (scheme, flags, texts) in [
         ("https", "", ["requires a client certificate", "--cert"]),
         ("https", "--cert expired --cert-key expired.key", ["expired", "--cert"]),
@@ -171,14 +177,16 @@ fn a_refused_client_learns_why_and_that_nothing_was_written() {
         ("http", "", ["TLS", "https://"]),
     ] {
         let line = format!("put a 1 --ca root {flags} -s {scheme}://{address}");
-        files.wait_for_refusal(&format!("{line},127.0.0.1:{closed_port}"), texts);
-        files.wait_for_refusal(&format!("{line} --protocol grpc"), texts);
+        cases.push((format!("{line},127.0.0.1:{closed_port}"), texts));
+        cases.push((format!("{line} --protocol grpc"), texts));
     }
+    files.assert_refused(&cases);
 }
 
 #[test]
 fn a_client_says_what_is_wrong_with_the_server() {
-    let files = Certificates::new();
+    budget::reserve(6);
+    let (files, mut nodes, mut cases) = (Certificates::new(), Vec::new(), Vec::new());
     for (flags, texts, warning) in [
         (tls("stranger"), ["unknown issuer", "--ca"], ""),
         (tls("own-ca"), ["exactly this certificate", "--tls-cert"], ""),
@@ -188,9 +196,11 @@ fn a_client_says_what_is_wrong_with_the_server() {
         (peer("of-root", "root"), ["does not speak TLS", "http://"], "has no --tls-cert"),
     ] {
         let node = files.start(&flags);
-        files.wait_for_refusal(&format!("put a 1 --ca root -p {}", node.setup().port), texts);
-        node.wait_for_log_text(warning);
+        cases.push((format!("put a 1 --ca root -p {}", node.setup().port), texts));
+        nodes.push((node, warning));
     }
+    files.assert_refused(&cases);
+    nodes.iter().for_each(|(node, warning)| node.wait_for_log_text(warning));
 }
 
 #[test]

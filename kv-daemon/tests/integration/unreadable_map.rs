@@ -137,14 +137,15 @@ fn a_single_cluster_is_checked_without_the_permission_to_read_the_map() {
 
 #[tokio::test]
 async fn a_watch_ends_if_it_may_not_read_the_map() {
-    let client = Client::new(Settings::new(vec![node(403, "", true).url().parse().unwrap()]));
+    let server = node(403, "", true);
+    let client = Client::new(Settings::new(vec![server.url().parse().unwrap()]));
     let options =
         WatchOptions { range: KeyRange::with_prefix(b"h"), from: None, with_previous: false };
     let mut watcher = client.watch(options).await;
     let error = loop {
         match watcher.next().await {
             // The fake server was too slow, and the watch tries again.
-            Some(Err(Error::Unavailable(why))) if !why.contains("ended the watch") => {}
+            Some(Err(Error::Unavailable(_))) if server.requests_to("/watch").is_empty() => {}
             other => break other,
         }
     };
