@@ -68,7 +68,6 @@ fn a_watch_outlasts_the_restart_of_its_only_node() {
     });
     cluster.stop(0);
     cluster.start_node(0);
-    cluster.wait_leader();
     expect_event(&root, &watcher, "restarted");
 }
 
