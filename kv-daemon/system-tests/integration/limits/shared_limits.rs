@@ -102,7 +102,10 @@ fn each_request_on_a_connection_of_http2_counts_for_its_own_user() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let sender = runtime.block_on(async {
         let stream = tokio::net::TcpStream::connect(("127.0.0.1", teams.shop.port)).await.unwrap();
-        let (sender, connection) = h2::client::handshake(stream).await.unwrap();
+        // The responses stay unread. With a full window, the server would close the connection in time.
+        let mut settings = h2::client::Builder::new();
+        settings.initial_connection_window_size(16 << 20);
+        let (sender, connection) = settings.handshake::<_, bytes::Bytes>(stream).await.unwrap();
         tokio::spawn(connection);
         sender
     });
