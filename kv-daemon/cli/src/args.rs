@@ -182,9 +182,9 @@ pub enum Command {
     Quota(QuotaCommand),
     /// Read and write several keys in one step
     Txn(TxnArgs),
-    /// Replace a value if the key still has the expected one
+    /// Replace a value if the key still has the expected one; keeps its time to live
     Cas(CasArgs),
-    /// Add to a number and print the sum
+    /// Add to a number and print the sum; keeps its time to live
     Incr(IncrArgs),
     /// Create or renew a lease: a time to live that several keys share
     #[command(subcommand)]

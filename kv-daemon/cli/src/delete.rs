@@ -1,6 +1,5 @@
 //! `kv delete`.
 
-use bytes::Bytes;
 use kv_client::internal::history::locate_write;
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{delete_prefix, format_position};
@@ -8,6 +7,7 @@ use kv_client::{DeleteResult, KeyRange, ListOptions};
 use serde_json::json;
 
 use crate::args::{DeleteArgs, Format};
+use crate::confirm;
 use crate::data::precondition_of;
 use crate::exit::{CliError, DENIED};
 use crate::hints::{NO_WILDCARD, for_missing_key};
@@ -15,18 +15,6 @@ use crate::list::print_keys;
 use crate::output::{self, count_with_noun, escaped};
 use crate::rights::range_of;
 use crate::session::Session;
-
-/// Says so if a prefix reaches beyond the folder of that name.
-pub async fn note_longer_names(session: &Session, prefix: &Bytes) {
-    let separator = if prefix.contains(&b':') && !prefix.contains(&b'/') { b':' } else { b'/' };
-    if let Some(other) = key_with_longer_name(session, prefix, separator).await {
-        let (prefix, other, separator) = (escaped(prefix), escaped(&other), char::from(separator));
-        session.print_note(format!(
-            "the prefix `{prefix}` ends in the middle of a name, so it also takes `{other}`; the \
-             folder alone is `{prefix}{separator}`"
-        ));
-    }
-}
 
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
     let key = session.bytes(&args.key)?;
@@ -36,9 +24,6 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
              all, name each prefix that kv du lists",
         ));
     }
-    if args.prefix {
-        note_longer_names(session, &key).await;
-    }
     let hint = |count| match count {
         0 if args.prefix && key.contains(&b'*') => format!("; {NO_WILDCARD}"),
         0 if !args.prefix => for_missing_key(&key, "kv delete PREFIX --prefix"),
@@ -47,6 +32,9 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     if args.dry_run {
         let range = if args.prefix { KeyRange::with_prefix(&key) } else { KeyRange::of_key(&key) };
         require_right_to_write(session, "delete", [range.clone()]).await?;
+        if args.prefix {
+            confirm::note_longer_name(session, &key).await?;
+        }
         let KeyRange { start, end } = range;
         let options = ListOptions { start, end, keys_only: true, ..ListOptions::default() };
         let (count, _) = print_keys(session, options, &[], u64::MAX).await?;
@@ -56,6 +44,9 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
             hint(count)
         ));
         return Ok(());
+    }
+    if args.prefix {
+        confirm::require_whole_name(&session.client, &key, args.yes).await?;
     }
     let mut steps = Vec::new();
     let result = match args.prefix {
@@ -117,23 +108,4 @@ pub async fn require_right_to_write(
         Some(_) => "these keys".to_owned(),
     };
     Err(CliError::new(DENIED, format!("you may not {verb} {keys}; see kv auth whoami")))
-}
-
-/// A key such as `app2/x` for the prefix `app`. This is only advice, so a failure means none.
-async fn key_with_longer_name(session: &Session, prefix: &Bytes, separator: u8) -> Option<Bytes> {
-    prefix.last().filter(|it| it.is_ascii_alphanumeric() || !it.is_ascii())?;
-    let with = |next: u8| Bytes::from([prefix, &[next][..]].concat());
-    for (start, end) in [(with(separator + 1), Bytes::new()), (with(0), with(separator))] {
-        let options = ListOptions {
-            prefix: prefix.clone(),
-            start,
-            end,
-            keys_only: true,
-            ..Default::default()
-        };
-        if let Some(item) = session.client.list(options).next_page(1).await.ok()?.items.pop() {
-            return Some(item.key);
-        }
-    }
-    None
 }

@@ -17,8 +17,6 @@ use crate::rights::listing::readable_ranges;
 use crate::rights::quota;
 use crate::session::Session;
 
-const LIMIT_DEFAULT: usize = 50;
-
 pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
     let prefix = session.bytes(&args.prefix)?;
     let ranges = match prefix.is_empty() {
@@ -52,7 +50,7 @@ pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
     }
     let mut sizes = Vec::from_iter(sizes);
     sizes.sort_by_key(|(_, size)| Reverse(*size));
-    let others = sizes.split_off(args.limit.unwrap_or(LIMIT_DEFAULT).min(sizes.len()));
+    let others = sizes.split_off(args.limit.unwrap_or(usize::MAX).min(sizes.len()));
 
     let (mut table, mut items) = (Table::new(&[">size", ">keys", "name"]), Vec::new());
     for (name, (bytes, keys)) in sizes {
@@ -75,8 +73,7 @@ pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
     output::print_data(session.format, &table, &document)?;
     if more {
         let size = format_size(others.iter().map(|(_, (bytes, _))| bytes).sum());
-        let text = format!("{} more, with {size}, are not shown; use --limit", others.len());
-        if args.limit.is_none() { session.print_warning(text) } else { session.print_note(text) }
+        session.print_note(format!("{} more, with {size}, are not shown", others.len()));
     }
     if keys == 0 && prefix.contains(&b'*') {
         session.print_note(NO_WILDCARD);

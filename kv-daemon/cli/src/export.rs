@@ -7,10 +7,12 @@ mod records;
 use std::io;
 
 use kv_client::internal::format_position;
+use kv_client::json::insert_bytes;
 use kv_client::{Error, Item, ListOptions};
 use kv_service::text::BOM;
 use serde_json::Value;
 
+use self::marks::{COUNT_FIELD, PREFIX_FIELD};
 use self::records::Records;
 use crate::args::ExportArgs;
 use crate::batch::BATCH_KEYS_MAX;
@@ -40,6 +42,8 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         // Without the mark, Excel does not read UTF-8.
         out.print(&[BOM.as_bytes(), &csv_row(spreadsheet::HEADER.map(str::to_owned))?].concat())?;
     }
+    // A record waits for the next one, because the last one gets the count.
+    let mut last = None;
     let revision = loop {
         let page = listing.next_page(BATCH_KEYS_MAX as u32).await;
         let page = page.map_err(|error| incomplete(error, position.is_empty()))?;
@@ -53,7 +57,12 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
             if record.lease != 0 {
                 fields.insert("lease".to_owned(), record.lease.into());
             }
-            out.print(format!("{}\n", Value::Object(fields)).as_bytes())?;
+            if last.is_none() {
+                insert_bytes(&mut fields, PREFIX_FIELD, &prefix);
+            }
+            if let Some(previous) = last.replace(Value::Object(fields)) {
+                out.print(format!("{previous}\n").as_bytes())?;
+            }
         }
         session.show_progress(&format!("{} keys", counts.user_keys));
         if !page.has_more || out.is_closed() {
@@ -61,6 +70,10 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         }
     };
     session.show_progress("");
+    if let Some(mut last) = last {
+        last[COUNT_FIELD] = counts.user_keys.into();
+        out.print(format!("{last}\n").as_bytes())?;
+    }
     out.finish()?;
     if !out.is_closed() {
         let moment = match revision {

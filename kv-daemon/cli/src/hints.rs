@@ -2,8 +2,10 @@
 //! command or flag from another tool, which clap would treat as a typo.
 
 use clap::error::{ContextKind, Error, ErrorKind};
+use clap::{Arg, Command, CommandFactory};
 use kv_service::text::without_secrets;
 
+use crate::args::Args;
 use crate::exit::USAGE;
 use crate::{suggest, terminal};
 
@@ -61,9 +63,18 @@ const EQUIVALENTS: [(&[&str], &str); 21] = [
     (&["--password"], "--token TOKEN, or --password-stdin with kv user add"),
 ];
 
+/// Words that people try in a group such as `kv quota`, each with the commands that may be meant, the
+/// likeliest first.
+const SYNONYMS: [(&[&str], &[&str]); 4] = [
+    (&["rm", "del", "delete", "remove", "unset", "drop"], &["delete", "remove", "revoke"]),
+    (&["ls", "list", "keys", "members"], &["list", "show", "status"]),
+    (&["get", "show", "info", "status", "ttl", "timetolive"], &["show", "status", "list"]),
+    (&["add", "create", "new", "put"], &["add", "new", "set", "grant"]),
+];
+
 /// Keeps `--help` from showing a secret that a variable has in place of a path.
 #[doc(hidden)]
-pub fn hide_secret_variable(flag: clap::Arg) -> clap::Arg {
+pub fn hide_secret_variable(flag: Arg) -> Arg {
     match flag.get_env().and_then(|name| std::env::var(name).ok()) {
         Some(value) if without_secrets(&value) != value => flag.hide_env_values(true),
         _ => flag,
@@ -105,6 +116,14 @@ pub(crate) fn advice_for(error: &Error) -> Option<String> {
             suggest::flag("--list", &word)
         ));
     }
+    let kv = Args::command();
+    let group = group_in(&kv, &usage);
+    if let Some((path, group)) = &group
+        && error.kind() == ErrorKind::InvalidSubcommand
+    {
+        let is_typo = error.get(ContextKind::SuggestedSubcommand).is_some();
+        return Some(format!("{word}: use {}", command_of_group(path, group, &word, is_typo)?));
+    }
     if command.is_none() && in_command == Some("get") && word.parse::<u64>().is_ok() {
         return Some(format!("{word}: to read an earlier revision, use --at {word}"));
     }
@@ -112,7 +131,15 @@ pub(crate) fn advice_for(error: &Error) -> Option<String> {
     let own = FLAGS_OF_COMMANDS.iter().find(|it| Some(it.0) == in_command && has_word(it.1));
     // A surplus argument is data, even if it is the name of a command.
     let is_data = command.is_none() && !word.starts_with('-');
-    let general = || EQUIVALENTS.iter().find(|it| !is_data && has_word(it.0)).map(|it| it.1);
+    // Of these flags, a group has only those that every command has.
+    let is_global = |advice: &str| {
+        let flag = advice.split(' ').next().and_then(|it| it.strip_prefix("--"));
+        kv.get_arguments().filter_map(Arg::get_long).any(|it| Some(it) == flag)
+    };
+    let general = || {
+        let advice = EQUIVALENTS.iter().find(|it| !is_data && has_word(it.0)).map(|it| it.1);
+        advice.filter(|it| group.is_none() || is_global(it))
+    };
     let equivalent = match error.kind() {
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => {
             own.map(|it| it.2).or_else(general)
@@ -122,6 +149,29 @@ pub(crate) fn advice_for(error: &Error) -> Option<String> {
         _ => None,
     };
     Some(format!("{word}: use {}", equivalent?))
+}
+
+/// The innermost group of commands that a line of usage names, with its words, such as `kv carp draft`.
+fn group_in<'a>(kv: &'a Command, usage: &str) -> Option<(String, &'a Command)> {
+    let (mut path, mut group) = ("kv".to_owned(), None);
+    for word in usage.split_whitespace().skip(2) {
+        match group.unwrap_or(kv).find_subcommand(word).filter(|it| it.has_subcommands()) {
+            Some(inner) => (path, group) = (format!("{path} {word}"), Some(inner)),
+            None => break,
+        }
+    }
+    group.map(|it| (path, it))
+}
+
+/// What to use in place of a word that is no command of this group. `None` leaves a typo to clap.
+fn command_of_group(path: &str, group: &Command, word: &str, is_typo: bool) -> Option<String> {
+    let mut meant = SYNONYMS.iter().filter(|it| it.0.contains(&word)).flat_map(|it| it.1);
+    if let Some(name) = meant.find(|it| group.find_subcommand(**it).is_some()) {
+        return Some(format!("{path} {name}"));
+    }
+    let shown = group.get_subcommands().filter(|it| !it.is_hide_set());
+    let commands = Vec::from_iter(shown.map(|it| format!("{path} {}", it.get_name())));
+    (!is_typo).then(|| format!("one of these:\n  {}", commands.join("\n  ")))
 }
 
 /// The end of the message about a missing key, if its name looks like a pattern or a folder.
@@ -140,11 +190,46 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::Args;
+
+    fn advice(line: &str) -> Option<String> {
+        advice_for(&Args::try_parse_from(line.split(' ')).unwrap_err())
+    }
+
+    #[test]
+    fn a_wrong_word_in_a_group_gets_a_command_of_that_group() {
+        for (line, expected) in [
+            ("kv quota rm", "rm: use kv quota remove"),
+            ("kv -p 1 quota delete app/", "delete: use kv quota remove"),
+            ("kv lease del 7", "del: use kv lease revoke"),
+            ("kv role remove pay", "remove: use kv role delete"),
+            ("kv member ls", "ls: use kv member list"),
+            ("kv leader ping", "ping: use one of these:\n  kv leader transfer"),
+            ("kv user list --json", "--json: use --format json"),
+            ("kv rm a", "rm: use kv delete KEY"),
+        ] {
+            assert_eq!(advice(line).as_deref(), Some(expected));
+        }
+        for left_to_clap in ["kv quota remvoe", "kv user add --name ada"] {
+            assert_eq!(advice(left_to_clap), None, "{left_to_clap}");
+        }
+    }
+
+    #[test]
+    fn no_group_advises_a_command_outside_it() {
+        let kv = Args::command();
+        let words = EQUIVALENTS.iter().flat_map(|it| it.0).filter(|it| !it.starts_with('-'));
+        for group in kv.get_subcommands().filter(|it| it.has_subcommands()) {
+            let path = format!("kv {} ", group.get_name());
+            for word in words.clone().filter(|it| group.find_subcommand(**it).is_none()) {
+                let error = Args::try_parse_from(format!("{path}{word}").split(' ')).err();
+                let advice = error.as_ref().and_then(advice_for);
+                assert!(advice.as_ref().is_none_or(|it| it.contains(&path)), "{path}: {advice:?}");
+            }
+        }
+    }
 
     #[test]
     fn words_of_redis_get_their_equivalent() {
-        let advice = |line: &str| advice_for(&Args::try_parse_from(line.split(' ')).unwrap_err());
         for (line, equivalent) in [
             ("kv put a b EX 60", "--ttl"),
             ("kv put a b nx", "--create"),

@@ -15,7 +15,6 @@ use crate::hints::for_missing_key;
 use crate::output::{self, Table, count_with_noun, escaped};
 use crate::session::Session;
 
-const LIMIT_DEFAULT: u64 = 20;
 const PAGE_REVISIONS_MAX: u64 = 1000;
 
 /// What was read of one cluster's history.
@@ -45,15 +44,18 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
     }
     // Scripts read the plain lines by their four fields.
     let has_times = session.format == Format::Table;
+    if has_times {
+        time::local_zone().map_err(CliError::usage)?;
+    }
     let mut headings = vec![">revision", "about when", "change", "key", "value"];
     headings.retain(|it| has_times || *it != "about when");
     let mut table = Table::new(&headings);
     let (mut items, mut next, mut failures, mut moves) = (vec![], vec![], vec![], vec![]);
-    let mut read_count = 0;
+    let (mut read_count, mut is_empty) = (0, true);
     while let Some(start) = &starts.get(read_count).cloned() {
         read_count += 1;
         let name = |number| Revision { number, ..start.clone() };
-        let part = match read(session, start, &range, args.limit.unwrap_or(LIMIT_DEFAULT)).await {
+        let part = match read(session, start, &range, args.limit.unwrap_or(u64::MAX)).await {
             Ok(part) => part,
             Err(error) if starts.len() == 1 || matches!(error, Error::Denied(_)) => {
                 return Err(error.into());
@@ -64,6 +66,7 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
                 continue;
             }
         };
+        is_empty &= part.summaries.is_empty();
         for summary in part.summaries {
             let made_at =
                 summary.made_at.and_then(|it| Timestamp::from_second(it.try_into().ok()?).ok());
@@ -74,9 +77,11 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
                     .chain(when)
                     .chain(describe(&summary)),
             );
-            let mut item = json!(summary);
-            start.cluster.iter().for_each(|it| item["cluster"] = json!(it));
-            items.push(item);
+            if session.format == Format::Json {
+                let mut item = json!(summary);
+                start.cluster.iter().for_each(|it| item["cluster"] = json!(it));
+                items.push(item);
+            }
         }
         // No revision is below 1.
         next.push(name(part.next.unwrap_or(1)));
@@ -104,16 +109,14 @@ pub async fn history(session: &Session, args: HistoryArgs) -> Result<(), CliErro
     }
     let next = next.iter().any(|it| it.number != 1).then(|| format_position(&next));
     output::print_data(session.format, &table, &json!({ "items": items, "next": next }))?;
-    if items.is_empty() && failures.is_empty() {
+    if is_empty && failures.is_empty() {
         let hint =
             for_missing_key(if is_prefix { b"" } else { &key }, "kv history PREFIX --prefix");
         session.print_note(format!("no changes{hint}"));
     }
     warnings.into_iter().for_each(|it| session.print_warning(it));
-    match (next.map(|it| format!("for older ones, add --before {it}")), args.limit) {
-        (Some(advice), None) => session.print_warning(advice),
-        (Some(advice), Some(_)) => session.print_note(advice),
-        (None, _) => {}
+    if let Some(next) = next {
+        session.print_note(format!("for older ones, add --before {next}"));
     }
     if failures.is_empty() { Ok(()) } else { Err(CliError::new(UNHEALTHY, failures.join("; "))) }
 }

@@ -9,7 +9,7 @@ use kv_client::internal::history::clusters_of;
 use kv_client::internal::lock::keep_renewing;
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{leases_of_user, revoke_lease_in};
-use kv_client::json::lease::LeaseJson;
+use kv_client::json::lease::{LeaseJson, LeasePage};
 use kv_client::{Error, KeyRange};
 use kv_service::internal::owners::owner_name;
 use kv_service::request::LeaseInfo;
@@ -62,23 +62,20 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
                 count_with_noun(response.deleted, "key")
             ));
         }
-        LeaseCommand::List { user: Some(user), .. } => print_all_of(session, &user).await?,
-        LeaseCommand::List { key, .. } => {
-            let ids = match client.leases(key.as_bytes()).await {
-                Err(Error::Denied(problem)) if key.is_empty() => {
-                    let user = own_name(session).await.ok_or(Error::Denied(problem))?;
-                    session.print_warning("only the leases that you have asked for are listed");
-                    return print_all_of(session, &user).await;
-                }
-                result => result?,
-            };
-            for id in ids {
+        LeaseCommand::List { user: Some(user), .. } => print_all_of(session, Some(&user)).await?,
+        LeaseCommand::List { key, .. } if !key.is_empty() => {
+            for id in client.leases(key.as_bytes()).await? {
                 output::print_json(&id)?;
             }
-            if key.is_empty() && matches!(client.shard_map().await, Ok(Some(_))) {
-                session.print_warning("these are the leases of one cluster; --key selects another");
-            }
         }
+        LeaseCommand::List { .. } => match print_all_of(session, None).await {
+            Err(error) if error.code == DENIED => {
+                let user = own_name(session).await.ok_or(error)?;
+                session.print_warning("only the leases that you have asked for are listed");
+                print_all_of(session, Some(&user)).await?;
+            }
+            result => result?,
+        },
     }
     Ok(())
 }
@@ -89,7 +86,8 @@ async fn own_name(session: &Session) -> Option<String> {
     Some(owner_name(&name?, from_file).into_owned())
 }
 
-async fn print_all_of(session: &Session, user: &str) -> Result<(), CliError> {
+/// Prints the leases of a user, or else all, of each cluster.
+async fn print_all_of(session: &Session, user: Option<&str>) -> Result<(), CliError> {
     let print = async |cluster: Option<ClusterName>| {
         for id in all_of(session, cluster.as_ref(), user).await? {
             output::print_json(&id)?;
@@ -112,11 +110,17 @@ async fn user_of(session: &Session, id: u64, key: &[u8]) -> Option<String> {
 async fn all_of(
     session: &Session,
     cluster: Option<&ClusterName>,
-    user: &str,
+    user: Option<&str>,
 ) -> Result<Vec<u64>, Error> {
     let (mut ids, mut next) = (Vec::new(), Some(0));
     while let Some(after) = next {
-        let page = leases_of_user(&session.client, cluster, user, after).await?;
+        let page: LeasePage = match user {
+            Some(user) => leases_of_user(&session.client, cluster, user, after).await?,
+            None => {
+                let cluster = cluster.map(|it| format!("&cluster={it}")).unwrap_or_default();
+                read(&session.client, &format!("/leases?after={after}{cluster}")).await?
+            }
+        };
         next = page.next;
         ids.extend(page.leases);
     }
@@ -128,7 +132,7 @@ async fn revoke_all_of(session: &Session, user: &str) -> Result<(), CliError> {
     let mut denials = (0_u64, String::new());
     let revoke_all = async |cluster: Option<ClusterName>| {
         is_sharded = cluster.is_some();
-        let ids = all_of(session, cluster.as_ref(), user).await?;
+        let ids = all_of(session, cluster.as_ref(), Some(user)).await?;
         let revoke = |id| revoke_lease_in(&session.client, cluster.as_ref(), id);
         let mut results = stream::iter(ids).map(revoke).buffer_unordered(CONCURRENT_REVOCATIONS);
         while let Some(deleted) = results.next().await {

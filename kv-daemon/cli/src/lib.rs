@@ -24,6 +24,7 @@ mod batch;
 mod bench;
 mod check;
 mod cluster;
+mod confirm;
 mod data;
 mod delete;
 mod dev;

@@ -1,13 +1,15 @@
 //! `kv list`: prints page by page, so that a long list needs little memory. Only the table format
 //! is buffered, because the column widths depend on all rows.
 
+pub mod moment;
+
 use std::io::Write;
 
 use kv_client::internal::history::clusters_of;
-use kv_client::{Item, KeyRange, ListOptions, Revision};
+use kv_client::{Error, Item, KeyRange, ListOptions, Revision};
 use serde_json::Value;
 
-use crate::args::{Format, LIST_LIMIT, ListArgs};
+use crate::args::{Format, ListArgs};
 use crate::data::record_fields;
 use crate::exit::CliError;
 use crate::hints::NO_WILDCARD;
@@ -15,8 +17,6 @@ use crate::output::{self, Table, escaped};
 use crate::rights::listing::ReadableListing;
 use crate::session::Session;
 
-/// The maximum number of keys to request at a time.
-const PAGE_KEYS_MAX: u64 = 1000;
 /// A longer list is printed as several tables.
 const TABLE_ROWS_MAX: u64 = 10_000;
 
@@ -28,18 +28,14 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
         reverse: args.reverse,
         keys_only: args.keys,
         level: session.read_level,
-        same_revision: false,
+        ..ListOptions::default()
     };
     let (prefix, position) = (options.prefix.clone(), &args.at.position);
-    let limit = if args.all { u64::MAX } else { args.limit.unwrap_or(LIST_LIMIT) };
+    let limit = args.limit.unwrap_or(u64::MAX);
     let (count, has_more) = print_keys(session, options, position, limit).await?;
     warn_of_present_clusters(session, &prefix, position).await?;
-    let only_some =
-        format!("only the first {count} keys are listed; use --limit or --all for more");
-    if has_more && args.limit.is_none() {
-        session.print_warning(only_some);
-    } else if has_more {
-        session.print_note(only_some);
+    if has_more {
+        session.print_note(format!("only the first {count} keys are listed"));
     } else if count == 0 && prefix.contains(&b'*') {
         session.print_note(NO_WILDCARD);
     }
@@ -85,7 +81,9 @@ pub async fn print_keys(
         write!(out, "{{\"items\":[")?;
     }
     while has_more && count < limit && !out.get_ref().is_closed {
-        let (page, sizes) = listing.next_page((limit - count).min(PAGE_KEYS_MAX) as u32).await?;
+        let page = listing.next_page(limit - count).await;
+        let (page, sizes) =
+            page.map_err(|it| if count == 0 { it.into() } else { incomplete(it) })?;
         has_more = page.has_more;
         for (item, size) in page.items.into_iter().zip(sizes) {
             let json = || {
@@ -119,6 +117,17 @@ pub async fn print_keys(
     }
     out.flush()?;
     Ok((count, has_more && !out.get_ref().is_closed))
+}
+
+fn incomplete(error: Error) -> CliError {
+    let CliError { code, message } = match error {
+        Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::other(
+            "the history no longer reaches back to its start; try again, and write it to a file if \
+             its reader is slow",
+        ),
+        error => error.into(),
+    };
+    CliError::new(code, format!("the list is incomplete: {message}"))
 }
 
 fn table_row(item: &Item, keys_only: bool) -> Vec<String> {

@@ -68,7 +68,9 @@ impl Session {
             Protocol::Grpc => kv_client::Protocol::Grpc,
         };
         if global.verbose {
-            settings.observer = Some(Arc::new(print_exchange));
+            let has_token = settings.token.is_some();
+            settings.observer =
+                Some(Arc::new(move |it: &Exchange<'_>| print_exchange(it, has_token)));
         }
         if !global.quiet && log::set_logger(&ClusterWarnings).is_ok() {
             log::set_max_level(log::LevelFilter::Warn);
@@ -208,9 +210,12 @@ pub fn read_tls(
 }
 
 /// Prints a request as an equivalent curl command, followed by the result.
-fn print_exchange(exchange: &Exchange<'_>) {
+fn print_exchange(exchange: &Exchange<'_>, has_token: bool) {
     let Exchange { server, request, result, elapsed } = exchange;
-    let mut line = String::from("curl");
+    let mut line = format!("curl{}", suggest::tls_for_others());
+    if has_token {
+        line += r#" -H "Authorization: Bearer $KV_TOKEN""#;
+    }
     // By default, curl removes `.` and `..` from a path.
     if request.path_and_query.contains("/.") {
         line += " --path-as-is";

@@ -35,18 +35,24 @@ static COMMANDS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
 struct Flags {
     servers: String,
     tls: String,
+    /// As curl and etcdctl name them.
+    tls_for_others: String,
 }
 
 /// Remembers the flags of this run. Variables count too, since they may be set for one command only.
 pub fn remember(global: &GlobalArgs) {
-    let files = [("--ca", &global.ca), ("--cert", &global.cert), ("--cert-key", &global.cert_key)];
-    // What names no file may be a secret in place of its path.
-    let tls = files.iter().filter_map(|(name, path)| {
-        path.as_deref().filter(|it| it.exists()).map(|path| flag(name, path))
-    });
+    let tls_flags = |names: [&str; 3]| -> String {
+        let files = names.into_iter().zip([&global.ca, &global.cert, &global.cert_key]);
+        // What names no file may be a secret in place of its path.
+        files
+            .filter_map(|(name, path)| Some(flag(name, path.as_ref().filter(|it| it.exists())?)))
+            .collect()
+    };
+    let tls = tls_flags(["--ca", "--cert", "--cert-key"]);
+    let tls_for_others = tls_flags(["--cacert", "--cert", "--key"]);
     let servers =
         global.local_port.map_or_else(|| server_flag(&global.servers), |it| format!(" -p {it}"));
-    *given() = Flags { servers, tls: tls.collect() };
+    *given() = Flags { servers, tls, tls_for_others };
 }
 
 /// Like [`remember`], for a command line that cannot be parsed as a whole.
@@ -82,6 +88,11 @@ pub fn complete_from(node: &ServerUrl, text: &str) -> String {
 /// Like [`complete`], for a message about another store than the given one.
 pub fn complete_for(servers: &[ServerUrl], text: &str) -> String {
     Flags { servers: server_flag(servers), ..Flags::default() }.add_to(text, None)
+}
+
+/// The certificates of this run, as flags of curl or etcdctl.
+pub fn tls_for_others() -> String {
+    given().tls_for_others.clone()
 }
 
 /// A space, a flag and its value, quoted for a shell.
@@ -146,12 +157,16 @@ fn last_speaker(text: &str) -> Option<ServerUrl> {
     urls.find_map(|it| it.strip_suffix(':')?.parse().ok())
 }
 
-fn server_flag(servers: &[ServerUrl]) -> String {
+pub fn server_flag(servers: &[ServerUrl]) -> String {
     let urls = Vec::from_iter(servers.iter().map(ServerUrl::to_string)).join(",");
     if urls.is_empty() { urls } else { flag("-s", urls) }
 }
 
 fn given() -> MutexGuard<'static, Flags> {
-    static GIVEN: Mutex<Flags> = Mutex::new(Flags { servers: String::new(), tls: String::new() });
+    static GIVEN: Mutex<Flags> = Mutex::new(Flags {
+        servers: String::new(),
+        tls: String::new(),
+        tls_for_others: String::new(),
+    });
     GIVEN.lock().unwrap_or_else(PoisonError::into_inner)
 }

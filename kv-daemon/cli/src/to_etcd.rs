@@ -3,6 +3,8 @@
 //! `etcdctl make-mirror` would make keys with a lease or a time to live permanent, and never says that it is done.
 //! This command changes nothing in the store, and deletes nothing in etcd.
 
+mod advice;
+
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
@@ -24,10 +26,12 @@ use kv_service::internal::{TTL_GUARD_LEVEL, is_permanent};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
+use self::advice::Advice;
 use crate::args::{DestTlsArgs, ToEtcdArgs};
 use crate::batch::{self, BATCH_KEYS_MAX};
 use crate::exit::{CliError, NO_SERVER};
 use crate::import::present;
+use crate::mirror::{has_mark, has_mark_name};
 use crate::output::{self, count_with_noun, escaped, format_bytes};
 use crate::session::Session;
 use crate::terminal::print_message;
@@ -43,18 +47,25 @@ pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
     let store = Store::open(session).await?;
     let bytes_max = args.max_request_bytes;
     let found = store.check_sizes(bytes_max).await?;
+    let quota_bytes = advice::quota_bytes(found.permanent, found.permanent_bytes);
     let Some(url) = args.etcd else {
         session.print_note(format!("to copy: {}", found.describe()));
+        session.print_note(format!(
+            "etcd needs a quota-backend-bytes of at least {quota_bytes} ({}) for that, and more for \
+             later writes; its default is 2 GiB",
+            format_bytes(quota_bytes as f64)
+        ));
         let mut out = output::stdout();
         writeln!(out, "{}", found.last_revision + REVISION_MARGIN)?;
         return Ok(out.flush()?);
     };
-    let mut etcd = Etcd::connect(url, args.tls, session.client.settings().timeout).await?;
+    let advice = Advice::new(&url, &args.tls, quota_bytes, |it| std::env::var_os(it).is_some());
+    let mut etcd = Etcd::connect(url, args.tls, advice, session.client.settings().timeout).await?;
     etcd.require_empty().await?;
     etcd.require_compacted(found.last_revision).await?;
     let copied =
         copy(&store, &mut etcd, bytes_max).await.map_err(|CliError { code, message }| {
-            let advice = "empty etcd with `etcdctl del '' --from-key`, and repeat it";
+            let advice = etcd.advice.to_empty();
             CliError::new(code, format!("the copy is incomplete: {message}; {advice}"))
         })?;
     session.print_note(format!("copied {}", copied.describe()));
@@ -165,6 +176,9 @@ impl Store<'_> {
             has_more = page.has_more;
             let permanent = self.permanent_keys(&page.items).await?;
             for (item, value_bytes) in page.items.into_iter().zip(sizes) {
+                if has_mark_name(&item.key) && has_mark(&self.client, &item.key).await? {
+                    continue;
+                }
                 if !permanent.contains(&item.key) {
                     summary.expiring += 1;
                     continue;
@@ -213,6 +227,7 @@ impl Store<'_> {
 /// A member of etcd, and the puts that are not sent yet.
 struct Etcd {
     url: ServerUrl,
+    advice: Advice,
     channel: Channel,
     timeout: Duration,
     puts: Vec<RequestOp>,
@@ -223,6 +238,7 @@ impl Etcd {
     async fn connect(
         url: ServerUrl,
         files: DestTlsArgs,
+        advice: Advice,
         limit: Duration,
     ) -> Result<Etcd, CliError> {
         let DestTlsArgs { dest_ca: authorities, dest_cert, dest_cert_key } = files;
@@ -236,10 +252,10 @@ impl Etcd {
         }
         let channel = timeout(limit, Client::new(settings).channel(&url)).await;
         let channel = channel.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(|why| {
-            let why = why.replace("--ca", "--dest-ca").replace("--cert", "--dest-cert");
+            let why = advice::for_connection(&why);
             CliError::new(NO_SERVER, format!("etcd at {url}: {why}"))
         })?;
-        Ok(Etcd { url, channel, timeout: limit, puts: Vec::new(), puts_bytes: 0 })
+        Ok(Etcd { url, advice, channel, timeout: limit, puts: Vec::new(), puts_bytes: 0 })
     }
 
     async fn require_empty(&self) -> Result<(), CliError> {
@@ -260,10 +276,9 @@ impl Etcd {
             Err(status) if status == Status::COMPACTED => Ok(()),
             Err(status) if status != Status::FUTURE_REVISION => Err(self.error(&status)),
             _ => Err(CliError::other(format!(
-                "etcd at {} has not compacted our revisions, so watchers would miss changes: \
-                 run etcdutl snapshot restore with --bump-revision {} --mark-compacted",
+                "etcd at {} has not compacted our revisions, so watchers would miss changes: {}",
                 self.url,
-                last_revision + REVISION_MARGIN
+                self.advice.to_raise_revision(last_revision + REVISION_MARGIN)
             ))),
         }
     }
@@ -302,14 +317,7 @@ impl Etcd {
     }
 
     fn error(&self, status: &Status) -> CliError {
-        let advice = match status {
-            _ if *status == Status::TIMED_OUT => " (allow more with --timeout)",
-            _ if *status == Status::NO_SPACE => {
-                " (raise its quota-backend-bytes, and run etcdctl alarm disarm)"
-            }
-            _ if *status == Status::NO_TOKEN => " (run etcdctl auth enable only after the copy)",
-            _ => "",
-        };
+        let advice = self.advice.for_status(status);
         CliError::other(format!("etcd at {}: {}{advice}", self.url, status.message))
     }
 }

@@ -1,13 +1,15 @@
 //! The commands that change keys depending on their current values: `kv txn`, `incr` and `cas`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use bytes::Bytes;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse;
 use kv_client::json::transaction_result::TransactionResultJson;
-use kv_client::{Error, Precondition, PutOptions};
+use kv_client::{Error, KeyRange, Precondition, PutOptions};
 use kv_service::request::{OperationResult, TransactionResult};
 use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
 use kv_service::text;
@@ -15,6 +17,7 @@ use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};
 use crate::batch::put_operations;
+use crate::confirm;
 use crate::exit::{CONDITION_FAILED, CliError};
 use crate::output::{self, escaped};
 use crate::session::Session;
@@ -31,6 +34,9 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     let command = json
         .and_then(|json| parse(json.as_bytes()))
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;
+    for prefix in deleted_prefixes(&command) {
+        confirm::require_whole_name(&session.client, prefix, args.yes).await?;
+    }
     let result = session.client.transaction(&command).await?;
     output::print_json(&TransactionResultJson(&result, ValueEncoding::Text))?;
     let branch = if result.succeeded { &command.then } else { &command.otherwise };
@@ -48,11 +54,28 @@ pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
     }
 }
 
+/// The prefixes that either branch deletes.
+fn deleted_prefixes(command: &Command) -> BTreeSet<&Bytes> {
+    let mut prefixes = BTreeSet::new();
+    for operation in command.then.iter().chain(&command.otherwise) {
+        match operation {
+            Operation::Delete(KeyOrRange::Range(range))
+                if *range == KeyRange::with_prefix(&range.start) =>
+            {
+                prefixes.insert(&range.start);
+            }
+            Operation::Transaction(nested) => prefixes.extend(deleted_prefixes(nested)),
+            _ => {}
+        }
+    }
+    prefixes
+}
+
 /// `kv cas`: replaces a value if the key still has the expected one.
 pub async fn cas(session: &Session, args: CasArgs) -> Result<(), CliError> {
     let key = session.bytes(&args.key)?;
     let predicate = Predicate::Value(Relation::Equal, session.bytes(&args.old)?);
-    let expiry = (!args.expiry.keep_ttl).then(|| args.expiry.expiry());
+    let expiry = (!args.expiry.is_kept_by_update()).then(|| args.expiry.expiry());
     let command = Command {
         compares: vec![Compare { keys: KeyOrRange::One(key.clone()), predicate }],
         then: put_operations(&key, session.bytes(&args.new)?, expiry),
@@ -96,7 +119,7 @@ pub async fn incr(session: &Session, args: IncrArgs) -> Result<(), CliError> {
         })?;
         let options = PutOptions { precondition, expiry: args.expiry.expiry() };
         let value = Source::Memory(sum.to_string().into());
-        match value.put(session, key, options, args.expiry.keep_ttl).await {
+        match value.put(session, key, options, args.expiry.is_kept_by_update()).await {
             Ok(put_result) => {
                 let json = json!({ "value": sum, "revision": put_result.revision });
                 match session.format {

@@ -13,7 +13,7 @@ use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;
 
 use crate::args::{Format, UndoArgs};
-use crate::delete::note_longer_names;
+use crate::confirm;
 use crate::exit::{CliError, FAILURE, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::hints::for_missing_key;
 use crate::output::{self, count_with_noun, escaped};
@@ -33,6 +33,10 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
         true => parts_of_revisions(session, &args, &prefix).await?,
         false => parts_of_position(session, &args, &prefix).await?,
     };
+    match args.dry_run {
+        true => confirm::note_longer_name(session, &prefix).await?,
+        false => confirm::require_whole_name(&session.client, &prefix, args.yes).await?,
+    }
     let parts = split_for_old_servers(session, parts).await;
     if 1 < parts.len() {
         check_together(session, &parts).await?;
@@ -132,7 +136,6 @@ async fn parts_of_position(
             ));
         }
     };
-    note_longer_names(session, prefix).await;
     let position = resolve(&session.client, &args.to, &range).await?;
     let part = |cluster: Option<ClusterName>| match position.iter().find(|it| it.cluster == cluster)
     {

@@ -159,8 +159,9 @@ fn foreign_problem(response: &HttpResponse) -> Problem {
         (413, _) => "too large for a proxy: raise its limit (client_max_body_size in nginx)".into(),
         // The words of Go's HTTP server.
         (404, _) if response.body.starts_with(b"404 page not found") => {
-            "status 404: this is not raft-kv. If it is etcd, use etcdctl; `etcdctl make-mirror` \
-             copies its keys and changes to raft-kv (docs/move-from-etcd.md)"
+            "status 404: this is not raft-kv. If it is etcd, use etcdctl; \
+             `etcdctl make-mirror --endpoints ETCD_URL RAFT_KV_URL` copies its keys and changes to \
+             raft-kv (docs/move-from-etcd.md)"
                 .into()
         }
         (300..=399, Some(url)) => format!("status {status}, a redirect to {url}"),

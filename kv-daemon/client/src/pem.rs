@@ -52,7 +52,8 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
             return Err("no private key in PEM format: no BEGIN PRIVATE KEY line".to_owned());
         };
         if key.label.starts_with("ENCRYPTED") || key.body.contains("Proc-Type:") {
-            let command = format!("openssl pkey -in {} -out plain-key.pem", path.display());
+            let file = path.display().to_string().replace('\'', r"'\''");
+            let command = format!("openssl pkey -in '{file}' -out plain-key.pem");
             return Err(format!(
                 "the key is encrypted with a password; remove that with `{command}`"
             ));

@@ -62,10 +62,11 @@ pub async fn reconcile(
         .chain(older.max_by_key(|it| it.creation_timestamp()))
         .find(|it| has_failed(it));
     let cause = cause.map(|why| format!("the job {}: {why}", job.name_any()));
+    let space = cluster.namespace().unwrap_or_default();
     match (cause, failed.map(ResourceExt::name_any)) {
         (Some(cause), None) => Err(cause.into()),
         (cause, Some(name)) => Err(format!(
-            "{}: see kubectl logs job/{name}, and kubectl describe job/{name}",
+            "{}: see kubectl logs job/{name} -n {space}, and kubectl describe job/{name} -n {space}",
             cause.as_deref().unwrap_or("a job has failed")
         )
         .into()),

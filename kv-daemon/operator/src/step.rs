@@ -163,7 +163,10 @@ impl<'a> Planner<'a> {
         for (&ordinal, claim) in self.view.claims.range(..spec.replicas) {
             if !claim.is_terminating && is_smaller(&claim.capacity, &spec.storage.size) {
                 let name = self.cluster.claim_name(ordinal);
-                return wait(format!("{name} to grow (see kubectl describe pvc {name})"));
+                let space = self.cluster.namespace().unwrap_or_default();
+                return wait(format!(
+                    "{name} to grow (see kubectl describe pvc {name} -n {space})"
+                ));
             }
         }
         Continue(())
@@ -388,17 +391,21 @@ impl<'a> Planner<'a> {
 
     fn describe_pod(&self, ordinal: u32) -> String {
         let (name, claim) = (self.cluster.pod_name(ordinal), self.cluster.claim_name(ordinal));
-        let set = self.cluster.name_any();
+        let (set, space) = (self.cluster.name_any(), self.cluster.namespace().unwrap_or_default());
         match self.view.pods.get(&ordinal) {
-            None => format!("{name}, which is missing (see kubectl describe statefulset {set})"),
+            None => format!(
+                "{name}, which is missing (see kubectl describe statefulset {set} -n {space})"
+            ),
             Some(pod) if pod.is_stuck => {
                 let has_copies = self.view.raft.is_some()
                     && majority(self.view.voter_count())
                         <= self.view.healthy_voters_without(ordinal).count();
-                let volume = format!(", and if its volume is lost too, kubectl delete pvc {claim}");
+                let volume = format!(
+                    ", and if its volume is lost too, kubectl delete pvc {claim} -n {space}"
+                );
                 format!(
                     "{name} does not terminate: if its machine is off for good, run kubectl delete \
-                     pod {name} --force{}",
+                     pod {name} --force -n {space}{}",
                     if has_copies { &volume } else { "" }
                 )
             }

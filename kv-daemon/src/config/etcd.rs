@@ -15,7 +15,8 @@ pub fn check(config: &Config, variables: &[(String, String)]) -> Result<Vec<Stri
         is_serious = true;
         problems.push(format!(
             "{} holds the files of etcd, which raft-kv does not read: save them with etcdctl \
-             snapshot save FILE, and start with --restore FILE and another --data-dir",
+             snapshot save FILE --endpoints ETCD_URL and the credentials of etcd, and start with \
+             --restore FILE and another --data-dir",
             dir.display()
         ));
     }

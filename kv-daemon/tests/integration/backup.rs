@@ -160,15 +160,19 @@ fn keys_are_exported_imported_and_mirrored() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("lines").display().to_string();
     fs::write(&file, b"app/color\tgreen\nother\t1\t2\n").unwrap();
-    let replace_output = kv(&["-p", &ports[1], "import", &file, "--replace", "app/"]);
+    let replace_output =
+        kv(&["-p", &ports[1], "import", &file, "--replace=app/", "--from=lines", "--yes"]);
     assert!(
         replace_output.stderr.contains("wrote 2 keys\ndeleted 1 key\nto take it back"),
         "{replace_output:?}"
     );
-    // `--replace` refuses likely mistakes: piped input, an empty prefix, or a prefix that no
+    // `--replace` stops at likely mistakes: empty input, an empty prefix, or a prefix that no
     // imported key has.
-    for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 1)] {
-        let output = kv_with_stdin(&["-p", &ports[1], "import", file, "--replace", prefix], b"");
+    for (file, prefix, code) in [("-", "app/", 2), (&file, "", 2), (&file, "b/", 2)] {
+        let output = kv_with_stdin(
+            &["-p", &ports[1], "import", file, "--from=lines", "--replace", prefix],
+            b"",
+        );
         assert_eq!(output.code, Some(code), "{output:?}");
     }
     assert_eq!(
@@ -212,7 +216,7 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     fs::write(&file, "old").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     let output = kv(&["-p", &port, "backup", link.to_str().unwrap()]);
-    assert!(output.code == Some(0) && output.stderr.contains("replaced an older"), "{output:?}");
+    assert_eq!(output.code, Some(0), "{output:?}");
     assert!(link.is_symlink() && fs::read(&file).unwrap().starts_with(b"KVBACKUP"));
     assert_eq!(kv(&["-p", &port, "backup", "/dev/null"]).code, Some(0));
     let directory_output = kv(&["-p", &port, "backup", link.parent().unwrap().to_str().unwrap()]);

@@ -67,8 +67,21 @@ fn a_backup_gives_the_same_lines_as_its_server() {
     node.put("/kv/app/big", large.as_bytes());
     let export = export_of(&node, &dir);
     let lines = Vec::from_iter(export.text().lines());
-    assert_eq!(lines[2..lines.len() - 1], Vec::from_iter(live.text().lines()));
+    let live = live.text().replace(r#""export_prefix":"app/","#, "");
+    let live = live.replace(r#""export_count":3,"#, "");
+    assert_eq!(lines[2..lines.len() - 1], Vec::from_iter(live.lines()));
     assert!(parse_item(lines[1]).unwrap().1 == large);
+}
+
+#[test]
+fn no_other_command_guesses_at_a_time() {
+    let node = OneNode::start("");
+    for ttl in ["3M", "1h30"] {
+        assert_refused(kv_at(node.port(), &format!("put a 1 --ttl {ttl}")), "a number and a unit");
+    }
+    kv_ok(node.port(), "put a 1 --ttl 90", "");
+    let mut history = kv_command(&["-p", &node.port().to_string(), "history", "--format", "table"]);
+    assert_refused(kv_output(history.env("TZ", "Europe/Berln").output().unwrap()), "TZ=UTC");
 }
 
 #[test]
@@ -88,52 +101,32 @@ fn a_time_chooses_the_newest_backup_before_it() {
     for (time, repeated, index) in [
         ("2026-01-01_14:05", "2026-01-01 14:05:00 +01:00", 1),
         ("2026-01-01T13:05:00Z", "14:05:00 +01:00", 1),
-        ("2026-01-01_13:05_UTC", "14:05:00 +01:00", 1),
-        ("2026-01-01_8:05_-05:00", "14:05:00 +01:00", 1),
         ("2026-01-01_14:00:00_+01:00", "14:00:00 +01:00", 0),
         ("2026-07-01", "2026-07-01 00:00:00 +02:00", 2),
-        ("2026-10-25_02:30", "02:30:00 +02:00", 2),
-        ("yesterday_at_14:05", "", 2),
-        ("23:59:59", "", 2),
         ("1767272700", "14:05:00 +01:00", 1),
         ("26h", "", 2),
-        ("Yesterday_14:05", "", 2),
-        ("2026-01-01_2:05_pm", "14:05:00 +01:00", 1),
-        ("Thu_Jan__1_14:05:00_CET_2026", "14:05:00 +01:00", 1),
-        ("Thu_Jan__1_01:05:00_PM_UTC_2026", "14:05:00 +01:00", 1),
-        ("Fri_02_Jan_2026_12:05:00_AM_PST", "09:05:00 +01:00", 2),
-        ("Thu,_01_Jan_2026_13:05:00_+0000", "14:05:00 +01:00", 1),
-        ("Thu_2026-01-01_14:05:00_CET", "14:05:00 +01:00", 1),
-        ("2026-01-01T14:05:00+0100", "14:05:00 +01:00", 1),
-        ("Feb_28_14:05:00", "-02-28 14:05:00 +01:00", 2),
-        ("2026-07-01_14:05_CEST", "14:05:00 +02:00", 2),
-        ("2026-07-01_8:05_EDT", "14:05:00 +02:00", 2),
-        ("2026-07-01_8:05_America/Toronto", "14:05:00 +02:00", 2),
-        ("2_days_ago", "", 2),
+        ("yesterday_14:05", "", 2),
     ] {
         let (output, expected) = (before(time), format!("{repeated} is {}", names[index]));
         assert!(output.code == Some(0) && output.stderr.contains(&expected), "{time}: {output:?}");
         assert!(!output.stderr.contains("another store"), "{output:?}");
-        assert!(!output.stderr.contains("the clocks of"), "{output:?}");
     }
-    let winter = before("2026-07-01_8:05_EST").stderr;
-    assert!(winter.contains("show EDT") && winter.contains("15:05:00 +02:00"), "{winter}");
-    assert_refused(before("2026-07-01_8:05_IST"), "the time zone IST is unknown or ambiguous");
     assert_refused(before("2026-01-01"), "the oldest is from 2026-01-01 13:00:00 +01:00");
-    for time in
-        ["26", "01/02/2026", "2026-02-30", "2026-01-01_14:05_pm", "Monday_14:05", "Jan_2026"]
-    {
-        assert_refused(before(time), "write a time like");
+    for time in ["3M", "2026-07-01_08:05_EST", "Thu_Jan__1_14:05:00_CET_2026"] {
+        assert_refused(before(time), "date -Iseconds");
     }
     assert_refused(offline(&dir, "export --backup ."), "needs a time");
     assert!(before("2999-01-01").stderr.contains("in the future"));
-    assert!(!before("23:59:59").stderr.contains("in the future"));
     for line in ["backup list .", "backup verify ."] {
         assert_refused(offline(&dir, line), "backup --list .");
     }
-    let mistyped =
-        kv_command(&["backup", "--list"]).arg(dir.root()).env("TZ", "Europe/Berln").output();
-    assert!(kv_output(mistyped.unwrap()).stderr.contains("not a known time zone"));
+    for args in [
+        &["backup", "--list", "."][..],
+        &["export", "--backup", ".", "--before", "2026-01-01 14:05"],
+    ] {
+        let mistyped = kv_command(args).current_dir(dir.root()).env("TZ", "Europe/Berln").output();
+        assert_refused(kv_output(mistyped.unwrap()), "write a place like TZ=Europe/Berlin");
+    }
     fs::write(dir.path(&names[2]), empty_backup("d", TIME + 3600)).unwrap();
     let mixed = before("now");
     assert!(mixed.code == Some(0) && mixed.stderr.contains("of cluster d, but"), "{mixed:?}");
@@ -177,7 +170,7 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
             cause,
         );
     };
-    refuse(export.text(), "app/e", "export only the prefix `app/e`");
+    refuse(export.text(), "app/e", "an export of `app/`, not of `app/e`");
     refuse(&export.text().replace('{', "{\n"), "app/", "one object on each line");
     let dry_run = kv_ok(node.port(), "import - --replace app/ --dry-run", export.text());
     assert_eq!(dry_run.text(), "change\tapp/a\told\ndelete\tapp/e\t\n");
@@ -189,7 +182,7 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
     fs::write(&file, lines[..2].concat()).unwrap();
     let misread = format!("import {file} --from properties --prefix app/ --replace app/");
     assert_refused(kv_at(node.port(), &misread), "leave out --from");
-    refuse(export.text(), "app", "only the keys under `app/`");
+    refuse(export.text(), "app", "an export of `app/`, not of `app`");
     assert_refused(kv_at(node.port(), "import - --missing"), "no keys");
     assert_eq!(node.get("/kv?count").json()["count"], 6);
 
@@ -211,8 +204,6 @@ fn only_a_whole_export_deletes_and_never_an_expiring_key() {
             .contains("left 1 key unchanged")
     );
     assert_eq!(node.get("/kv").body, before);
-    let unmarked = kv_ok(node.port(), "-q import /dev/stdin --replace app/", lines[1]);
-    assert!(unmarked.stderr.contains("cannot notice"), "{unmarked:?}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn bench_overwrites_only_its_own_keys_and_says_that_they_stay() {
     for size in ["3", "300", "30"] {
         let output = bench(&["--size", size]);
         assert!(output.stderr.contains("wrote 20 keys"), "{output:?}");
-        assert!(output.stderr.contains(" delete bench/00000000 --prefix"), "{output:?}");
+        assert!(output.stderr.contains(" delete bench/00000000 --prefix --yes"), "{output:?}");
     }
     node.put("/kv/bench/0000000019", b"abc");
     let output = bench(&[]);

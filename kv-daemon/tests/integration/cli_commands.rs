@@ -7,7 +7,7 @@
 use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_address, error_answer, lasting_refusal,
 };
-use crate::support::kv::{KvOutput, kv, kv_command, kv_with_stdin};
+use crate::support::kv::{KvOutput, kv, kv_command, kv_ok, kv_with_stdin, new_token};
 use crate::support::one_node::OneNode;
 use kv_client::json::status::Health;
 use serde_json::json;
@@ -233,6 +233,22 @@ fn verbose_prints_commands_that_repeat_each_request() {
     let line = get.stderr.lines().find(|line| line.contains("/kv/a")).unwrap();
     let output = std::process::Command::new("sh").args(["-c", line]).output().unwrap();
     assert_eq!(output.stdout, b"dots", "{line}");
+}
+
+/// Regression: the commands lacked the token, and so were refused.
+#[test]
+fn verbose_names_the_token_without_printing_it() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let file = dir.path().join("tokens").display().to_string();
+    let token = new_token(&file, "ada", &["--role", "write"]);
+    let node = OneNode::start(&format!("--auth-file {file}"));
+    let run = |line| kv_ok(node.port(), &format!("--token {token} {line}"), "");
+    run("put k v");
+    let log = run("--verbose get k").stderr;
+    assert!(!log.contains(&token), "{log}");
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-c", log.lines().find(|line| line.contains("/kv/k")).unwrap()]);
+    assert_eq!(shell.env("KV_TOKEN", &token).output().unwrap().stdout, b"v", "{log}");
 }
 
 /// Runs `kv` with its stdout connected to a pipe whose reading end is closed.

@@ -40,8 +40,11 @@ fn only_held_locks_are_left_out() {
 
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(b"locks/back-door\t1\n").unwrap();
-    let import =
-        run(&source, &["import", file.path().to_str().unwrap(), "--replace", "locks/"], b"");
+    let import = run(
+        &source,
+        &["import", file.path().to_str().unwrap(), "--replace", "locks/", "--yes"],
+        b"",
+    );
     assert!(import.stderr.contains("deleted 1 key") && source.get(lock).status == 200);
 }
 

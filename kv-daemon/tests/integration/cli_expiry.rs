@@ -11,7 +11,7 @@ fn meta(port: u16, key: &str) -> Value {
 }
 
 #[test]
-fn each_write_can_keep_or_set_the_expiry_and_drops_it_otherwise() {
+fn each_write_can_keep_or_set_the_expiry_and_an_update_keeps_it_unasked() {
     let node = OneNode::start("");
     let port = node.port();
     let lease = kv_ok(port, "lease grant 2h", "").text().trim().to_owned();
@@ -23,8 +23,10 @@ fn each_write_can_keep_or_set_the_expiry_and_drops_it_otherwise() {
         ("cas k 1 2", ""),
         ("import -", "k\t2\n"),
     ] {
+        let is_update = write.starts_with("incr") || write.starts_with("cas");
         for (before, flags, ttl_ms) in [
-            ("--ttl 1h", "", None),
+            ("--ttl 1h", "", is_update.then_some(3_600_000)),
+            ("missing", "", None),
             ("--ttl 1h", " --keep-ttl", Some(3_600_000)),
             ("--ttl 1h", " --ttl 10m", Some(600_000)),
             ("--ttl 1h", " --ttl 10m --keep-ttl", Some(3_600_000)),
@@ -42,6 +44,11 @@ fn each_write_can_keep_or_set_the_expiry_and_drops_it_otherwise() {
             assert_eq!(meta["ttl_ms"].as_u64(), ttl_ms, "{before}, then {write}{flags}");
             assert_eq!(meta["bytes"], if stdin == large { large.len() } else { 1 });
         }
+    }
+    kv_ok(port, &format!("put held 1 --lease {lease}"), "");
+    for update in ["incr held", "cas held 2 3"] {
+        kv_ok(port, update, "");
+        assert_eq!(meta(port, "held")["lease"].to_string(), lease, "{update}");
     }
     assert_eq!(node.put("/kv/missing?keep_ttl", b"").status, 412);
     assert_eq!(node.put("/kv/k?keep_ttl&ttl=1h", b"").status, 400);

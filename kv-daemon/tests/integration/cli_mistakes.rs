@@ -85,9 +85,6 @@ fn a_part_of_a_list_does_not_pass_for_the_whole() {
     let lease = kv_ok(port, "lease grant 1h", "").text().trim().to_owned();
     let lines = String::from_iter((0..1500).map(|number| format!("k{number:04}\t{number}\n")));
     kv_ok(port, "import -", &lines);
-    let listed = kv_ok(port, "-q list", "");
-    assert_eq!(listed.text().lines().count(), 1000);
-    assert!(listed.stderr.contains("only the first 1000 keys"), "{listed:?}");
     assert_eq!(kv_ok(port, "-q list --limit 3", "").stderr, "");
 
     kv_ok(port, &format!("import - --lease {lease}"), &lines);
@@ -123,7 +120,9 @@ fn a_properties_file_is_read_by_its_own_rules() {
     let expected = "city\tZürich\ndb.url\tjdbc:h2:mem\nmail.subject\tOrder #1 shipped\n";
     assert_eq!(kv_ok(node.port(), "list", "").text(), expected);
     // A pipe has no name to tell.
-    assert!(kv_ok(node.port(), "-q import - --dry-run", text).stderr.contains("--from properties"));
+    let arguments = ["-p", &node.port().to_string(), "import", "-"];
+    let piped = crate::support::kv::kv_with_stdin(&arguments, text.as_bytes());
+    assert!(piped.code == Some(1) && piped.stderr.contains("--from properties"), "{piped:?}");
 }
 
 #[test]

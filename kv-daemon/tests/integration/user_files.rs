@@ -196,7 +196,7 @@ fn an_import_changes_nothing_in_a_dry_run_and_replaces_nothing_in_doubt() {
         "change\tapp/name\tBlue shop\ncreate\tapp/path\tC:\\\\dir\ndelete\tapp/old/x\t\n"
     );
     assert_eq!(kv("list", 0).text(), "app/name\t1\napp/old/x\t1\napp/same\t1\n");
-    kv("import f --replace app/ --from list", 0);
+    kv("import f --replace app/ --from list --yes", 0);
     assert_eq!(kv("list", 0).text(), "app/name\tBlue shop\napp/path\tC:\\\\dir\napp/same\t1\n");
 
     for (key, value) in
@@ -209,9 +209,4 @@ fn an_import_changes_nothing_in_a_dry_run_and_replaces_nothing_in_doubt() {
     write(&dir, "f", csv.stdout);
     let summary = "would create 0 keys, change 0, delete 0 and leave 7 unchanged; unchanged keys are written again with the same value\n";
     assert_eq!(kv("import f --dry-run", 0).stderr, summary);
-
-    write(&dir, "f", Vec::from_iter((0..1001).map(|it| format!("many/{it}\t1"))).join("\n"));
-    kv("import f", 0);
-    write(&dir, "f", kv("list many/", 0).stdout);
-    assert!(kv("import f --replace many/", 1).stderr.contains("without --all"));
 }

@@ -24,7 +24,8 @@ Examples:
     kv serve --restore all.backup --data-dir data/restored"
 )]
 pub struct BackupArgs {
-    /// The file to write or replace; - is standard output. With --keep or --every: a directory
+    /// The file to write; - is standard output. A later backup, or that of another cluster, is not replaced.
+    /// With --keep or --every: a directory
     pub file: Option<PathBuf>,
     /// Keep running, and write a backup at this interval
     #[arg(long, value_name = "INTERVAL", value_parser = parse_duration)]
@@ -67,9 +68,9 @@ pub struct ExportArgs {
     /// lease or a time to live are left out
     #[arg(long, value_name = "PATH", conflicts_with = "position")]
     pub backup: Option<PathBuf>,
-    /// Take the directory's newest backup before this time: '2027-01-01 14:05', RFC 3339, or an age like 26h
+    /// Take the directory's newest backup before this time: '2027-01-01 14:05', ISO 8601, or an age like 26h
     #[arg(long, value_name = "TIME", requires = "backup", conflicts_with = "position", value_parser = crate::backup::time::parse)]
-    pub before: Option<crate::backup::time::WrittenTime>,
+    pub before: Option<jiff::Timestamp>,
     #[arg(skip)]
     pub is_csv: bool,
 }
@@ -84,7 +85,7 @@ Examples:
 pub struct ImportArgs {
     /// The file, or a directory whose files become keys; - reads standard input
     pub file: String,
-    /// The format of the file [default: recognized from its content and name]
+    /// The format of the file, which settles all doubts about it [default: recognized from its content and name]
     #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
     pub from: Option<ImportFormat>,
     /// The encoding of a file that is neither UTF-8 nor UTF-16, such as windows-1252 or gbk
@@ -99,9 +100,13 @@ pub struct ImportArgs {
     /// Write only the keys that do not exist
     #[arg(long, conflicts_with = "replace")]
     pub missing: bool,
-    /// After the import, delete all keys that start with PREFIX and are not in the file
+    /// After the import, delete all keys that start with PREFIX and are not in the file. It asks
+    /// first, unless the file is a whole export of exactly that prefix
     #[arg(long, value_name = "PREFIX")]
     pub replace: Option<OsString>,
+    /// Do not ask before --replace deletes
+    #[arg(long, short)]
+    pub yes: bool,
     #[command(flatten)]
     pub expiry: super::ExpiryArgs,
 }
@@ -119,8 +124,12 @@ pub enum ImportFormat {
     /// A spreadsheet's table, with tabs
     Tsv,
     /// The JSON of `kv list`, `consul kv export` or `etcdctl get -w json`, or an object
-    #[value(aliases = ["consul", "etcd", "etcdctl"])]
     Json,
+    /// The JSON of Consul, whose values are base64
+    Consul,
+    /// The JSON of etcd, whose keys and values are base64
+    #[value(alias = "etcdctl")]
+    Etcd,
     /// A JSON object in which each field is a key, even one named `key`
     Object,
     /// Lines of NAME=VALUE
@@ -203,6 +212,13 @@ pub struct MirrorArgs {
     /// --prefix, keys outside the prefix are kept
     #[arg(long)]
     pub delete: bool,
+    /// Copy from the cluster with this id, although the destination has keys from another one. The
+    /// mirror prints the id when it refuses a source
+    #[arg(long, value_name = "ID")]
+    pub accept_source: Option<String>,
+    /// Do not ask if the prefix ends in the middle of a name
+    #[arg(long, short)]
+    pub yes: bool,
     /// The token for the other cluster, if it requires one. Prefer KV_DEST_TOKEN, because other
     /// users of this machine can see the arguments
     #[arg(long, env = "KV_DEST_TOKEN", hide_env_values = true, value_name = "TOKEN")]
@@ -225,7 +241,7 @@ pub struct ToEtcdArgs {
     /// A member of etcd
     #[arg(value_name = "URL", required_unless_present = "check")]
     pub etcd: Option<ServerUrl>,
-    /// Copy nothing: name the values that are too large, or print the revision that etcd needs
+    /// Copy nothing: name the values that are too large, or print the revision and the quota that etcd needs
     #[arg(long, conflicts_with = "etcd")]
     pub check: bool,
     /// What etcd's flag of this name is set to
@@ -236,7 +252,7 @@ pub struct ToEtcdArgs {
 }
 
 // The certificates for the destination of a copy. clap would take a doc comment for the command's.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct DestTlsArgs {
     /// The CA that signed the other cluster's certificates [default: the CAs that this machine
     /// trusts]
@@ -248,6 +264,14 @@ pub struct DestTlsArgs {
     /// The private key for --dest-cert
     #[arg(long, env = "KV_DEST_CERT_KEY", value_name = "FILE", requires = "dest_cert")]
     pub dest_cert_key: Option<PathBuf>,
+}
+
+impl DestTlsArgs {
+    /// The files for a suggested command, which has these flags for the CA, the certificate and the key.
+    pub fn flags(&self, names: [&str; 3]) -> String {
+        let files = names.into_iter().zip([&self.dest_ca, &self.dest_cert, &self.dest_cert_key]);
+        files.filter_map(|(name, file)| Some(crate::suggest::flag(name, file.as_ref()?))).collect()
+    }
 }
 
 /// `kv token`.

@@ -22,7 +22,7 @@ pub struct HistoryArgs {
     /// All keys that start with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// Show at most this many revisions of each cluster [default: 20]
+    /// Show at most this many revisions of each cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
     /// Show only revisions below this one; with several clusters, as in a=12,b=7
@@ -45,6 +45,9 @@ pub struct UndoArgs {
     /// Print what would become of each key, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Do not ask if the prefix ends in the middle of a name, as pay does in payroll/
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// `kv du`.
@@ -56,7 +59,7 @@ pub struct DuArgs {
     /// The character at which a folder's name ends
     #[arg(long, default_value = "/", value_name = "CHAR", value_parser = parse_separator)]
     pub separator: u8,
-    /// Show only this many of the largest folders and keys [default: 50]
+    /// Show only this many of the largest folders and keys
     #[arg(long, value_name = "N")]
     pub limit: Option<usize>,
 }

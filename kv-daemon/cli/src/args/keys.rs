@@ -11,12 +11,9 @@ use kv_service::units::parse_duration;
 
 use super::At;
 
-/// How many keys `kv list` prints by default.
-pub const LIST_LIMIT: u64 = 1000;
-
 /// A duration, or a number of seconds, as other stores take a time to live.
 fn parse_seconds(text: &str) -> Result<Duration, String> {
-    parse_duration(text).or_else(|why| match text.ends_with(|it: char| it.is_ascii_digit()) {
+    parse_duration(text).or_else(|why| match text.trim().parse::<f64>().is_ok() {
         true => parse_duration(&format!("{text}s")).map_err(|_| why),
         false => Err(why),
     })
@@ -43,7 +40,7 @@ pub struct PutArgs {
     pub expiry: ExpiryArgs,
 }
 
-/// The options of the commands that write values. Without any, a written key is permanent.
+/// The options of the commands that write values.
 #[derive(Debug, Default, Parser)]
 pub struct ExpiryArgs {
     /// Delete the key after this time
@@ -59,6 +56,11 @@ pub struct ExpiryArgs {
 }
 
 impl ExpiryArgs {
+    /// Whether a value that follows from the old one keeps the key's lease or time to live.
+    pub fn is_kept_by_update(&self) -> bool {
+        self.keep_ttl || self.expiry() == Expiry::Never
+    }
+
     pub fn expiry(&self) -> Expiry {
         match (self.ttl, self.lease) {
             (Some(ttl), _) => {
@@ -102,6 +104,9 @@ pub struct DeleteArgs {
     /// Print the keys that would be deleted, and delete nothing
     #[arg(long, conflicts_with = "if_rev")]
     pub dry_run: bool,
+    /// Do not ask if the prefix ends in the middle of a name, as pay does in payroll/
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// `kv watch`.
@@ -191,7 +196,7 @@ pub enum LeaseCommand {
         /// Only those that this user has asked for, in all clusters; file:NAME is a token of the file
         #[arg(long, conflicts_with = "key")]
         user: Option<String>,
-        /// Selects the cluster of the leases: any key that this cluster owns
+        /// Only those of the cluster that owns this key
         #[arg(long, default_value = "", hide_default_value = true)]
         key: String,
     },
@@ -228,6 +233,9 @@ Example:
 pub struct TxnArgs {
     /// A file with the transaction as JSON; - reads it from standard input
     pub file: String,
+    /// Do not ask if a deleted prefix ends in the middle of a name, as pay does in payroll/
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// `kv cas`.
@@ -273,10 +281,10 @@ pub struct ListArgs {
     /// List the keys without their values
     #[arg(long)]
     pub keys: bool,
-    /// List at most this many keys [default: 1000]
+    /// List at most this many keys
     #[arg(long, conflicts_with = "all")]
     pub limit: Option<u64>,
-    /// List all keys
+    /// List all keys, which is the default
     #[arg(long)]
     pub all: bool,
     #[command(flatten)]

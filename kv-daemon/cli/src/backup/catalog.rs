@@ -36,7 +36,9 @@ impl Entry {
 }
 
 pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
-    time::warn_of_unknown_zone(session);
+    if session.format != Format::Json {
+        time::local_zone().map_err(CliError::usage)?;
+    }
     let mut table = Table::new(&["time", ">revision", ">size", "cluster", "file"]);
     let (mut documents, mut errors) = (Vec::new(), Vec::new());
     for entry in scan(dir)? {
@@ -71,7 +73,6 @@ pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
 
 /// This may be a damaged one: whether an older one will do is for the user to say.
 pub fn newest_before(session: &Session, dir: &Path, limit: Timestamp) -> Result<PathBuf, CliError> {
-    time::warn_of_unknown_zone(session);
     if Timestamp::now() < limit {
         session.print_warning(format!("{} is in the future", time::format(limit)));
     }

@@ -1,11 +1,12 @@
 //! `kv backup`: writes backups and checks them. `source` chooses a node of each cluster, `moment`
 //! begins their backups together, `files` stores and verifies them, and `periodic` repeats that.
-//! `catalog` finds them again, by their `time`.
+//! `replace` says which older ones may go. `catalog` finds them again, by their `time`.
 
 pub mod catalog;
 pub mod files;
 mod moment;
 mod periodic;
+mod replace;
 mod source;
 pub mod time;
 
@@ -76,17 +77,11 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
         let out = File::options().write(true).open(&destination);
         return stream(session, out.map_err(|error| CliError::file(&destination, error))?).await;
     }
-    let name = path.file_name().ok_or_else(|| CliError::usage("specify a file"))?.to_string_lossy();
+    path.file_name().ok_or_else(|| CliError::usage("specify a file"))?;
     files::prepare_dir(files::dir_of(&path))?;
     let downloads = download(session, &mut Sources::default(), files::dir_of(&path)).await?;
-    let backup = files::store(downloads, &path, |it| format!("{name}.{}", it.cluster))?;
-    print_summary(session, &path, &backup)?;
-    if metadata.is_some_and(|it| it.len() != 0) {
-        session.print_note(
-            "this has replaced an older file; to keep several, use a directory and --keep N",
-        );
-    }
-    Ok(())
+    let backup = replace::store(downloads, &path, |it| replace::part_name(&path, it))?;
+    print_summary(session, &path, &backup)
 }
 
 /// Downloads a backup of every cluster into temporary files in `dir`.

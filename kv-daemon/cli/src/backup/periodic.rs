@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use super::files::{self, Backup, Download};
 use super::moment::BegunBackup;
 use super::source::{Source, Sources};
-use super::{catalog, download, print_summary};
+use super::{catalog, download, print_summary, replace};
 use crate::exit::CliError;
 use crate::session::Session;
 
@@ -86,7 +86,7 @@ impl Archive<'_> {
         };
         let extension = if downloads.len() == 1 { "backup" } else { "set" };
         let path = self.dir.join(format!("{}.{extension}", stem(&downloads[0])));
-        let backup = files::store(downloads, &path, |it| {
+        let backup = replace::store(downloads, &path, |it| {
             format!("{}/{}.backup", dir_name(&it.cluster), stem(it))
         })?;
         print_summary(session, &path, &backup)?;
@@ -101,14 +101,12 @@ impl Archive<'_> {
     fn prune(&mut self, keep_count: usize) -> Result<(), CliError> {
         self.scan()?;
         let Some(added) = self.good.last() else { return Ok(()) };
-        let clusters_of = |backup: &Backup| {
-            BTreeSet::from_iter(backup.files.iter().map(|(_, it)| it.info.cluster.clone()))
-        };
-        let clusters = clusters_of(&added.1);
+        let new = Vec::from_iter(added.1.files.iter().map(|(_, it)| &it.info));
         // A later backup is spared, or two rounds at the same time could remove each other's.
         let is_ours = |index: &usize| {
             let other = &self.good[*index];
-            clusters_of(&other.1).is_subset(&clusters) && order(other) <= order(added)
+            other.1.files.iter().all(|(_, it)| replace::objection(&it.info, &new).is_none())
+                && order(other) <= order(added)
         };
         for index in Vec::from_iter((0..self.good.len()).rev().filter(is_ours).skip(keep_count)) {
             let (path, backup) = self.good.remove(index);
@@ -151,7 +149,7 @@ async fn save_partial(session: &Session, dir: &Path, source: &Source) -> Result<
     let downloads = files::download(session, vec![BegunBackup::alone(source).await?], dir).await?;
     let path = dir.join(dir_name(&source.cluster)).join("partial.backup");
     files::create_dir(files::dir_of(&path))?;
-    files::store(downloads, &path, |_| String::new())?;
+    replace::store(downloads, &path, |_| String::new())?;
     session.print_warning(format!("{}: saved without the other clusters", path.display()));
     Ok(())
 }

@@ -1,165 +1,249 @@
-//! The times of backups, as people write and read them.
+//! The times of backups, as people write and read them. A time that could mean two moments is refused,
+//! because the wrong one can choose a backup from after the mistake.
 
-use jiff::civil::DateTime;
-use jiff::tz::{Offset, TimeZone};
-use jiff::{Timestamp, ToSpan, Zoned};
-use kv_service::units::parse_duration;
+use jiff::fmt::rfc2822;
+use jiff::fmt::temporal::{Pieces, PiecesOffset};
+use jiff::tz::TimeZone;
+use jiff::{Span, Timestamp};
 
-use crate::session::Session;
-
-const FORMS: &str = "write a time like '2027-01-01 14:05', 'yesterday 14:05' or 2027-01-01T14:05:00Z, or an age like 26h";
-
-const MONTHS: &str =
-    "january february march april may june july august september october november december";
-const WEEKDAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
-
-/// Abbreviations with one meaning, each with its hours ahead of UTC and a place whose clocks show it.
-const ABBREVIATIONS: [(&str, i8, &str); 11] = [
-    ("WEST", 1, "Europe/Lisbon"),
-    ("CEST", 2, "Europe/Berlin"),
-    ("EEST", 3, "Europe/Athens"),
-    ("EST", -5, "America/New_York"),
-    ("EDT", -4, "America/New_York"),
-    ("CDT", -5, "America/Chicago"),
-    ("MST", -7, "America/Denver"),
-    ("MDT", -6, "America/Denver"),
-    ("PST", -8, "America/Los_Angeles"),
-    ("PDT", -7, "America/Los_Angeles"),
-    ("JST", 9, "Asia/Tokyo"),
-];
-
-/// A time that a user has written.
-#[derive(Clone, Debug)]
-pub struct WrittenTime {
-    pub time: Timestamp,
-    /// Why another one may be meant.
-    pub doubt: Option<String>,
-}
+const FORMS: &str = "write a time like 2027-01-01T14:05:00+01:00, as `date -Iseconds` prints it, or \
+    '2027-01-01 14:05', '2027-01-01 14:05 Europe/Berlin', 'yesterday 14:05', or an age like 3min, 26h or 3months";
 
 /// A time without a zone is in that of this machine.
-pub fn parse(text: &str) -> Result<WrittenTime, String> {
-    parse_at(text.trim(), &Zoned::now())
+pub fn parse(text: &str) -> Result<Timestamp, String> {
+    parse_at(text, Timestamp::now(), local_zone())
 }
 
 /// In the zone of this machine, and in a form that [`parse`] takes.
 pub fn format(time: Timestamp) -> String {
-    time.to_zoned(TimeZone::system()).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
+    format_in(time, TimeZone::system())
 }
 
-pub fn warn_of_unknown_zone(session: &Session) {
-    if let (Ok(name), Err(_)) = (std::env::var("TZ"), TimeZone::try_system()) {
-        session.print_warning(format!("TZ={name} is not a known time zone, so times are in UTC"));
+/// A machine on which no zone is set is in UTC.
+pub fn local_zone() -> Result<TimeZone, String> {
+    match (TimeZone::try_system().ok().filter(|it| !it.is_unknown()), std::env::var_os("TZ")) {
+        (Some(zone), _) => Ok(zone),
+        (None, Some(name)) if !name.to_str().is_some_and(is_utc) => Err(format!(
+            "TZ={} is not a time zone that this machine knows: write a place like TZ=Europe/Berlin, or TZ=UTC",
+            name.display()
+        )),
+        (None, _) => Ok(TimeZone::UTC),
     }
 }
 
-fn parse_at(text: &str, now: &Zoned) -> Result<WrittenTime, String> {
-    let certain = |time: Option<Timestamp>| {
-        time.map(|time| WrittenTime { time, doubt: None }).ok_or(FORMS.to_owned())
-    };
-    // As in the names of regular backups.
-    if let (10, Ok(seconds)) = (text.len(), text.parse::<u32>()) {
-        return certain(Timestamp::from_second(seconds.into()).ok());
-    }
-    let lower_case = text.to_ascii_lowercase();
-    if let Ok(age) = parse_duration(&lower_case.trim_end_matches(" ago").replace(' ', "")) {
-        return certain(now.timestamp().checked_sub(age).ok());
-    }
-    let mut words =
-        Vec::from_iter(lower_case.split_whitespace().map(|it| it.trim_end_matches(',')));
-    words.retain(|it| *it != "at");
-    // Beside a date, the day of the week adds nothing.
-    if 3 <= words.len()
-        && words[1..].iter().any(|it| it.contains('-') || number_in(MONTHS, it).is_some())
-    {
-        words.retain(|it| number_in(WEEKDAYS, it).is_none());
-    }
-    let is_zone = |it: &&str| {
-        it.starts_with(char::is_alphabetic)
-            && !["now", "today", "yesterday", "am", "pm"].contains(it)
-            && number_in(MONTHS, it).or(number_in(WEEKDAYS, it)).is_none()
-    };
-    let zone = words.iter().rposition(is_zone).filter(|it| 0 < *it).map(|it| words.remove(it));
-    let in_zone = |zone: TimeZone| resolve(&words, &now.with_time_zone(zone));
-    let local = certain(in_zone(now.time_zone().clone()))?;
-    let shown_in =
-        |zone: &TimeZone, time| zone.to_offset_info(time).abbreviation().to_ascii_uppercase();
-    let name =
-        zone.map(str::to_ascii_uppercase).filter(|it| *it != shown_in(now.time_zone(), local.time));
-    let Some(name) = name else { return Ok(local) };
-    let Some(&(_, hours, place)) = ABBREVIATIONS.iter().find(|it| it.0 == name) else {
-        let zone = TimeZone::get(&name).map_err(|_| {
-            format!(
-                "the time zone {name} is unknown or ambiguous: write an offset like +02:00, or a name like \
-                 Europe/Berlin"
-            )
-        });
-        return certain(in_zone(zone?));
-    };
-    let time = certain(in_zone(TimeZone::fixed(Offset::constant(hours))))?.time;
-    let shown = TimeZone::get(place).ok().map(|it| shown_in(&it, time)).filter(|it| *it != name);
-    let doubt = shown.map(|shown| {
-        format!("{name} is taken as UTC{hours:+}, but on that day the clocks of {place} show {shown}; write that if you mean them")
-    });
-    Ok(WrittenTime { time, doubt })
+fn format_in(time: Timestamp, zone: TimeZone) -> String {
+    time.to_zoned(zone).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
 }
 
-/// Counts from 1. Three letters of a name are enough.
-fn number_in(names: &str, word: &str) -> Option<usize> {
-    names.split(' ').position(|it| 3 <= word.len() && it.starts_with(word)).map(|it| it + 1)
+fn parse_at(
+    text: &str,
+    now: Timestamp,
+    local: Result<TimeZone, String>,
+) -> Result<Timestamp, String> {
+    let text = Vec::from_iter(text.split_whitespace()).join(" ");
+    if text.eq_ignore_ascii_case("now") {
+        return Ok(now);
+    }
+    let found = unix_seconds(&text).or_else(|| age(&text, now)).or_else(|| rfc_2822(&text));
+    found.map_or_else(|| iso_8601(&text, now, local), Ok)
 }
 
-/// Reads a time without the name of a zone, in the zone of `now`.
-fn resolve(words: &[&str], now: &Zoned) -> Option<Timestamp> {
-    let last_of = |days: &mut dyn Iterator<Item = String>, clock: &[&str]| {
-        days.filter_map(|day| on_day(&day, clock, now)).find(|it| *it <= now.timestamp())
-    };
-    // As `date` and `journalctl` print it.
-    if let Some(month) = words.iter().find_map(|it| number_in(MONTHS, it)) {
-        let is_number = |it: &&str| it.bytes().all(|it| it.is_ascii_digit());
-        let rest = words.iter().copied().filter(|it| number_in(MONTHS, it).is_none());
-        let (mut numbers, clock): (Vec<_>, Vec<_>) = rest.partition(is_number);
-        numbers.sort_by_key(|it| it.len());
-        return match numbers[..] {
-            [day, year] if year.len() == 4 => {
-                on_day(&format!("{year}-{month:02}-{day:0>2}"), &clock, now)
-            }
-            [day] => last_of(
-                &mut (0..9).map(|it| format!("{}-{month:02}-{day:0>2}", now.year() - it)),
-                &clock,
-            ),
-            _ => None,
+/// Ten digits, as in the names of regular backups. Fewer are a date, or an age without its unit.
+fn unix_seconds(text: &str) -> Option<Timestamp> {
+    let is_seconds = text.len() == 10 && text.bytes().all(|it| it.is_ascii_digit());
+    Timestamp::from_second(text.parse().ok().filter(|_| is_seconds)?).ok()
+}
+
+/// A day has 24 hours.
+fn age(text: &str, now: Timestamp) -> Option<Timestamp> {
+    // jiff would read `14:05:00` as 14 hours, and `1,500s` as 1.5 seconds.
+    let is_age = !text.replace(", ", " ").contains([':', ',', '+']);
+    let span = text.parse::<Span>().ok().filter(|_| is_age)?;
+    Some(now.to_zoned(TimeZone::UTC).checked_sub(span.abs()).ok()?.timestamp())
+}
+
+/// Only with a numeric offset, since jiff reads an unknown zone as UTC.
+fn rfc_2822(text: &str) -> Option<Timestamp> {
+    let zone = text.split('(').next()?.split_whitespace().next_back()?;
+    Some(rfc2822::parse(text).ok().filter(|_| zone.starts_with(['+', '-']))?.timestamp())
+}
+
+/// The date may be `yesterday`.
+fn iso_8601(
+    text: &str,
+    now: Timestamp,
+    local: Result<TimeZone, String>,
+) -> Result<Timestamp, String> {
+    let (text, name) = split_off_zone(text);
+    let named = name.map(zone_by_name).transpose()?;
+    let zone = named.clone().map_or(local, Ok);
+    let mut text = text.replace(" +", "+").replace(" -", "-").to_ascii_lowercase();
+    if let Some(clock) = text.strip_prefix("yesterday") {
+        let date = now.to_zoned(zone.clone()?).date().yesterday().map_err(|_| FORMS)?;
+        text = match clock.find(':') {
+            Some(2) => format!("{date} 0{}", clock.trim_start()),
+            _ => format!("{date}{clock}"),
         };
     }
-    match words {
-        ["now"] => Some(now.timestamp()),
-        ["today", clock @ ..] => on_day(&now.date().to_string(), clock, now),
-        ["yesterday", clock @ ..] => on_day(&now.date().yesterday().ok()?.to_string(), clock, now),
-        // The last such time. With an offset, its date may be ahead of ours.
-        [first, ..] if matches!(first.find(':'), Some(1 | 2)) => {
-            let days = now.date().tomorrow().ok()?.series((-1_i64).days()).take(4);
-            last_of(&mut days.map(|it| it.to_string()), words)
+    // jiff skips what it does not know in brackets.
+    let pieces = Pieces::parse(&text).ok().filter(|_| !text.contains('[')).ok_or(FORMS)?;
+    let clock = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    if let Some(offset) = pieces.to_numeric_offset() {
+        let time = offset.to_timestamp(clock).map_err(|_| FORMS)?;
+        let is_zulu = matches!(pieces.offset(), Some(PiecesOffset::Zulu));
+        if !is_zulu && named.is_some_and(|it| it.to_offset(time) != offset) {
+            return Err("the place has another offset at that time: write only one of them".into());
         }
-        [day, clock @ ..] => on_day(day, clock, now),
-        [] => None,
+        return Ok(time);
     }
+    let zone = zone?;
+    let readings = zone.to_ambiguous_timestamp(clock);
+    let (Ok(earlier), Ok(later)) = (readings.earlier(), readings.later()) else {
+        return Err(FORMS.to_owned());
+    };
+    if earlier != later {
+        let [earlier, later] = [earlier, later].map(|it| format_in(it, zone.clone()));
+        return Err(format!("the clocks change at that time: write '{earlier}' or '{later}'"));
+    }
+    Ok(earlier)
 }
 
-fn on_day(day: &str, clock: &[&str], now: &Zoned) -> Option<Timestamp> {
-    let mut clock = clock.concat();
-    if let Some((hour, rest)) = clock.split_once(':') {
-        let hour = match (hour.parse::<u8>().ok()?, rest.contains("am"), rest.contains("pm")) {
-            (hour, false, false) => hour,
-            (hour @ 1..=12, _, is_afternoon) => hour % 12 + 12 * u8::from(is_afternoon),
-            _ => return None,
-        };
-        clock = format!("{hour:02}:{}", rest.replace("am", "").replace("pm", ""));
+/// The name of a zone is in brackets, or a word of its own at the end.
+fn split_off_zone(text: &str) -> (&str, Option<&str>) {
+    let in_brackets = text.strip_suffix(']').and_then(|it| it.split_once('['));
+    let as_word = || text.rsplit_once(' ').filter(|it| it.1.starts_with(char::is_alphabetic));
+    in_brackets.or_else(as_word).map_or((text, None), |(time, name)| (time.trim_end(), Some(name)))
+}
+
+/// The database also has `EST`, which knows no summer, and `Etc/GMT+2`, which is behind UTC.
+fn zone_by_name(name: &str) -> Result<TimeZone, String> {
+    if is_utc(name) {
+        return Ok(TimeZone::UTC);
     }
-    let text = format!("{day} {clock}");
-    let text = text.trim_end();
-    text.parse::<Timestamp>().ok().or_else(|| {
-        // A zone in brackets would be ignored.
-        let local = text.parse::<DateTime>().ok().filter(|_| !text.contains('['))?;
-        // When clocks change, the earlier reading is surely before the mistake.
-        now.time_zone().to_ambiguous_timestamp(local).earlier().ok()
-    })
+    let is_place = name.split_once('/').is_some_and(|it| !it.0.eq_ignore_ascii_case("Etc"));
+    let zone = TimeZone::get(name).ok().filter(|_| is_place);
+    zone.ok_or_else(|| format!("`{name}` is neither an offset nor a known place: {FORMS}"))
+}
+
+fn is_utc(name: &str) -> bool {
+    ["UTC", "Etc/UTC", "Z"].iter().any(|it| it.eq_ignore_ascii_case(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn now() -> Timestamp {
+        "2026-07-02T10:00:00Z".parse().unwrap()
+    }
+
+    fn berlin() -> TimeZone {
+        TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
+    }
+
+    fn in_berlin(text: &str) -> Result<String, String> {
+        parse_at(text, now(), Ok(berlin())).map(|it| it.to_string())
+    }
+
+    #[test]
+    fn each_form_gives_its_moment() {
+        for text in [
+            "2026-07-01 14:05",
+            " 2026-07-01  14:05:00 ",
+            "2026-07-01T14:05",
+            "20260701T140500",
+            "2026-07-01T12:05:00Z",
+            "2026-07-01 12:05 UTC",
+            "2026-07-01T14:05:00+02:00",
+            "2026-07-01T14:05:00,000000000+0200",
+            "2026-07-01 08:05 -04:00",
+            "2026-07-01 08:05 America/New_York",
+            "2026-07-01T08:05-04:00[America/New_York]",
+            "2026-07-01T12:05Z[America/New_York]",
+            "Wed, 01 Jul 2026 08:05:00 -0400",
+            "1 Jul 2026 08:05 -0400 (EDT)",
+            "1782907500",
+            "Yesterday 14:05",
+            "yesterday 8:05 America/New_York",
+            "21h55m",
+            "21 hours, 55 minutes ago",
+            "PT21H55M",
+            &format_in("2026-07-01T12:05Z".parse().unwrap(), berlin()),
+        ] {
+            assert_eq!(in_berlin(text).as_deref(), Ok("2026-07-01T12:05:00Z"), "{text}");
+        }
+        for (text, time) in [
+            ("now", "2026-07-02T10:00:00Z"),
+            ("yesterday", "2026-06-30T22:00:00Z"),
+            ("2026-01-01", "2025-12-31T23:00:00Z"),
+            ("2 days ago", "2026-06-30T10:00:00Z"),
+            ("3min", "2026-07-02T09:57:00Z"),
+            ("3months", "2026-04-02T10:00:00Z"),
+        ] {
+            assert_eq!(in_berlin(text).as_deref(), Ok(time), "{text}");
+        }
+    }
+
+    #[test]
+    fn anything_else_is_refused_with_an_example() {
+        for text in [
+            "",
+            "3M",
+            "3M ago",
+            "1h 3M",
+            "26",
+            "+3h",
+            "1,500s",
+            "14:05",
+            "14:05:00",
+            "1782907500000",
+            "01/02/2026",
+            "2026-02-30",
+            "2026-07-01 08:05 EST",
+            "2026-07-01 14:05 CEST",
+            "2026-07-01T08:05[EST]",
+            "2026-07-01T08:05[place=Boston] UTC",
+            "2026-07-01 14:05 Europe/Berln",
+            "2026-07-01 14:05 Etc/GMT+2",
+            "2026-07-01 14:05 UTC+2",
+            "2026-07-01 02:05 pm",
+            "Mon 2026-07-01 14:05",
+            "yesterday 14:05 EST",
+            "yesterday evening",
+            "now UTC",
+            "Wed Jul  1 12:05:00 UTC 2026",
+            "Jul 01 14:05:00",
+            "Wed, 01 Jul 2026 08:05:00 EST",
+            "Wed, 01 Jul 2026 14:05:00 CEST",
+            "Wed, 01 Jul 2026 14:05:00 CEST (is +0200)",
+        ] {
+            let result = in_berlin(text);
+            assert!(
+                result.as_ref().is_err_and(|it| it.contains("date -Iseconds")),
+                "{text}: {result:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_time_with_two_readings_is_refused() {
+        for (text, advice) in [
+            ("2026-10-25 02:30", "'2026-10-25 02:30:00 +02:00' or '2026-10-25 02:30:00 +01:00'"),
+            ("2026-03-29 02:30", "'2026-03-29 01:30:00 +01:00' or '2026-03-29 03:30:00 +02:00'"),
+            ("2026-07-01 08:05 -05:00 America/New_York", "only one of them"),
+        ] {
+            assert!(in_berlin(text).unwrap_err().ends_with(advice), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_local_zone_stops_only_the_times_that_need_it() {
+        let parse = |text| parse_at(text, now(), Err("unknown".to_owned()));
+        for text in ["2026-07-01 14:05", "2026-07-01", "yesterday"] {
+            assert_eq!(parse(text), Err("unknown".to_owned()), "{text}");
+        }
+        for text in ["now", "2d", "2026-07-01 14:05 +02:00", "yesterday 14:05 UTC"] {
+            assert!(parse(text).is_ok(), "{text}");
+        }
+    }
 }

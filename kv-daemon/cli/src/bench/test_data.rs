@@ -74,8 +74,10 @@ pub fn cleanup_advice(args: &BenchArgs) -> String {
     let [first, last] =
         [0, args.keys - 1].map(|number| escaped(&numbered_key(&args.prefix, number)));
     let common_bytes = first.bytes().zip(last.bytes()).take_while(|(a, b)| a == b).count();
+    // The prefix ends within the numbers on purpose. Without a digit, it might take a user's names.
+    let yes = if args.prefix.len() < common_bytes { " --yes" } else { "" };
     format!(
-        "the keys {first} to {last} stay in the store; to remove them: kv delete {} --prefix",
+        "the keys {first} to {last} stay in the store; to remove them: kv delete {} --prefix{yes}",
         &first[..common_bytes]
     )
 }

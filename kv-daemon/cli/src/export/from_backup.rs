@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use crate::backup::time::WrittenTime;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderWriter;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressBarIter};
+use jiff::Timestamp;
 use kv_service::backup::BackupInfo;
 use kv_service::backup::set::check_slots;
 use kv_service::internal::{BackupKey, BackupKeys};
@@ -32,7 +32,7 @@ pub fn export(
     session: &Session,
     prefix: &Bytes,
     path: &Path,
-    before: Option<WrittenTime>,
+    before: Option<Timestamp>,
 ) -> Result<(), CliError> {
     let path = &choose(session, path, before)?;
     let size: u64 = files::parts(path)?.iter().map(Part::bytes).sum();
@@ -73,11 +73,7 @@ pub fn export(
     Ok(())
 }
 
-fn choose(
-    session: &Session,
-    path: &Path,
-    before: Option<WrittenTime>,
-) -> Result<PathBuf, CliError> {
+fn choose(session: &Session, path: &Path, before: Option<Timestamp>) -> Result<PathBuf, CliError> {
     let not_a_file = || {
         CliError::usage("--backup cannot read a pipe, because it verifies first: save it as a file")
     };
@@ -86,8 +82,7 @@ fn choose(
     }
     let metadata = path.metadata().map_err(|it| CliError::file(path, it))?;
     match (metadata.is_dir(), before) {
-        (true, Some(WrittenTime { time: limit, doubt })) => {
-            doubt.inspect(|it| session.print_warning(it));
+        (true, Some(limit)) => {
             let (chosen, limit) =
                 (catalog::newest_before(session, path, limit)?, time::format(limit));
             session.print_note(format!("the newest backup before {limit} is {}", chosen.display()));
@@ -151,7 +146,7 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// The line is that of an export from a server.
+    /// The line has the fields of a key in an export from a server.
     fn print_next(&mut self, counts: &mut KeyCounts, out: &mut impl Write) -> Result<(), CliError> {
         let Some(BackupKey { key, mut record, value_bytes, expires }) = self.next.take() else {
             return Ok(());

@@ -1,11 +1,19 @@
-//! The lines of an export from a backup that are not keys. They tell `kv import` what it may delete.
-//! None has a field `key`, so no program takes one for a key to write.
+//! What an export says about itself, so that `kv import` knows what it may delete. An export from a
+//! server adds fields to its first and last record. One from a backup has lines that are not keys.
 
 use std::io::{self, Write};
 
 use serde::{Deserialize, Serialize};
 
-/// Names have the escapes of `kv list`.
+/// The field of the first record that has the prefix.
+pub const PREFIX_FIELD: &str = "export_prefix";
+/// The same for a prefix that is not text.
+pub const PREFIX_FIELD_B64: &str = "export_prefix_b64";
+/// The field of the last record that has the number of all records.
+pub const COUNT_FIELD: &str = "export_count";
+
+/// A line of an export from a backup. None has a field `key`, so no program takes one for a key to
+/// write. Names have the escapes of `kv list`.
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "kv_export", rename_all = "snake_case")]
 pub enum Mark {

@@ -1,5 +1,5 @@
-//! Prints records so that an export which fails or is killed leaves invalid JSON or CSV. `kv import --replace` would
-//! take a valid part for the whole, and delete the other keys.
+//! Prints records so that an export which fails or is killed leaves invalid JSON or CSV. A reader of CSV, or
+//! a program such as `jq`, would take a valid part for the whole.
 
 use std::io::{self, BufWriter, Write};
 

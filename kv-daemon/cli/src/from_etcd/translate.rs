@@ -108,7 +108,7 @@ impl Translation {
             self.note("Exactly one node begins with etcd's data: without KV_JOIN, and with --restore FILE");
         } else {
             self.note(
-                "Start this node first, with --restore FILE: a file of etcdctl snapshot save",
+                "Start this node first, with --restore FILE: a file of etcdctl snapshot save FILE --endpoints ETCD_URL",
             );
         }
         if !others.is_empty() && !self.unread.contains_key("peer-cert-file") {

@@ -132,7 +132,7 @@ pub fn format(
         || head.split(['\t', '\n', '\r']).filter(|it| it.contains('"')).map(table::inside_quotes);
     if quoted_cells().all(|it| it.is_some()) && quoted_cells().flatten().any(|it| it.contains('"'))
     {
-        remarks.guess(
+        remarks.doubt(
             0,
             "the quotes are taken as a spreadsheet's (--from tsv); --from lines keeps them",
         );

@@ -1,19 +1,23 @@
 //! Opens the input of `kv import`, hands it to the reader of its format, and checks the keys.
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::hash::BuildHasher;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{BufRead, Cursor, Read};
 use std::path::Path;
 
-use kv_client::{Item, KEY_BYTES_MAX, Record};
+use bytes::Bytes;
+use kv_client::{Expiry, KEY_BYTES_MAX, Record};
 use kv_service::text::{self, at_line, env, is_blank};
 
+use super::encoded::Base64Values;
 use super::lines::LINE_BYTES_MAX;
+use super::marked::CUT_SHORT;
+use super::present::Put;
 use super::remarks::Remarks;
+use super::source::Source;
 use super::{detect, json, lines, properties, table, tree};
 use crate::args::{ImportArgs, ImportFormat};
-use crate::export::marks::Mark;
+use crate::export::marks::{Mark, PREFIX_FIELD};
 
 /// The format is recognized from the lines that begin in this many bytes.
 const HEAD_BYTES: u64 = 16 << 10;
@@ -27,23 +31,48 @@ pub struct Entry {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     pub lease: u64,
+    pub ttl_ms: Option<u64>,
+    /// Whether the input says how the value is encoded.
+    pub is_exact: bool,
+}
+
+/// A key to write.
+pub struct Item {
+    pub key: Bytes,
+    /// Has only a value, and the lease that the key had where it comes from.
+    pub record: Record,
+    pub expiry: Expiry,
+}
+
+impl Item {
+    pub fn into_put(self) -> (Bytes, Put) {
+        (self.key, Put { value: self.record.value, expiry: self.expiry })
+    }
 }
 
 impl Entry {
     pub fn new(line: usize, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Entry {
-        Entry { line, key: key.into(), value: value.into(), lease: 0 }
+        Entry {
+            line,
+            key: key.into(),
+            value: value.into(),
+            lease: 0,
+            ttl_ms: None,
+            is_exact: false,
+        }
     }
 
     /// For tables, which need no header.
     pub fn check_for_title(&self, remarks: &Remarks) {
         let is_capitalized = matches!(self.key[..], [b'A'..=b'Z', b'a'..=b'z', ..]);
         if self.line == 1 && is_capitalized && !self.key.contains(&b'/') {
-            remarks.note(1, "this is taken as a key and its value, not as a title or a header");
+            remarks.doubt(1, "this is taken as a key and its value, not as a title or a header");
         }
         let label = self.key.strip_suffix(b":").unwrap_or(&self.key);
         let totals = ["total", "totals", "subtotal", "grand total", "sum"];
         if totals.iter().any(|it| label.eq_ignore_ascii_case(it.as_bytes())) {
-            remarks.note(self.line, "this is taken as a key and its value, not as a row of totals");
+            remarks
+                .doubt(self.line, "this is taken as a key and its value, not as a row of totals");
         }
     }
 
@@ -52,74 +81,97 @@ impl Entry {
         let key = String::from_utf8_lossy(&self.key);
         if key.trim_matches(is_blank) != key || key.contains(|c: char| is_blank(c) && !c.is_ascii())
         {
-            remarks.guess(
+            remarks.doubt(
                 self.line,
                 "the key is taken with the spaces or invisible characters that it has",
             );
         } else if key.starts_with('#') {
-            remarks.guess(self.line, "this is taken as a key that begins with #, not as a comment");
+            remarks.doubt(self.line, "this is taken as a key that begins with #, not as a comment");
         }
     }
 }
 
 type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
 
-/// The items of the input. Their records have only a value and a lease. An error names its line.
+/// The items of the input. An error names its line.
 pub fn items<'a>(
+    source: &Source,
     args: &'a ImportArgs,
     prefix: &'a [u8],
     remarks: &'a Remarks,
-) -> Result<impl Iterator<Item = Result<Item, String>> + 'a, String> {
+) -> Result<impl Iterator<Item = Result<Item, String>> + use<'a>, String> {
     let path = Path::new(&args.file);
-    let entries: Entries<'a> = match args.file != "-" && path.is_dir() {
-        true if args.from.is_some() || args.encoding.is_some() => {
+    let entries: Entries<'a> = match source.reader().map_err(|it| it.to_string())? {
+        None if args.from.is_some() || args.encoding.is_some() => {
             return Err(
                 "the files of a directory are stored as they are: omit --from and --encoding"
                     .to_owned(),
             );
         }
-        true => Box::new(tree::entries(path, remarks)),
-        false => read_file(args, remarks).map_err(|error| match error.to_string() {
-            why if why.contains("neither UTF-8") => {
-                why + ", or name its encoding: --encoding windows-1252"
-            }
-            why => why,
-        })?,
+        None => Box::new(tree::entries(path, remarks)),
+        Some(input) => {
+            read_file(input, args, remarks).map_err(|error| match error.to_string() {
+                why if why.contains("neither UTF-8") => {
+                    why + ", or name its encoding: --encoding windows-1252"
+                }
+                why => why,
+            })?
+        }
     };
-    let mut key_hashes = HashSet::new();
-    Ok(entries.map(move |entry| {
-        let Entry { line, key, value, lease } = entry?;
+    let (mut key_hashes, mut values) = (HashSet::new(), Base64Values::default());
+    let mut to_item = move |entry: Option<Result<Entry, String>>| {
+        let Some(entry) = entry else { return check_end(&values, remarks).map(|()| None) };
+        let Entry { line, key, value, lease, ttl_ms, is_exact } = entry?;
+        if !is_exact && args.from.is_none() {
+            values.add(&value);
+        }
         if key.is_empty() || KEY_BYTES_MAX < prefix.len() + key.len() {
             return Err(at_line(line, format!("a key must be 1 to {KEY_BYTES_MAX} bytes long")));
         }
         let hash = BuildHasher::hash_one(key_hashes.hasher(), &key);
         if key_hashes.contains(&hash) {
-            remarks.note(line, "the key is repeated, and its last value counts");
+            remarks.doubt(line, "the key is repeated, and its last value counts");
         } else if key_hashes.len() < REMEMBERED_KEYS_MAX {
             key_hashes.insert(hash);
         }
         let record =
             Record { value: value.into(), lease, create_revision: 0, mod_revision: 0, version: 0 };
-        Ok(Item { key: [prefix, &key].concat().into(), record })
-    }))
+        let expiry = match (args.expiry.expiry(), ttl_ms) {
+            (Expiry::Never, Some(ttl_ms)) => Expiry::After { ttl_ms },
+            (given, _) => given,
+        };
+        Ok(Some(Item { key: [prefix, &key].concat().into(), record, expiry }))
+    };
+    Ok(entries.map(Some).chain([None]).filter_map(move |entry| to_item(entry).transpose()))
+}
+
+/// Checks what only the whole input shows.
+fn check_end(values: &Base64Values, remarks: &Remarks) -> Result<(), String> {
+    if values.are_all() {
+        let why = "all values look like base64, but are taken as text; for JSON, --from consul \
+            decodes the values, and --from etcd the keys too";
+        remarks.doubt(0, why);
+    }
+    let marked = remarks.marked.borrow();
+    match marked.gap() {
+        Some(_) if marked.is_from_backup && marked.is_cut() => return Err(CUT_SHORT.to_owned()),
+        Some(why) if !marked.is_from_backup => remarks.doubt(0, &why),
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Lines are streamed. All other formats are read into memory.
 fn read_file<'a>(
+    mut input: Box<dyn BufRead>,
     args: &ImportArgs,
     remarks: &'a Remarks,
 ) -> Result<Entries<'a>, Box<dyn std::error::Error>> {
-    let mut input: Box<dyn BufRead> = match args.file.as_str() {
-        "-" => Box::new(io::stdin().lock()),
-        path => Box::new(BufReader::new(File::open(path)?)),
-    };
     if !matches!(args.from, Some(ImportFormat::Lines | ImportFormat::List)) {
         let mut head = Vec::new();
         input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         detect::refuse_binary(&head)?;
-        // A terminal reports the end of its input only once.
-        let rest = input.take(if (head.len() as u64) < HEAD_BYTES { 0 } else { u64::MAX });
-        input = Box::new(Cursor::new(head).chain(rest));
+        input = Box::new(Cursor::new(head).chain(input));
     }
     if let Some(encoding) = args.encoding {
         let bytes = text::read_bytes(input)?;
@@ -133,18 +185,19 @@ fn read_file<'a>(
     let (mut input, encoding) = text::utf8_reader(input)?;
     let mut head = Vec::new();
     input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    // A terminal reports the end of its input only once.
-    if (head.len() as u64) < HEAD_BYTES {
-        input = Box::new(io::empty());
-    }
     input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
     let format = match args.from {
         Some(format) => format,
         None => detect::format(&args.file, &head, encoding, remarks)?,
     };
-    let is_marked = head.split(|byte| *byte == b'\n').next().and_then(Mark::parse).is_some();
-    if is_marked && format != ImportFormat::Lines {
-        return Err("this is the output of `kv export --backup`; leave out --from".into());
+    remarks.format.set(Some(format));
+    let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let is_export = str::from_utf8(first)
+        .is_ok_and(|it| it.contains(&format!("\"{PREFIX_FIELD}")) && json::is_item(it));
+    if format != ImportFormat::Lines
+        && (Mark::parse(first).is_some() || is_export && format != ImportFormat::Json)
+    {
+        return Err("this is the output of `kv export`; leave out --from".into());
     }
     let input = Cursor::new(head).chain(input);
     let entries = match format {
@@ -155,7 +208,7 @@ fn read_file<'a>(
             let separator = (format == ImportFormat::Tsv).then_some(b'\t');
             table::entries(text::as_str(&text::read_bytes(input)?)?, separator, remarks)?
         }
-        ImportFormat::Json | ImportFormat::Object => {
+        ImportFormat::Json | ImportFormat::Consul | ImportFormat::Etcd | ImportFormat::Object => {
             json::entries(&text::json::read(input)?, format == ImportFormat::Object, remarks)?
         }
         ImportFormat::Properties => properties::entries(&text::read(input)?)?,
@@ -167,10 +220,10 @@ fn read_file<'a>(
                 if !is_named && lines.get(it.line - 1).is_some_and(|it| reads_otherwise(it)) {
                     let why = "this is read as an env file (--from env), where ` #` begins a comment \
                         and a backslash stays; for Java's rules, use --from properties";
-                    remarks.guess(it.line, why);
+                    remarks.doubt(it.line, why);
                 }
                 if let Some(why) = it.doubt {
-                    remarks.guess(it.line, why);
+                    remarks.doubt(it.line, why);
                 }
                 Entry::new(it.line, it.name, it.value)
             };

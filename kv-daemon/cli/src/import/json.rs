@@ -2,14 +2,33 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use kv_client::TTL_MS_RANGE;
 use kv_service::text::at_line;
 use kv_service::text::json::{self, Fields};
+use kv_service::units::parse_duration;
 use serde_json::value::RawValue;
 
 use super::CUT_EXPORT;
 use super::input::Entry;
 use super::remarks::Remarks;
-use crate::export::marks::Mark;
+use crate::args::ImportFormat;
+use crate::export::marks::{COUNT_FIELD, Mark, PREFIX_FIELD, PREFIX_FIELD_B64};
+use crate::output::escaped;
+
+/// The fields of an item that say nothing which its copy should have.
+const BOOKKEEPING_FIELDS: [&str; 7] = [
+    "revision",
+    "create_revision",
+    "mod_revision",
+    "version",
+    "CreateIndex",
+    "ModifyIndex",
+    "LockIndex",
+];
+/// The fields of a list, as we and etcd print it.
+const LIST_FIELDS: [&str; 7] = ["items", "kvs", "header", "count", "more", "next", "revision"];
+/// The names of a time to live, with the milliseconds of their unit. Redis has `ttl` and `pttl`.
+const TTL_FIELDS: [(&str, f64); 3] = [("ttl_ms", 1.0), ("pttl", 1.0), ("ttl", 1000.0)];
 
 /// With `is_object`, all fields are keys, whatever their names.
 pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Entry>, String> {
@@ -37,8 +56,9 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
                 );
             }
             if get(&fields, "kvs").is_some() && items.iter().all(|it| it.value.is_empty()) {
-                remarks.guess(0, "all values are empty, as from etcdctl --keys-only");
+                remarks.doubt(0, "all values are empty, as from etcdctl --keys-only");
             }
+            doubt_unread(0, &fields, LIST_FIELDS.to_vec(), remarks);
             entries.extend(items);
         } else if is_object || (is_alone && !has_key(&fields)) {
             for (key, value) in fields.0 {
@@ -47,6 +67,7 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
                 let value = value.map_err(|why| at_line(line, format!("`{key}`: {why}")))?;
                 let entry = Entry::new(line, key, value);
                 entry.check_typed_key(remarks);
+                remarks.marked.borrow_mut().on_record();
                 entries.push(entry);
             }
         } else {
@@ -75,11 +96,13 @@ pub fn is_item(line: &str) -> bool {
 pub fn check_single_item(json: &str, remarks: &Remarks) {
     let is_of_item = |name: &str| {
         let parts =
-            ["key", "value", "revision", "version", "lease", "flags", "index", "cluster", "b64"];
+            ["key", "value", "revision", "version", "lease", "flags", "index", "session", "b64"];
         parts.iter().any(|part| name.to_ascii_lowercase().ends_with(part))
+            || [PREFIX_FIELD, COUNT_FIELD].contains(&name)
+            || TTL_FIELDS.iter().any(|it| it.0.eq_ignore_ascii_case(name))
     };
     if Fields::parse(json).is_ok_and(|Fields(fields)| !fields.iter().all(|it| is_of_item(&it.0))) {
-        remarks.guess(
+        remarks.doubt(
             0,
             "only `key` and `value` are read (--from json); --from object makes each field a key",
         );
@@ -93,8 +116,6 @@ pub fn item(
     may_be_foreign: bool,
     remarks: &Remarks,
 ) -> Result<Entry, String> {
-    let lease = get(fields, "lease").and_then(|it| it.trim_matches('"').parse().ok()).unwrap_or(0);
-    let entry = |key, value| Ok(Entry { line, key, value, lease });
     let own_field = |name: &str, name_b64: &str| match (get(fields, name), get(fields, name_b64)) {
         _ if 1 < fields.0.iter().filter(|it| it.0 == name).count() => {
             Err(format!("`{name}` is repeated"))
@@ -110,12 +131,47 @@ pub fn item(
             "there is no `{name}` or `{name_b64}`; if each field is a key, use --from object"
         )),
     };
+    let mut read = BOOKKEEPING_FIELDS.to_vec();
+    read.extend([PREFIX_FIELD, PREFIX_FIELD_B64, COUNT_FIELD]);
+    for (name, name_b64) in [("key", "key_b64"), ("value", "value_b64")] {
+        read.push(if get(fields, name).is_some() { name } else { name_b64 });
+    }
+    let ttl = TTL_FIELDS.into_iter().find_map(|it| Some((it, get(fields, it.0)?)));
+    read.extend(ttl.map(|((name, _), _)| name));
+    let ttl_ms = match ttl {
+        Some(((name, unit_ms), json)) => {
+            parse_ttl(line, json, unit_ms, remarks).map_err(|why| format!("`{name}` {why}"))?
+        }
+        None => None,
+    };
+    let is_ours = get(fields, "revision").is_some() && get(fields, "create_revision").is_some();
+    let lease = get(fields, "lease").and_then(|it| it.trim_matches('"').parse().ok());
+    read.extend((is_ours || lease == Some(0)).then_some("lease"));
+    read.extend((get(fields, "flags") == Some("0")).then_some("flags"));
+    doubt_unread(line, fields, read, remarks);
+
+    let mut marked = remarks.marked.borrow_mut();
+    if get(fields, PREFIX_FIELD).or(get(fields, PREFIX_FIELD_B64)).is_some() {
+        marked.on_begin(own_field(PREFIX_FIELD, PREFIX_FIELD_B64)?);
+    }
+    marked.on_record();
+    if let Some(count) = get(fields, COUNT_FIELD) {
+        marked.on_end(count.parse().map_err(|_| format!("`{COUNT_FIELD}` is not a number"))?);
+    }
+
+    let lease = lease.unwrap_or(0);
+    let entry = |key, value, is_exact| Ok(Entry { line, key, value, lease, ttl_ms, is_exact });
     let key = own_field("key", "key_b64")?;
     // Many a short word is valid base64, but seldom that of a text.
-    let is_etcd = get(fields, "mod_revision").is_some()
+    let looks_like_etcd = get(fields, "mod_revision").is_some()
         && (get(fields, "create_revision").is_some()
             || STANDARD.decode(&key).is_ok_and(|it| str::from_utf8(&it).is_ok()));
-    let is_consul = fields.0.iter().any(|it| it.0.eq_ignore_ascii_case("flags"));
+    let has_flags = fields.0.iter().any(|it| it.0.eq_ignore_ascii_case("flags"));
+    let (is_etcd, is_consul, is_named) = match remarks.named_format {
+        Some(ImportFormat::Etcd) => (true, false, true),
+        Some(ImportFormat::Consul) => (false, true, true),
+        _ => (looks_like_etcd, has_flags, false),
+    };
     if may_be_foreign && (is_etcd || is_consul) && get(fields, "value_b64").is_none() {
         let key = if is_etcd { STANDARD.decode(&key).ok() } else { Some(key.clone()) };
         // Both leave out an empty value.
@@ -125,22 +181,62 @@ pub fn item(
             remarks
                 .note(0, if is_etcd { "decoded etcd's base64" } else { "decoded Consul's base64" });
             if str::from_utf8(if is_etcd { &key } else { &value }).is_err() {
-                remarks.guess(
+                remarks.doubt(
                     line,
                     "as base64, this gives binary data (--from json); --from lines keeps the text",
                 );
             }
-            if get(fields, "flags").is_some_and(|it| it != "0") {
-                remarks.note(line, "the flags are not copied");
-            }
-            return entry(key, value);
+            // `--from lines` would keep the base64.
+            remarks.format.set(Some(ImportFormat::Json));
+            return entry(key, value, true);
+        }
+        if is_named {
+            return Err("this is not base64; --from lines takes it as text".to_owned());
         }
         remarks.doubt(
             line,
             "this looks like Consul's or etcd's, but is not base64; it is taken as text",
         );
     }
-    entry(key, own_field("value", "value_b64")?)
+    entry(key, own_field("value", "value_b64")?, is_ours || get(fields, "value").is_none())
+}
+
+/// Each name in `read` stands for one field. Null says nothing, so nothing is lost with it.
+fn doubt_unread(line: usize, fields: &Fields<'_>, mut read: Vec<&str>, remarks: &Remarks) {
+    for (name, _) in fields.0.iter().filter(|it| it.1.get() != "null") {
+        match read.iter().position(|it| it.eq_ignore_ascii_case(name)) {
+            Some(index) => _ = read.swap_remove(index),
+            None => {
+                let name = escaped(name.as_bytes());
+                remarks.doubt(line, &format!("the field `{name}` is ignored"));
+            }
+        }
+    }
+}
+
+/// Reads a number of units, or a text such as `30s`. `None` is for a permanent key, for which Redis says -1.
+fn parse_ttl(
+    line: usize,
+    json: &str,
+    unit_ms: f64,
+    remarks: &Remarks,
+) -> Result<Option<u64>, &'static str> {
+    let text = json.trim_matches('"');
+    let ttl_ms = match text.parse::<f64>() {
+        Ok(-1.0) => return Ok(None),
+        Ok(number) => number * unit_ms,
+        Err(_) => parse_duration(text).map_or(f64::NAN, |it| it.as_millis() as f64),
+    };
+    if ttl_ms == 0.0 {
+        remarks.doubt(line, "a time to live of 0 is taken as none, so the key is permanent");
+        return Ok(None);
+    }
+    if !(0.0..=*TTL_MS_RANGE.end() as f64).contains(&ttl_ms) {
+        return Err(
+            "must be a time to live of at most 10 years, or -1 for none; remove a key that has expired",
+        );
+    }
+    Ok(Some((ttl_ms.ceil() as u64).max(*TTL_MS_RANGE.start())))
 }
 
 /// The items of `kv list`, `GET /kv` or `etcdctl get`.
@@ -173,7 +269,7 @@ fn bytes_of(line: usize, json: &str, remarks: &Remarks) -> Result<Vec<u8>, Strin
                 .map_err(|it| json::cause(&it));
         }
         b"null" => return Err("null cannot be stored; write \"\" or remove the field".to_owned()),
-        [b'{' | b'[', ..] => remarks.guess(
+        [b'{' | b'[', ..] => remarks.doubt(
             line,
             "a nested object or array is taken as one value of JSON text (--from json)",
         ),

@@ -21,7 +21,7 @@ pub fn entries(
     has_escapes: bool,
     remarks: &Remarks,
 ) -> impl Iterator<Item = Result<Entry, String>> {
-    let entries = text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
+    text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
         let bytes = if has_escapes { bytes } else { bytes.map(text::without_bom) };
         if let Some(mark) = bytes.as_deref().ok().and_then(Mark::parse) {
             let why = remarks.marked.borrow_mut().on_mark(mark).err()?;
@@ -33,11 +33,8 @@ pub fn entries(
             Ok(bytes) => parse_pair(line, &bytes, has_escapes, remarks),
             Err(error) => Err(error.to_string()),
         };
-        remarks.marked.borrow_mut().on_key();
         Some(entry.map_err(|why| at_line(line, why)))
-    });
-    let end = std::iter::once_with(move || remarks.marked.borrow().check_ended().err());
-    entries.chain(end.flatten().map(|why| Err(why.to_owned())))
+    })
 }
 
 /// Whether the line is blank or a comment. With a tab in it, `#` begins a key.
@@ -58,7 +55,7 @@ pub fn is_json(line: &[u8]) -> bool {
 
 fn parse_json(line: usize, bytes: &[u8], remarks: &Remarks) -> Result<Entry, String> {
     let text = str::from_utf8(bytes).map_err(|_| "the text is not UTF-8; name its --encoding")?;
-    let to_entry = |fields| json::item(line, &fields, !remarks.is_format_named, remarks);
+    let to_entry = |fields| json::item(line, &fields, remarks.named_format.is_none(), remarks);
     match Fields::parse(text) {
         Ok(fields) => to_entry(fields),
         Err(why) => {
@@ -79,19 +76,19 @@ fn parse_pair(
          cells with line breaks), env or json (from etcdctl, use `get -w json`)",
     )?;
     let (key, value) = (&bytes[..tab], &bytes[tab + 1..]);
-    remarks.tab_lines.set(remarks.tab_lines.get() + 1);
+    remarks.marked.borrow_mut().on_record();
     if has_escapes {
         let why = "`kv list` prints no such escape; --from lines keeps backslashes";
         return Ok(Entry::new(line, unescape(key).ok_or(why)?, unescape(value).ok_or(why)?));
     }
     let entry = Entry::new(line, key, value);
-    if !remarks.is_format_named {
+    if remarks.named_format.is_none() {
         entry.check_typed_key(remarks);
         entry.check_for_title(remarks);
         if let Some(why) = other_reading(line, bytes) {
-            remarks.guess(line, why);
+            remarks.doubt(line, why);
         } else if value.contains(&b'\t') {
-            remarks.note(line, "further tabs are part of the value; --from tsv reads columns");
+            remarks.doubt(line, "further tabs are part of the value; --from tsv reads columns");
         }
     }
     Ok(entry)

@@ -1,29 +1,44 @@
-//! Follows the marks of an export from a backup: whether it is whole, and which keys it speaks for.
+//! Follows the marks of an export: whether it is whole, and which keys it speaks for.
 
 use crate::export::marks::Mark;
-use crate::output::escaped;
 use crate::unescape::unescape;
 
-const CUT_SHORT: &str = "the export lacks the mark at its end, so it has failed or was cut short";
+pub const CUT_SHORT: &str =
+    "the export lacks the mark at its end, so it has failed or was cut short";
 
 /// What the marks have said so far. Several exports may follow each other.
 #[derive(Default)]
 pub struct Marked {
-    /// Whether there was any mark.
     pub is_from_backup: bool,
     pub left_out: Vec<Vec<u8>>,
     prefixes: Vec<Vec<u8>>,
-    /// How many lines the export has had that has not ended yet.
-    open_lines: Option<u64>,
+    /// The number of records since the last mark of a beginning or an end.
+    record_count: u64,
+    is_open: bool,
+    /// Whether an export has begun within another one.
+    is_interrupted: bool,
     is_partial: bool,
-    /// Whether a line is missing, or belongs to no export.
-    is_edited: bool,
+    lacks_records: bool,
+    /// Whether a record belongs to no export.
+    has_others: bool,
 }
 
 impl Marked {
-    pub fn on_key(&mut self) {
-        self.is_edited |= self.open_lines.is_none();
-        self.open_lines = self.open_lines.map(|count| count + 1);
+    pub fn on_begin(&mut self, prefix: Vec<u8>) {
+        self.is_interrupted |= self.is_open;
+        self.has_others |= self.record_count != 0;
+        (self.is_open, self.record_count) = (true, 0);
+        self.prefixes.push(prefix);
+    }
+
+    pub fn on_record(&mut self) {
+        self.record_count += 1;
+    }
+
+    pub fn on_end(&mut self, count: u64) {
+        self.lacks_records |= self.record_count < count;
+        self.has_others |= !self.is_open || count < self.record_count;
+        (self.is_open, self.record_count) = (false, 0);
     }
 
     pub fn on_mark(&mut self, mark: Mark) -> Result<(), &'static str> {
@@ -32,45 +47,42 @@ impl Marked {
         self.is_from_backup = true;
         match mark {
             Mark::Begin { prefix, partial } => {
-                self.check_ended()?;
-                self.prefixes.push(decode(prefix)?);
+                self.on_begin(decode(prefix)?);
                 self.is_partial |= partial;
-                self.open_lines = Some(0);
             }
             Mark::LeftOut { name } => {
                 self.left_out.push(decode(name)?);
-                self.on_key();
+                self.on_record();
             }
-            Mark::End { lines } => self.is_edited |= self.open_lines.take() != Some(lines),
+            Mark::End { lines } => self.on_end(lines),
         }
         Ok(())
     }
 
-    pub fn check_ended(&self) -> Result<(), &'static str> {
-        self.open_lines.map_or(Ok(()), |_| Err(CUT_SHORT))
+    pub fn is_cut(&self) -> bool {
+        self.is_open || self.is_interrupted
     }
 
-    /// Why the export does not have exactly the keys that were under `replaced`. `added` comes before each key.
-    pub fn gap_under(&self, replaced: &[u8], added: &[u8]) -> Option<String> {
-        if self.is_partial {
-            return Some(
-                "the export has the keys of only one cluster; make it from the manifest of the set"
-                    .to_owned(),
-            );
-        }
-        if self.is_from_backup && self.is_edited {
-            return Some("lines of the export were removed or added; make it again".to_owned());
-        }
-        let prefixes = Vec::from_iter(self.prefixes.iter().map(|it| [added, &it[..]].concat()));
-        let first = escaped(prefixes.first()?);
-        if !prefixes.iter().any(|it| replaced.starts_with(it)) {
-            return Some(format!(
-                "the export has only the keys under `{first}`; give --replace that prefix"
-            ));
-        }
-        let wanted = escaped(replaced.strip_prefix(added).unwrap_or_default());
-        prefixes.iter().any(|it| !it.starts_with(replaced)).then(|| {
-format!("the export is wider than --replace, and would overwrite other keys; export only the prefix `{wanted}`")
+    /// Why the input is known to lack keys of its export. Nothing may be deleted by it then.
+    pub fn gap(&self) -> Option<String> {
+        Some(if self.is_cut() {
+            format!("{CUT_SHORT}; export again")
+        } else if self.lacks_records {
+            "the export has fewer records than its last one says; export again".to_owned()
+        } else if self.is_partial {
+            "the export has the keys of only one cluster; make it from the manifest of the set"
+                .to_owned()
+        } else {
+            return None;
         })
+    }
+
+    /// The prefix of the export, if the input is one whole export and nothing else.
+    pub fn whole_prefix(&self) -> Option<&[u8]> {
+        let is_whole = self.gap().is_none() && !self.has_others && self.record_count == 0;
+        match &self.prefixes[..] {
+            [prefix] if is_whole => Some(prefix),
+            _ => None,
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! format, and `writer` sends them.
 
 mod detect;
+mod encoded;
 mod input;
 mod json;
 mod levels;
@@ -11,7 +12,9 @@ pub mod present;
 mod preview;
 mod properties;
 mod remarks;
+mod replace;
 mod rest;
+mod source;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -22,19 +25,21 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use kv_client::Item;
 
+use self::marked::Marked;
 use self::present::Spared;
 use self::remarks::Remarks;
+use self::replace::Replacement;
 use self::rest::Rest;
+use self::source::Source;
 use self::writer::{Refused, Writer, append};
-use crate::args::{ImportArgs, ImportFormat, LIST_LIMIT};
+use crate::args::ImportArgs;
 use crate::batch::Batch;
 use crate::exit::CliError;
 use crate::output::{count_with_names, count_with_noun, escaped};
 use crate::session::Session;
-use crate::terminal;
 use crate::user_keys::{KeyCounts, list_user_keys};
+use crate::{confirm, terminal};
 
 /// What is said about a file that ends within a record.
 const CUT_EXPORT: &str = "if this comes from `kv export`, the export was cut: export again";
@@ -46,118 +51,52 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     }
     let (path, prefix) =
         (Path::new(&args.file), session.bytes(args.prefix.as_deref().unwrap_or_default())?);
-    let refuse_gap = |remarks: &Remarks| {
-        let gap =
-            replaced_prefix.as_ref().and_then(|it| remarks.marked.borrow().gap_under(it, &prefix));
-        gap.map_or(Ok(()), |why| {
-            Err(CliError::other(format!("nothing was deleted, because {why}")))
-        })
-    };
-    // What can be read twice is checked before anything is written.
-    let is_pipe = args.file == "-" || !(path.is_file() || path.is_dir());
-    if !is_pipe {
-        let remarks = Remarks::new(args.from.is_some());
-        let checked = input::items(&args, &prefix, &remarks)
-            .and_then(|mut items| items.try_for_each(|it| it.map(drop)));
-        checked.map_err(|why| CliError::file(path, format!("{why}; nothing was written")))?;
-        refuse_gap(&remarks)?;
-        if remarks.has_doubts() && replaced_prefix.is_some() {
-            return report(session, &args, &remarks, "written or deleted");
-        }
+    let source = Source::open(&args.file).map_err(|it| CliError::file(path, it))?;
+    let mut replacement = None;
+    if let Some(prefix) = replaced_prefix {
+        let existing = list_user_keys(&session.client, &prefix).await?;
+        replacement = Some(Replacement::new(prefix, existing));
     }
-    let remarks = Remarks::new(args.from.is_some());
-    let items = input::items(&args, &prefix, &remarks).map_err(|why| CliError::file(path, why))?;
-    // The first mark of an export comes before its first key.
-    let mut items = items.peekable();
-    let (is_empty, is_from_backup) =
-        (items.peek().is_none(), remarks.marked.borrow().is_from_backup);
-    if !is_from_backup && replaced_prefix.is_some() && args.file == "-" {
-        return Err(CliError::usage(
-            "--replace needs a file, or the output of `kv export --backup`: if other piped input \
-             were cut short, the missing keys would be deleted",
-        ));
+    let (counts, marked) = check(session, &args, &source, &prefix, replacement.as_mut())?;
+    let left_out =
+        Vec::from_iter(marked.left_out.iter().map(|key| [&prefix[..], &key[..]].concat()));
+    if let Some(replacement) = &mut replacement {
+        left_out.iter().for_each(|key| _ = replacement.to_delete.remove(&key[..]));
+        confirm_replacement(session, &args, replacement, &marked, &prefix).await?;
     }
-    if !is_from_backup && replaced_prefix.is_some() && is_pipe {
-        session.print_warning("the input is a pipe: if it is cut short, --replace cannot notice, and deletes the missing keys");
-    }
-    if !is_from_backup && is_empty && args.missing {
-        return Err(CliError::file(path, "the input has no keys"));
-    }
-    refuse_gap(&remarks)?;
-    let spared = match (args.missing, is_from_backup) {
+    let mut to_delete = replacement.map_or(BTreeSet::new(), |it| it.to_delete);
+
+    let spared = match (args.missing, marked.is_from_backup) {
         (true, _) => Spared::All,
         (false, true) => Spared::Expiring,
         (false, false) => Spared::None,
     };
     let mut writer = Writer::new(session, &args, spared).await?;
-    let mut to_delete = match &replaced_prefix {
-        Some(prefix) => list_user_keys(&session.client, prefix).await?,
-        None => BTreeSet::new(),
-    };
-    let (mut counts, mut has_key_with_prefix) = (KeyCounts::default(), false);
-    let (mut last_key, mut is_sorted) = (Bytes::new(), true);
-    let advice = match (&replaced_prefix, is_pipe) {
-        (None, _) => Some(
-            "make room and import again, or use --replace if the file is to take the place of keys",
-        ),
-        (Some(_), true) => {
-            Some("save the input as a file and import that, so that --replace can delete first")
-        }
-        (Some(_), false) => None,
-    };
-    writer.set_waiting_for_room(advice.is_some());
-    let (mut refused, mut taken_count) = (None::<Refused>, 0);
-    for item in items {
-        let line_error = |why| writer.with_count(CliError::file(path, why));
-        let Item { key, record } = item.map_err(line_error)?;
-        // In a pipe, the export of another prefix may follow.
-        if replaced_prefix.as_ref().is_some_and(|it| !key.starts_with(it)) {
-            refuse_gap(&remarks).map_err(|it| writer.with_count(it))?;
-        }
-        is_sorted &= std::mem::replace(&mut last_key, key.clone()) < key;
-        if counts.admit(&key, &record) {
-            to_delete.remove(&key);
-            has_key_with_prefix |= replaced_prefix.as_ref().is_some_and(|it| key.starts_with(it));
-            // After a refusal, the rest is read to learn whether the file is whole.
-            if refused.is_none() {
-                refused = writer.add(key, Some(record.value)).await?;
-                taken_count += 1;
-            }
-        }
-        if refused.is_some() && advice.is_some() {
-            break;
+    writer.set_waiting_for_room(args.replace.is_none());
+    let remarks = Remarks::new(args.from);
+    let items = input::items(&source, &args, &prefix, &remarks);
+    let (mut refused, mut taken_count, mut recount) = (None, 0, KeyCounts::default());
+    for item in items.map_err(|why| CliError::file(path, why))? {
+        let item = item.map_err(|why| writer.with_count(CliError::file(path, why)))?;
+        if recount.admit(&item.key, &item.record) && refused.is_none() {
+            let (key, put) = item.into_put();
+            refused = writer.add(key, put).await?;
+            taken_count += 1;
         }
     }
     let refused = refused.or(writer.flush().await?);
-    if let Some(advice) = advice
-        && let Some(Refused { error, .. }) = refused
-    {
-        return Err(writer.with_count(append(error, advice)));
-    }
     session.show_progress("");
-    if remarks.tab_lines.get() == LIST_LIMIT
-        && is_sorted
-        && Some(&last_key) < to_delete.last()
-        && args.from != Some(ImportFormat::Lines)
-    {
-        remarks.doubt(0, "this looks like the first page of `kv list` without --all; --from lines takes it as whole");
-    }
-    let mut wholeness = report(session, &args, &remarks, "deleted").and(refuse_gap(&remarks));
-    if replaced_prefix.is_some() && !has_key_with_prefix {
-        let why = "nothing was deleted, because the file has no key with the --replace prefix";
-        wholeness = wholeness.and(Err(CliError::other(why)));
-    }
-    let left_out = remarks.marked.take().left_out.into_iter();
-    let left_out = Vec::from_iter(left_out.map(|key| [&prefix[..], &key[..]].concat()));
-    for key in &left_out {
-        to_delete.remove(&key[..]);
+    if recount.user_keys != counts.user_keys {
+        return Err(writer.with_count(CliError::file(path, "it has changed during the import")));
     }
     if let Some(Refused { changes: refused, error }) = refused {
-        if let Err(doubt) = &wholeness {
-            return Err(writer.with_count(append(error, &doubt.message)));
+        if args.replace.is_none() {
+            let advice = "make room and import again, or use --replace if the file is to take the place of keys";
+            return Err(writer.with_count(append(error, advice)));
         }
         let to_delete = std::mem::take(&mut to_delete);
-        let rest = Rest { args: &args, prefix: &prefix, refused, taken_count, to_delete };
+        let rest =
+            Rest { source: &source, args: &args, prefix: &prefix, refused, taken_count, to_delete };
         rest.write(&mut writer).await?;
         session.show_progress("");
     }
@@ -165,7 +104,6 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         let keys = count_with_noun(writer.written, "key");
         counts.report(session, format!("wrote {keys}"));
     }
-    wholeness?;
     let mut batch = Batch::default();
     for key in to_delete {
         batch.add(key, 0, None);
@@ -184,7 +122,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     }
     if let Some(preview) = writer.preview {
         session.print_note(preview.summary(spared == Spared::None) + &counts.remarks());
-    } else if replaced_prefix.is_some() {
+    } else if args.replace.is_some() {
         session.print_note(format!("deleted {}", count_with_noun(writer.deleted, "key")));
         if writer.deleted != 0 {
             session.print_note("to take it back, see kv history and kv undo");
@@ -193,23 +131,65 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     Ok(())
 }
 
-/// Prints the remarks; doubts even with `--quiet`. Fails if they forbid `--replace`.
-fn report(
+/// Reads all of the input, and fails for an error or a doubt. It prints doubts even with `--quiet`.
+fn check(
     session: &Session,
     args: &ImportArgs,
-    remarks: &Remarks,
-    not_done: &str,
-) -> Result<(), CliError> {
+    source: &Source,
+    prefix: &[u8],
+    mut replacement: Option<&mut Replacement>,
+) -> Result<(KeyCounts, Marked), CliError> {
+    let refuse =
+        |why: String| CliError::file(Path::new(&args.file), format!("{why}; nothing was written"));
+    let (remarks, mut counts, mut is_empty) = (Remarks::new(args.from), KeyCounts::default(), true);
+    for item in input::items(source, args, prefix, &remarks).map_err(refuse)? {
+        let item = item.map_err(refuse)?;
+        is_empty = false;
+        if counts.admit(&item.key, &item.record)
+            && let Some(replacement) = &mut replacement
+        {
+            replacement.on_key(&item.key);
+        }
+    }
+    let marked = remarks.marked.take();
+    if let Some(why) = marked.gap().filter(|_| replacement.is_some()) {
+        return Err(refuse(why));
+    }
+    if args.missing && is_empty && !marked.is_from_backup {
+        return Err(refuse("the input has no keys".to_owned()));
+    }
     if remarks.has_doubts() || !session.quiet {
         for message in remarks.messages() {
             terminal::print_message(&format!("{}: {message}", args.file));
         }
     }
-    if remarks.has_doubts() && args.replace.is_some() {
+    if remarks.has_doubts() {
         return Err(CliError::other(format!(
-            "nothing was {not_done}, because --replace needs a file that leaves no doubt: correct \
-             it, or follow the advice above"
+            "nothing was written, because the input leaves a doubt: {}",
+            remarks.advice()
         )));
+    }
+    Ok((counts, marked))
+}
+
+async fn confirm_replacement(
+    session: &Session,
+    args: &ImportArgs,
+    replacement: &Replacement,
+    marked: &Marked,
+    added: &[u8],
+) -> Result<(), CliError> {
+    if args.yes {
+        return Ok(());
+    }
+    let longer_name = confirm::longer_name(&session.client, &replacement.prefix).await?;
+    let dangers = Vec::from_iter(replacement.danger(marked, added).into_iter().chain(longer_name));
+    match dangers.join("; ").as_str() {
+        "" => {}
+        danger if args.dry_run => {
+            session.print_note(format!("{danger}. The import would ask first, or need --yes"))
+        }
+        danger => confirm::require(args.yes, danger)?,
     }
     Ok(())
 }

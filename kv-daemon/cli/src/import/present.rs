@@ -4,13 +4,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kv_client::{Client, Error, ReadLevel};
+use kv_client::{Client, Error, Expiry, ReadLevel};
 use kv_service::internal::room::Size;
 
 const CONCURRENT_READS: usize = 16;
 
-/// The new value of each key, or `None` to delete it.
-pub type Changes = BTreeMap<Bytes, Option<Bytes>>;
+/// What each key gets, or `None` to delete it.
+pub type Changes = BTreeMap<Bytes, Option<Put>>;
+
+#[derive(Clone)]
+pub struct Put {
+    pub value: Bytes,
+    pub expiry: Expiry,
+}
 
 /// Which existing keys an import leaves alone.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,8 +53,8 @@ pub async fn read(
     changes: &Changes,
     level: ReadLevel,
 ) -> Result<Vec<Option<Present>>, Error> {
-    let reads =
-        stream::iter(changes).map(|(key, new)| read_one(client, key, new.as_deref(), level));
+    let reads = stream::iter(changes)
+        .map(|(key, new)| read_one(client, key, new.as_ref().map(|it| &it.value[..]), level));
     reads.buffered(CONCURRENT_READS).try_collect().await
 }
 

@@ -8,14 +8,14 @@ use kv_client::Expiry;
 use kv_client::json::insert_bytes;
 use serde_json::{Map, Value};
 
-use super::present::Present;
-use crate::args::{ExpiryArgs, Format};
+use super::present::{Present, Put};
+use crate::args::Format;
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
 /// A key, its new value, and what it has now.
-pub type Change = (Bytes, Option<Bytes>, Option<Present>);
+pub type Change = (Bytes, Option<Put>, Option<Present>);
 
 #[derive(Default)]
 pub struct Preview {
@@ -29,12 +29,14 @@ impl Preview {
     pub fn show(
         &mut self,
         session: &Session,
-        expiry: &ExpiryArgs,
+        keeps_ttl: bool,
         changes: Vec<Change>,
     ) -> Result<(), CliError> {
         let mut out = output::stdout();
-        for (key, value, present) in changes {
-            let expiry = value.as_ref().and_then(|_| new_expiry(expiry, present.as_ref()));
+        for (key, put, present) in changes {
+            let expiry =
+                put.as_ref().and_then(|it| new_expiry(it.expiry, keeps_ttl, present.as_ref()));
+            let value = put.map(|it| it.value);
             let (action, count) = match (&present, &value) {
                 (Some(_), None) => ("delete", &mut self.deleted),
                 (None, Some(_)) => ("create", &mut self.created),
@@ -78,9 +80,9 @@ impl Preview {
 }
 
 /// How a write changes the life of a key. A time to live begins anew, even if it is the same.
-fn new_expiry(args: &ExpiryArgs, present: Option<&Present>) -> Option<String> {
-    match (args.expiry(), present) {
-        (_, Some(_)) if args.keep_ttl => None,
+fn new_expiry(expiry: Expiry, keeps_ttl: bool, present: Option<&Present>) -> Option<String> {
+    match (expiry, present) {
+        (_, Some(_)) if keeps_ttl => None,
         (Expiry::Never, _) => present?.expires.then(|| "becomes permanent".to_owned()),
         (Expiry::After { ttl_ms }, _) => {
             Some(format!("expires in {:?}", Duration::from_millis(ttl_ms)))

@@ -3,14 +3,20 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use clap::ValueEnum;
+
 use super::marked::Marked;
+use crate::args::ImportFormat;
 use crate::output::count_with_noun;
 
+/// The text of a remark can name a field, and an input can have any number of those.
+const REMARKS_MAX: usize = 20;
+
 pub struct Remarks {
-    /// Whether the user has named the format, so that nothing is a guess.
-    pub is_format_named: bool,
-    /// How many lines had a key, a tab and a value.
-    pub tab_lines: Cell<u64>,
+    /// The format that the user has named, so that nothing is in doubt.
+    pub named_format: Option<ImportFormat>,
+    /// The format that reads the input as it was read now.
+    pub format: Cell<Option<ImportFormat>>,
     pub marked: RefCell<Marked>,
     by_text: RefCell<BTreeMap<String, Remark>>,
 }
@@ -23,10 +29,10 @@ struct Remark {
 }
 
 impl Remarks {
-    pub fn new(is_format_named: bool) -> Remarks {
+    pub fn new(named_format: Option<ImportFormat>) -> Remarks {
         Remarks {
-            is_format_named,
-            tab_lines: Cell::new(0),
+            named_format,
+            format: Cell::new(None),
             marked: RefCell::default(),
             by_text: RefCell::default(),
         }
@@ -37,15 +43,23 @@ impl Remarks {
         self.add(line, text, false);
     }
 
-    /// The keys may not be those that the user means, so `--replace` must not act on them.
+    /// Something would be ignored, or may be meant otherwise. That stops the import, until `--from` settles it.
     pub fn doubt(&self, line: usize, text: &str) {
-        self.add(line, text, true);
+        let by_text = self.by_text.borrow();
+        let has_room = by_text.len() < REMARKS_MAX || by_text.contains_key(text);
+        drop(by_text);
+        if self.named_format.is_none() && has_room {
+            self.add(line, text, true);
+        }
     }
 
-    /// A doubt that `--from` settles.
-    pub fn guess(&self, line: usize, text: &str) {
-        if !self.is_format_named {
-            self.doubt(line, text);
+    /// What to do about the doubts. If one of them offers a choice of formats, this prefers none.
+    pub fn advice(&self) -> String {
+        let format = self.format.get().and_then(|it| it.to_possible_value());
+        let flag = format!("--from {}", format.as_ref().map_or("FORMAT", |it| it.get_name()));
+        match self.by_text.borrow().iter().any(|(text, it)| it.is_doubt && text.contains(&flag)) {
+            true => "correct it, or name its format with --from".to_owned(),
+            false => format!("correct it, or name its format; {flag} accepts it as it was read"),
         }
     }
 

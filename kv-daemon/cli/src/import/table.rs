@@ -59,13 +59,13 @@ pub fn entries(text: &str, separator: Option<u8>, remarks: &Remarks) -> Result<V
             }
             if 2 + usize::from(columns.encoding.is_some()) < columns.count {
                 remarks
-                    .note(rows[at].line, "only the columns of the key and the value are imported");
+                    .doubt(rows[at].line, "only the columns of the key and the value are imported");
             }
             (columns, &rows[at + 1..])
         }
         None => {
             if let Some(first) = rows.first().filter(|_| separator != b'\t') {
-                remarks.guess(first.line, "this is not the header `key,value`, so it is taken as a key and its value (--from csv)");
+                remarks.doubt(first.line, "this is not the header `key,value`, so it is taken as a key and its value (--from csv)");
             }
             (Columns { key: 0, value: 1, encoding: None, count: 2 }, &rows[..])
         }
@@ -167,7 +167,7 @@ impl Row {
         let entry = if let Some(column) = columns.encoding {
             let encoding = self.cells.get(column).map_or("", |it| &it.text);
             let decode = |cell: &Cell| spreadsheet::decode_cell(&cell.text, encoding);
-            Entry::new(self.line, decode(key)?, decode(value)?)
+            Entry { is_exact: true, ..Entry::new(self.line, decode(key)?, decode(value)?) }
         } else {
             let entry = Entry::new(self.line, self.trim(key, remarks)?, self.trim(value, remarks)?);
             entry.check_typed_key(remarks);
@@ -181,7 +181,7 @@ impl Row {
             );
         }
         if self.as_header() == Some(columns) {
-            remarks.guess(self.line, "this looks like another header, but is taken as a key");
+            remarks.doubt(self.line, "this looks like another header, but is taken as a key");
         }
         Ok(entry)
     }
@@ -191,7 +191,7 @@ impl Row {
         if cell.is_quoted || trimmed == cell.text {
             return Ok(cell.text.clone());
         }
-        remarks.note(self.line, "spaces around a cell are dropped; quotes keep them");
+        remarks.doubt(self.line, "spaces around a cell are dropped; quotes keep them");
         match inside_quotes(trimmed) {
             Some(inside) => Ok(inside.replace("\"\"", "\"")),
             None if trimmed.starts_with('"') => Err("remove the space before the opening quote"),

@@ -1,6 +1,7 @@
 //! Files as people save them, and the keys that they give.
 
 use clap::Parser;
+use kv_client::Expiry;
 use kv_service::text::Encoding;
 
 use super::*;
@@ -12,10 +13,18 @@ fn read(arguments: &str, content: &[u8]) -> Result<(String, String), String> {
     let mut args = ImportArgs::parse_from(["import"].into_iter().chain(arguments.split(' ')));
     args.file = dir.path().join(&args.file).display().to_string();
     std::fs::write(&args.file, content).unwrap();
-    let remarks = Remarks::new(args.from.is_some());
-    let items: Vec<Item> = input::items(&args, b"", &remarks)?.collect::<Result<_, _>>()?;
-    let pairs: Vec<_> =
-        items.iter().map(|it| [&it.key[..], &it.record.value].join(&b'=')).collect();
+    let remarks = Remarks::new(args.from);
+    let source = Source::open(&args.file).unwrap();
+    let items: Vec<input::Item> =
+        input::items(&source, &args, b"", &remarks)?.collect::<Result<_, _>>()?;
+    let pair = |it: &input::Item| {
+        let ttl = match it.expiry {
+            Expiry::After { ttl_ms } => format!(" for {ttl_ms}"),
+            _ => String::new(),
+        };
+        [&it.key[..], b"=", &it.record.value, ttl.as_bytes()].concat()
+    };
+    let pairs = Vec::from_iter(items.iter().map(pair));
     let doubts = if remarks.has_doubts() { remarks.messages().join("\n") } else { String::new() };
     Ok((String::from_utf8_lossy(&pairs.join(&b'|')).into_owned(), doubts))
 }
@@ -25,8 +34,8 @@ fn each_format_is_recognized_in_each_encoding_and_with_any_line_ends() {
     for text in [
         "a\tKöln\n\n# comment\nb\t1.10\n",
         "Key\tValue\na\t\"Köln\"\nb\t1.10",
-        "key,value\na, Köln\n,\n\"b\",\"1.10\",\n",
-        "# made today\nValue;Owner;Key\nKöln;\"x;\ny\";a\n1.10;;b\n",
+        "key,value\na,Köln\n,\n\"b\",\"1.10\",\n",
+        "# made today\nValue;Key\nKöln;a\n1.10;b\n",
         "sep=|\nkey|value\na|Köln\nb|1.10\n",
         "# comment\nexport a = 'Köln' # city\nb=1.10 # version\n",
         "{\t\"key\":\"a\",\"value\":\"Köln\"}\n{\"key\":\"b\",\"value_b64\":\"MS4xMA==\"}\n",
@@ -54,7 +63,7 @@ fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
             "f",
             b"{u}/a\t1\t2\r\n[b]\t C:\\dir \nc\t{\"d\":\"\"}",
             "{u}/a=1\t2|[b]= C:\\dir |c={\"d\":\"\"}",
-            "",
+            "further tabs",
         ),
         ("f", b"key\tvalue\n", "key=value", ""),
         ("f", b"a\t1\n\xef\xbb\xbfb\t2\n", "a=1|b=2", ""),
@@ -79,7 +88,31 @@ fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
         ("f", b"A='$B'\nC=#fff\nD=\"1\\n2\n3\"\nE= # none", "A=$B|C=#fff|D=1\n2\n3|E=", ""),
         ("f", br#"{"a":{"b":1}}"#, r#"a={"b":1}"#, "nested"),
         ("f --from object", br#"{"key":"a//b"}"#, "key=a//b", ""),
-        ("f --from json", br#"{"items":[{"key":"a","value":""}],"more":true}"#, "a=", "only some"),
+        ("f", br#"{"items":[{"key":"a","value":""}],"more":true}"#, "a=", "only some"),
+        ("f", br#"{"items":[{"key":"a","value":""}],"ttl":5}"#, "a=", "`ttl` is ignored"),
+        ("f", br#"{"key":"a","value":"1","expireat":5}"#, "a=1", "`expireat` is ignored"),
+        ("f --from lines", br#"{"key":"a","value":"1","expireat":5}"#, "a=1", ""),
+        ("f", br#"{"key":"a","value":"1","value_b64":"Mg=="}"#, "a=1", "`value_b64` is ignored"),
+        ("f", br#"{"key":"a","flags":4,"value":"MQ=="}"#, "a=1", "`flags` is ignored"),
+        ("f", br#"{"key":"YQ==","mod_revision":2,"lease":7}"#, "a=", "`lease` is ignored"),
+        ("f", b"Value;Owner;Key\n1;\"x;\ny\";a", "a=1", "only the columns"),
+        ("f", b"key,value\na, 1", "a=1", "spaces around"),
+        ("f", b"Name\tWert\na\t1", "Name=Wert|a=1", "a header"),
+        ("f", b"a\t1\na\t2", "a=1|a=2", "repeated"),
+        ("f", b"a\tcmVk\nb\t\nc\t/w==", "a=cmVk|b=|c=/w==", "base64"),
+        ("f", b"a\tcmVk\nb\tx", "a=cmVk|b=x", ""),
+        ("f", b"a\ttrue\nb\t8080\nc\tblue", "a=true|b=8080|c=blue", ""),
+        ("f", br#"{"key":"a","value":"cmVk"}"#, "a=cmVk", "base64"),
+        ("f --from consul", br#"{"key":"a","value":"cmVk"}"#, "a=red", ""),
+        ("f --from etcd", br#"{"key":"YQ==","value":"cmVk"}"#, "a=red", ""),
+        ("f", br#"{"key":"a","value":"cmVk","revision":1,"create_revision":1}"#, "a=cmVk", ""),
+        ("f", br#"{"key":"a","value":"1","export_prefix":""}"#, "a=1", "cut short"),
+        ("f", br#"{"key":"a","ttl":600,"value":"x"}"#, "a=x for 600000", ""),
+        ("f --ttl 5s", br#"{"key":"a","ttl":600,"value":"x"}"#, "a=x for 5000", ""),
+        ("f", br#"[{"key":"a","TTL":"2m","value":"x"}]"#, "a=x for 120000", ""),
+        ("f", br#"{"key":"a","pttl":20,"value":"x"}"#, "a=x for 1000", ""),
+        ("f", br#"{"key":"a","ttl":-1,"value":"x"}"#, "a=x", ""),
+        ("f", br#"{"key":"a","ttl":0,"value":"x"}"#, "a=x", "permanent"),
     ];
     for (arguments, content, expected, doubt) in rows {
         let (keys, doubts) = read(arguments, content).unwrap();
@@ -100,6 +133,9 @@ fn a_refusal_names_the_line_and_the_cause() {
         (b"{\n\"a\":null}", "line 2: `a`: null"),
         (b"A=1\nB=\"2\n", "line 2: the quote is never closed"),
         (b"a\n1\n", "-w json"),
+        (br#"{"key":"a","ttl":-2,"value":"x"}"#, "line 1: `ttl` must be"),
+        (br#"{"key":"a","ttl":1800000000,"value":"x"}"#, "line 1: `ttl` must be"),
+        (br#"{"key":"a","ttl":"soon","value":"x"}"#, "line 1: `ttl` must be"),
         (b"\xff\xfea\0\t\0b", "cut short"),
         (b"PK\x03\x04\t", "workbook"),
     ];
@@ -112,7 +148,7 @@ fn a_refusal_names_the_line_and_the_cause() {
 #[test]
 fn a_row_of_totals_gets_a_remark() {
     for (key, count) in [("Total", 1), ("Grand Total:", 1), ("app/total", 0)] {
-        let remarks = Remarks::new(false);
+        let remarks = Remarks::new(None);
         input::Entry::new(3, key, "12").check_for_title(&remarks);
         assert_eq!(remarks.messages().len(), count, "{key}");
     }

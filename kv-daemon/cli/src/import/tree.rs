@@ -43,5 +43,5 @@ fn read(root: &Path, entry: &DirEntry) -> Result<Entry, String> {
     }
     let value = File::open(entry.path()).and_then(read_value);
     let value = value.map_err(|error| format!("{}: {error}", key.display()))?;
-    Ok(Entry::new(0, key.as_os_str().as_encoded_bytes(), value))
+    Ok(Entry { is_exact: true, ..Entry::new(0, key.as_os_str().as_encoded_bytes(), value) })
 }

@@ -11,7 +11,7 @@ use kv_service::internal::is_permanent;
 use kv_service::internal::room::{Effect, Size};
 
 use super::levels;
-use super::present::{self, Changes, Present, Spared};
+use super::present::{self, Changes, Present, Put, Spared};
 use super::preview::{Change, Preview};
 use crate::args::{ExpiryArgs, ImportArgs};
 use crate::batch::{self, Batch, compare, put_operations, write_if};
@@ -50,7 +50,7 @@ pub struct Writer<'a> {
     has_guard: bool,
     expiry: &'a ExpiryArgs,
     spared: Spared,
-    batch: Batch<Option<Bytes>>,
+    batch: Batch<Option<Put>>,
     pub written: u64,
     pub deleted: u64,
     spared_count: u64,
@@ -94,12 +94,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    pub async fn add(
-        &mut self,
-        key: Bytes,
-        value: Option<Bytes>,
-    ) -> Result<Option<Refused>, CliError> {
-        self.batch.add(key, value.as_ref().map_or(0, Bytes::len), value);
+    pub async fn add(&mut self, key: Bytes, put: Put) -> Result<Option<Refused>, CliError> {
+        self.batch.add(key, put.value.len(), Some(put));
         if self.batch.is_full() { self.flush().await } else { Ok(None) }
     }
 
@@ -124,10 +120,10 @@ impl<'a> Writer<'a> {
         refused.map_or(Ok(()), |it| Err(self.with_count(it.error)))
     }
 
-    /// Batches of indexes in which these changes fit. Each has a key, and the length of its value unless it deletes.
+    /// Batches of indexes in which these changes fit. Each has a key, and the length of its value and its expiry unless it deletes.
     pub async fn order(
         &mut self,
-        changes: &[(Bytes, Option<usize>)],
+        changes: &[(Bytes, Option<(usize, Expiry)>)],
     ) -> Result<Vec<Vec<usize>>, CliError> {
         let keys = || changes.iter().map(|it| &it.0);
         require_right_to_write(self.session, "write", keys().map(|it| KeyRange::of_key(it)))
@@ -136,11 +132,11 @@ impl<'a> Writer<'a> {
             self.client.lease(key, id).await?;
         }
         let found = present::read_keys(&self.client, keys()).await?;
-        let effects = changes.iter().zip(found).map(|((key, length), present)| match present {
+        let effects = changes.iter().zip(found).map(|((key, new), present)| match present {
             Some(it) if self.spared.includes(&it) => {
                 Effect { key: key.clone(), old: None, new: None }
             }
-            _ => self.effect(key, *length, present.as_ref()),
+            _ => self.effect(key, *new, present.as_ref()),
         });
         let effects = Vec::from_iter(effects);
         let batches = self.room.order(&self.client, self.map.as_ref(), &effects).await?;
@@ -273,7 +269,8 @@ impl<'a> Writer<'a> {
                 let changes = self.without_spared(failed, ReadLevel::Linearizable).await?;
                 self.require_guard(&changes).await?;
                 for (key, value, present) in changes {
-                    if present.as_ref().is_some_and(|it| self.leaves_unchanged(it)) {
+                    if present.as_ref().is_some_and(|it| self.leaves_unchanged(value.as_ref(), it))
+                    {
                         self.unchanged_count += 1;
                     } else {
                         guesses.insert(
@@ -289,12 +286,15 @@ impl<'a> Writer<'a> {
     }
 
     /// For a permanent key.
-    fn leaves_unchanged(&self, present: &Present) -> bool {
-        present.has_new_value && (self.expiry.keep_ttl || self.expiry.expiry() == Expiry::Never)
+    fn leaves_unchanged(&self, put: Option<&Put>, present: &Present) -> bool {
+        present.has_new_value
+            && (self.expiry.keep_ttl || put.is_some_and(|it| it.expiry == Expiry::Never))
     }
 
     async fn require_guard(&mut self, changes: &[Change]) -> Result<(), CliError> {
-        let is_replaced = |it: &&Change| it.2.as_ref().is_some_and(|it| !self.leaves_unchanged(it));
+        let is_replaced = |(_, put, present): &&Change| {
+            present.as_ref().is_some_and(|it| !self.leaves_unchanged(put.as_ref(), it))
+        };
         if self.spared == Spared::Expiring
             && !self.has_guard
             && let Some((key, ..)) = changes.iter().find(is_replaced)
@@ -316,7 +316,7 @@ impl<'a> Writer<'a> {
         let puts = self.operations(&puts.collect(), &BTreeMap::new());
         let is_nested = puts.iter().any(|it| matches!(it.1, Operation::Transaction(_)));
         let effects = Vec::from_iter(changes.iter().map(|(key, value, present)| {
-            self.effect(key, value.as_ref().map(Bytes::len), present.as_ref())
+            self.effect(key, value.as_ref().map(|it| (it.value.len(), it.expiry)), present.as_ref())
         }));
         // This comes first, because a cluster that refuses a write for its quota raises an alarm.
         let taken = self.room.take(&self.client, self.map.as_ref(), &effects, is_nested).await?;
@@ -329,19 +329,24 @@ impl<'a> Writer<'a> {
             batch::rehearse(&session.client, &mut self.map, puts).await?;
         }
         let preview = self.preview.as_mut().expect("this is a dry run");
-        preview.show(session, self.expiry, changes).map(|()| None)
+        preview.show(session, self.expiry.keep_ttl, changes).map(|()| None)
     }
 
-    fn effect(&self, key: &Bytes, length: Option<usize>, present: Option<&Present>) -> Effect {
+    fn effect(
+        &self,
+        key: &Bytes,
+        new: Option<(usize, Expiry)>,
+        present: Option<&Present>,
+    ) -> Effect {
         let old = present.map(Present::size);
-        let has_ttl = match old {
+        let has_ttl = |expiry| match old {
             Some(old) if self.expiry.keep_ttl => old.has_ttl,
-            _ => matches!(self.expiry.expiry(), Expiry::After { .. }),
+            _ => matches!(expiry, Expiry::After { .. }),
         };
         Effect {
             key: key.clone(),
             old,
-            new: length.map(|value_bytes| Size { value_bytes, has_ttl }),
+            new: new.map(|(value_bytes, expiry)| Size { value_bytes, has_ttl: has_ttl(expiry) }),
         }
     }
 
@@ -380,20 +385,19 @@ impl<'a> Writer<'a> {
         }))
     }
 
-    fn operation(&self, key: &Bytes, value: Option<Bytes>, guess: Option<Guess>) -> Operation {
-        let (expiry, keeps, is_new) =
-            (self.expiry.expiry(), self.expiry.keep_ttl, guess == Some(IS_MISSING));
+    fn operation(&self, key: &Bytes, put: Option<Put>, guess: Option<Guess>) -> Operation {
+        let (keeps, is_new) = (self.expiry.keep_ttl, guess == Some(IS_MISSING));
         let mut compares =
             Vec::from_iter(guess.map(|it| compare(key, RecordField::ModRevision, it.0, it.1)));
         if self.spared == Spared::Expiring && !is_new {
             compares.extend(is_permanent(key));
         }
-        match value {
-            Some(value) if keeps || expiry != Expiry::Never => {
+        match put {
+            Some(Put { value, expiry }) if keeps || expiry != Expiry::Never => {
                 let then = put_operations(key, value, (is_new || !keeps).then_some(expiry));
                 Operation::Transaction(Box::new(Command { compares, then, otherwise: Vec::new() }))
             }
-            value => write_if(compares, key.clone(), value),
+            put => write_if(compares, key.clone(), put.map(|it| it.value)),
         }
     }
 }

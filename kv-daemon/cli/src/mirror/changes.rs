@@ -11,6 +11,7 @@ use kv_client::{Event, EventId};
 
 use super::Stop;
 use super::mark::Mark;
+use super::origin::has_record_name;
 use crate::batch::Batch;
 use crate::user_keys::is_user_key;
 
@@ -74,7 +75,9 @@ impl SourceChanges {
                 _ => self.has_round_ended = true,
             }
             (self.marked_revision, self.next) = (id.revision, self.next.max(id));
-        } else if self.next <= id && record.as_ref().is_none_or(|it| is_user_key(&key, it)) {
+        } else if self.next <= id
+            && record.as_ref().map_or_else(|| !has_record_name(&key), |it| is_user_key(&key, it))
+        {
             self.next = EventId { number: id.number + 1, ..id };
             let (value, is_copy) = (record.map(|it| it.value), id.revision == self.marked_revision);
             let value_bytes = value.as_ref().map_or(0, Bytes::len);

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use super::Stop;
 use super::cluster::{Cluster, Remote};
 use super::mark::{self, after, mark_key};
+use super::origin::Origin;
 use super::pair::Pair;
 use crate::batch::{compare, write_if};
 use crate::exit::CliError;
@@ -25,7 +26,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Takes or renews the lease. Returns whether it had to be taken.
 pub async fn announce(ends: &Pair<'_, Remote>) -> Result<bool, Error> {
-    let (client, id) = (&ends.target.client, lease_id(ends.source, ends.target, ends.prefix));
+    let (client, id) =
+        (&ends.target.client, lease_id(ends.source.id(), ends.target.id(), ends.prefix));
     if exists(client.renew_lease(b"", id).await)? {
         return Ok(false);
     }
@@ -40,7 +42,26 @@ pub async fn announce(ends: &Pair<'_, Remote>) -> Result<bool, Error> {
 
 /// Whether a mirror of `prefix` runs in the opposite direction.
 pub async fn has_partner(ends: &Pair<'_, Remote>, prefix: &[u8]) -> Result<bool, Error> {
-    exists(ends.source.client.lease(b"", lease_id(ends.target, ends.source, prefix)).await)
+    exists(
+        ends.source.client.lease(b"", lease_id(ends.target.id(), ends.source.id(), prefix)).await,
+    )
+}
+
+/// Whether the mirror from `origin` runs. Its lease outlives it, so only a renewal shows that.
+pub async fn runs(target: &Remote, origin: &Origin) -> Result<bool, Error> {
+    let id = lease_id(&origin.source, target.id(), &origin.prefix);
+    let mut left_before = Duration::MAX;
+    loop {
+        let left = match target.client.lease(b"", id).await {
+            Ok(lease) => Duration::from_millis(lease.left_ms.unwrap_or(0)),
+            Err(error) => return exists::<()>(Err(error)),
+        };
+        if left_before < left || left + 3 * RENEWAL_INTERVAL < LEASE_TTL {
+            return Ok(left_before < left);
+        }
+        left_before = left;
+        tokio::time::sleep(RENEWAL_INTERVAL / 4).await;
+    }
 }
 
 /// Keeps the lease. Ends if the lease had expired, so that a partner may have been missed.
@@ -53,19 +74,25 @@ pub async fn stay_announced(ends: &Pair<'_, Remote>) -> Result<Infallible, Stop>
     }
 }
 
-/// Fails when a mirror in the opposite direction has a shorter prefix.
+/// Fails if a mirror in the opposite direction has a shorter prefix.
+pub async fn check_overlap(ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+    for prefix in (0..ends.prefix.len()).map(|length| &ends.prefix[..length]) {
+        if has_partner(ends, prefix).await == Ok(true) {
+            let prefix = escaped(prefix);
+            return Err(Stop::Fatal(CliError::usage(format!(
+                "a mirror in the other direction has the prefix `{prefix}`: give both the same \
+                 --prefix, or stop it and wait {LEASE_TTL:?}"
+            ))));
+        }
+    }
+    Ok(())
+}
+
+/// Repeats [`check_overlap`].
 pub async fn refuse_overlap(ends: &Pair<'_, Remote>) -> Result<Infallible, Stop> {
     loop {
-        for prefix in (0..ends.prefix.len()).map(|length| &ends.prefix[..length]) {
-            if has_partner(ends, prefix).await == Ok(true) {
-                let prefix = escaped(prefix);
-                return Err(Stop::Fatal(CliError::usage(format!(
-                    "a mirror in the other direction has the prefix `{prefix}`: give both the same \
-                     --prefix, or stop it and wait {LEASE_TTL:?}"
-                ))));
-            }
-        }
         tokio::time::sleep(RENEWAL_INTERVAL).await;
+        check_overlap(ends).await?;
     }
 }
 
@@ -108,8 +135,8 @@ pub async fn refuse_ring(ends: &Pair<'_, Remote>, revision: u64) -> Result<Infal
     std::future::pending().await
 }
 
-fn lease_id(source: &Remote, target: &Remote, prefix: &[u8]) -> u64 {
-    let hash = Sha256::digest([source.id().as_bytes(), target.id().as_bytes(), prefix].join(&0));
+fn lease_id(source: &str, target: &str, prefix: &[u8]) -> u64 {
+    let hash = Sha256::digest([source.as_bytes(), target.as_bytes(), prefix].join(&0));
     // Not 0, and within the 53 bits that every JSON parser keeps.
     hash[..6].iter().fold(1, |id, byte| id << 8 | u64::from(*byte))
 }

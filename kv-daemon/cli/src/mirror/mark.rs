@@ -8,7 +8,7 @@ use kv_client::{EventId, Record};
 use serde::{Deserialize, Serialize};
 
 const NAME_INFIX: &[u8] = b".kv-mirror/";
-const VALUE_PREFIX: &str = "kv mirror: ";
+pub const VALUE_PREFIX: &str = "kv mirror: ";
 const COPY_RANGES_MAX: usize = if cfg!(test) { 2 } else { 256 };
 
 /// The key of a mark. It has the mirrored prefix, because a token may allow nothing else.
@@ -16,8 +16,14 @@ pub fn mark_key(prefix: &[u8], name: &str) -> Bytes {
     [prefix, NAME_INFIX, name.as_bytes()].concat().into()
 }
 
+/// The reverse of [`mark_key`].
+pub fn split_key(key: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (folder, name) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
+    Some((folder.strip_suffix(NAME_INFIX)?, name))
+}
+
 pub fn has_mark_name(key: &[u8]) -> bool {
-    key.iter().rposition(|byte| *byte == b'/').is_some_and(|at| key[..=at].ends_with(NAME_INFIX))
+    split_key(key).is_some()
 }
 
 /// Whether a mirror has written this key for its own use.

@@ -4,12 +4,14 @@
 //! then on the two are a `pair`. This file chooses between the two ways, and starts over whenever
 //! something has happened to a cluster. See `docs/decisions/mirrors-keep-one-mark.md`.
 
+mod admission;
 mod changes;
 mod cluster;
 mod discovery;
 mod mark;
 mod merge;
 mod one_way;
+mod origin;
 mod pair;
 #[cfg(test)]
 mod tests;
@@ -23,26 +25,28 @@ use kv_client::transaction::Command;
 use kv_client::{EventId, KEY_BYTES_MAX, Settings};
 use tokio::time::sleep;
 
+use self::admission::Admission;
+pub use self::admission::has_mark;
 use self::cluster::{Cluster, Remote, read};
-use self::mark::Mark;
+use self::mark::{Mark, mark_key};
 pub use self::mark::{has_mark_name, is_mark};
 use self::merge::Hints;
 use self::one_way::OneWay;
+use self::origin::record_key;
 use self::pair::Pair;
-use crate::args::MirrorArgs;
+use crate::args::{DestTlsArgs, MirrorArgs};
 use crate::batch::write_if;
 use crate::exit::CliError;
 use crate::rights::quota;
 use crate::session::{Session, read_tls};
 use crate::terminal::print_message;
+use crate::{confirm, suggest};
 
 /// The pause before a failed request is repeated, and between two checks of the clusters.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RESTART_PAUSE: Duration = Duration::from_millis(100);
 /// A batch is written when no event has come for this long.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
-/// A restored or recovered cluster begins above this revision.
-const RESTORED_REVISION_MIN: u64 = 1 << 32;
 
 /// Why a mirror cannot go on as it is.
 #[derive(Debug)]
@@ -67,12 +71,12 @@ struct Mirror<'a> {
     source: Remote,
     target: Remote,
     prefix: Bytes,
-    /// Whether `--delete` was given.
-    deletes: bool,
+    admission: Admission,
     one_way: OneWay,
     hints: Hints,
     is_paired: Cell<bool>,
-    is_source_replaced: bool,
+    /// The id that the source had before it was replaced.
+    former_source: Option<String>,
 }
 
 pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError> {
@@ -81,19 +85,31 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     // The source's token is never used here, because the target could use that token to access the
     // source.
     settings.token = args.dest_token;
-    settings.tls = read_tls(args.tls.dest_ca, args.tls.dest_cert, args.tls.dest_cert_key)?;
+    let tls = args.tls.clone();
+    settings.tls = read_tls(tls.dest_ca, tls.dest_cert, tls.dest_cert_key)?;
+    let (prefix, target) = (session.bytes(&args.prefix)?, Remote::connect(settings, true).await?);
+    let source = Remote::connect(session.client.settings().clone(), false).await;
+    let source =
+        source.map_err(|error| with_ends_for_etcdctl(error, session, &target, &args.tls))?;
     let mut mirror = Mirror {
         session,
-        prefix: session.bytes(&args.prefix)?,
-        target: Remote::connect(settings, true).await?,
-        source: Remote::connect(session.client.settings().clone(), false).await?,
-        deletes: args.delete,
+        prefix,
+        target,
+        source,
+        admission: Admission {
+            accepted: args.accept_source,
+            deletes: args.delete,
+            target_tls: args.tls,
+        },
         one_way: OneWay { adopts_keys: args.delete, ..OneWay::default() },
         hints: Hints::default(),
         is_paired: Cell::new(false),
-        is_source_replaced: false,
+        former_source: None,
     };
     mirror.check_clusters()?;
+    if !args.yes {
+        mirror.confirm_prefix().await?;
+    }
     session.print_note("copies have no time to live: they expire only while the mirror runs");
     quota::note_uncopied(session, &mirror.prefix).await;
     loop {
@@ -118,6 +134,23 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     }
 }
 
+/// Fills in the command that the client advises if the source is etcd.
+fn with_ends_for_etcdctl(
+    error: CliError,
+    session: &Session,
+    target: &Remote,
+    tls: &DestTlsArgs,
+) -> CliError {
+    let ends = format!(
+        "{}{}{}{}",
+        suggest::flag("--endpoints", session.client.settings().servers[0].to_string()),
+        suggest::tls_for_others(),
+        tls.flags(["--dest-cacert", "--dest-cert", "--dest-key"]),
+        suggest::flag("--", target.client.settings().servers[0].to_string()),
+    );
+    CliError::new(error.code, error.message.replace(" --endpoints ETCD_URL RAFT_KV_URL", &ends))
+}
+
 impl Mirror<'_> {
     fn check_clusters(&self) -> Result<(), CliError> {
         Err(CliError::usage(if self.source.id() == self.target.id() {
@@ -126,28 +159,44 @@ impl Mirror<'_> {
             "the source has several clusters: use kv export and import"
         } else if self.target.is_sharded && self.is_paired.get() {
             "the destination has several clusters now, so it can no longer be mirrored back"
+        } else if KEY_BYTES_MAX < record_key(&self.prefix, self.source.id()).len() {
+            "the prefix leaves no room for the key that records the source: choose a shorter one"
         } else {
             return Ok(());
         }))
     }
 
+    /// Asks if the prefix ends within a name whose keys the start would delete or overwrite.
+    async fn confirm_prefix(&self) -> Result<(), CliError> {
+        let Mirror { source, target, prefix, .. } = self;
+        let Some(danger) = confirm::longer_name(&target.client, prefix).await? else {
+            return Ok(());
+        };
+        let is_harmless = !self.admission.deletes
+            && (has_mark(&target.client, &record_key(prefix, source.id())).await?
+                || has_mark(&target.client, &mark_key(prefix, source.id())).await?
+                || confirm::longer_name(&source.client, prefix).await?.is_none());
+        confirm::require(is_harmless, &format!("in the destination, {danger}"))
+    }
+
     async fn run(&mut self) -> Result<Infallible, Stop> {
-        let Mirror { session, source, target, prefix, one_way, hints, is_paired, .. } = self;
+        let Mirror {
+            session, source, target, prefix, admission, one_way, hints, is_paired, ..
+        } = self;
         let note = &|text| session.print_note(text);
         let warn = &|text: String| print_message(&text);
         let ends = &Pair { source, target, prefix, is_paired, note, warn };
-        let can_pair = !target.is_sharded && ends.own_key().len() <= KEY_BYTES_MAX;
+        let can_pair = !target.is_sharded;
         let revision = source.execute(Command::default()).await?.revision;
+        discovery::announce(ends).await.map_err(|error| target.stop(error))?;
         if can_pair {
-            discovery::announce(ends).await.map_err(|error| target.stop(error))?;
+            discovery::check_overlap(ends).await?;
         }
         let runs_as_pair = can_pair && should_pair(ends).await?;
-        if self.is_source_replaced && !runs_as_pair && revision < RESTORED_REVISION_MIN {
-            let why = "the source is a new cluster now, not a restored one; the destination keeps \
-                its keys. Start the mirror again to copy from it";
-            return Err(CliError::other(why).into());
+        if let Some(former) = self.former_source.as_ref().filter(|_| !runs_as_pair) {
+            return Err(admission.refusal(ends, former).into());
         }
-        if runs_as_pair && self.deletes {
+        if runs_as_pair && admission.deletes {
             session.print_note("--delete has no effect while the clusters mirror each other");
         }
         let supervise = async {
@@ -162,28 +211,36 @@ impl Mirror<'_> {
         };
         let copy = async {
             if runs_as_pair {
+                // From now on, the mark names the source.
+                let then = vec![write_if(Vec::new(), record_key(prefix, source.id()), None)];
+                target.execute(Command { then, ..Command::default() }).await?;
                 return ends.run(hints).await;
             }
+            one_way.unrecorded = match admission.admit(ends, revision).await {
+                Err(_) if can_pair && should_pair(ends).await? => return Err(Stop::Restart),
+                result => result?,
+            };
             one_way.run(session, ends, hints, revision).await
         };
         tokio::select! {
             stop = copy => stop,
             stop = supervise => stop,
-            stop = discovery::stay_announced(ends), if can_pair => stop,
+            stop = discovery::stay_announced(ends) => stop,
             stop = discovery::refuse_overlap(ends), if can_pair => stop,
             stop = discovery::refuse_ring(ends, revision), if can_pair => stop,
         }
     }
 
     async fn reconnect(&mut self) -> Result<(), Stop> {
+        let source_id = self.source.id().to_owned();
         if self.source.reconnect().await? {
             self.session.print_note("the source is another cluster now");
-            (self.hints, self.is_source_replaced) = (Hints::default(), true);
+            (self.hints, self.former_source) = (Hints::default(), Some(source_id));
         }
         if self.target.reconnect().await? {
             self.session.print_note("the destination is another cluster now");
             self.hints = Hints { is_target_replaced: true, ..Hints::default() };
-            (self.one_way.adopts_keys, self.one_way.target_map) = (self.deletes, None);
+            (self.one_way.adopts_keys, self.one_way.target_map) = (self.admission.deletes, None);
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! A mirror without a partner: copies all keys, then every change. The source always wins, and the
-//! target gets no mark, so it can have a shard map.
+//! target stores no position, so it can have a shard map.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -12,6 +12,7 @@ use kv_client::transaction::{Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Event, EventId, Item, ListOptions};
 use kv_service::internal::room::{Effect, Size};
 
+use super::admission::Admitted;
 use super::cluster::{Cluster, Remote};
 use super::mark::{after, has_mark_name};
 use super::merge::Hints;
@@ -34,6 +35,7 @@ pub struct OneWay {
     /// The keys of the target that are deleted when the source no longer has them.
     pub copied_keys: BTreeSet<Bytes>,
     pub target_map: Option<ShardMap>,
+    pub unrecorded: Option<Admitted>,
 }
 
 impl OneWay {
@@ -48,6 +50,13 @@ impl OneWay {
     ) -> Result<Infallible, Stop> {
         let Pair { source, prefix, .. } = *ends;
         hints.has_unmarked_copies = true;
+        self.record_source(ends).await?;
+        if self.unrecorded.is_some() {
+            session.print_warning(
+                "the destination is too full to record its source; until it has room, a new start \
+                 of the mirror cannot notice that the source was replaced",
+            );
+        }
         if std::mem::take(&mut hints.has_gap) || hints.next.is_none() {
             hints.next = None;
             self.copy_all(session, ends).await?;
@@ -57,6 +66,7 @@ impl OneWay {
         let mut watch = source.watch(prefix, next).await;
         let (mut batch, other_key, mut has_partner) = (Batch::default(), ends.other_key(), false);
         while !has_partner {
+            self.record_source(ends).await?;
             let mut event = source.next_event(&mut watch).await?;
             loop {
                 let Event { id, key, record, .. } = event;
@@ -87,6 +97,16 @@ impl OneWay {
             hints.next = Some(next);
         }
         Err(Stop::Restart)
+    }
+
+    /// Runs only between batches, so that the record takes none of the room that was made for one.
+    async fn record_source(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+        if let Some(admitted) = &self.unrecorded
+            && admitted.record(ends).await?
+        {
+            self.unrecorded = None;
+        }
+        Ok(())
     }
 
     async fn copy_all(&mut self, session: &Session, ends: &Pair<'_, Remote>) -> Result<(), Stop> {

@@ -1,45 +1,43 @@
 //! The pages of `kv list`. A client that asks for all keys, but may read only some, gets those.
 
 use kv_client::internal::rights::{AuthStatus, read};
-use kv_client::internal::{next_page_with_sizes, with_sizes};
+use kv_client::internal::with_sizes;
 use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Revision};
 
 use super::{describe, range_of};
 use crate::args::Format;
+use crate::list::moment::Moment;
 use crate::session::Session;
 
+/// The maximum number of keys to request at a time.
+const PAGE_KEYS_MAX: u64 = 1000;
 /// So many ranges are named in the note.
 const NAMED_RANGES_MAX: usize = 5;
 
 pub struct ReadableListing<'a> {
     session: &'a Session,
     options: ListOptions,
-    position: &'a [Revision],
+    moment: Moment<'a>,
     current: Listing,
     /// The ranges after the current one, with the next one last.
     remaining: Vec<KeyRange>,
-    /// Whether a refusal may still be answered by listing less.
-    may_narrow: bool,
+    has_begun: bool,
 }
 
 impl<'a> ReadableListing<'a> {
     pub fn new(session: &'a Session, options: ListOptions, position: &'a [Revision]) -> Self {
-        let may_narrow =
-            [&options.prefix, &options.start, &options.end].iter().all(|it| it.is_empty());
+        let options = ListOptions { same_revision: true, ..options };
+        let moment = Moment::new(session, &options, position);
         let current = begin(session, options.clone(), position);
-        ReadableListing { session, options, position, current, remaining: Vec::new(), may_narrow }
+        let (remaining, has_begun) = (Vec::new(), false);
+        ReadableListing { session, options, moment, current, remaining, has_begun }
     }
 
-    /// Also returns the size of each value, if the format shows it.
-    pub async fn next_page(&mut self, limit: u32) -> Result<(ListPage, Vec<u64>), Error> {
-        let may_narrow = std::mem::take(&mut self.may_narrow);
-        let (mut page, sizes) = match next_page_with_sizes(&mut self.current, limit).await {
-            // A refusal over gRPC has no status.
-            Err(Error::Denied(problem)) if may_narrow && problem.status != 401 => {
-                self.narrow().await.ok_or(Error::Denied(problem))?;
-                (ListPage { items: Vec::new(), has_more: false, revision: None }, Vec::new())
-            }
-            result => result?,
+    /// Some of the `wanted` keys. Also returns the size of each value, if the format shows it.
+    pub async fn next_page(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
+        let (mut page, sizes) = match std::mem::replace(&mut self.has_begun, true) {
+            true => self.read(wanted).await?,
+            false => self.first_page(wanted).await?,
         };
         // Skip the empty ranges, so that `has_more` is exact.
         while !page.has_more
@@ -47,11 +45,35 @@ impl<'a> ReadableListing<'a> {
         {
             let options = ListOptions { start, end, ..self.options.clone() };
             let probe = ListOptions { keys_only: true, ..options.clone() };
-            let mut probe = self.session.client.list(probe).at(self.position);
-            page.has_more = !probe.next_page(1).await?.items.is_empty();
-            self.current = begin(self.session, options, self.position);
+            let mut probe = self.session.client.list(probe).at(&self.moment.position());
+            page.has_more = !self.moment.read(&mut probe, 1).await?.0.items.is_empty();
+            self.current = begin(self.session, options, &self.moment.position());
         }
         Ok((page, sizes))
+    }
+
+    async fn first_page(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
+        let ListOptions { prefix, start, end, .. } = &self.options;
+        let may_narrow = [prefix, start, end].iter().all(|it| it.is_empty());
+        let first = match self.read(wanted).await {
+            // A refusal over gRPC has no status.
+            Err(Error::Denied(problem)) if may_narrow && problem.status != 401 => {
+                self.narrow().await.ok_or(Error::Denied(problem))?;
+                self.moment.pin().await?;
+                let empty = ListPage { items: Vec::new(), has_more: false, revision: None };
+                return Ok((empty, Vec::new()));
+            }
+            result => result?,
+        };
+        if self.moment.needs_position(&first.0, wanted).await? && self.moment.pin().await? {
+            self.current = begin(self.session, self.options.clone(), &self.moment.position());
+            return self.read(wanted).await;
+        }
+        Ok(first)
+    }
+
+    async fn read(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
+        self.moment.read(&mut self.current, wanted.min(PAGE_KEYS_MAX) as u32).await
     }
 
     async fn narrow(&mut self) -> Option<()> {

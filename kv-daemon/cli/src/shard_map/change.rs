@@ -13,7 +13,7 @@ use kv_service::units::format_size;
 use serde_json::json;
 
 use super::moves::{self, Goal};
-use super::preview::{self, Preview};
+use super::preview::Preview;
 use crate::args::{ApplyArgs, ChangeCommand, ChangeOptions, ForgetArgs, Format};
 use crate::cluster::ask_until_success;
 use crate::exit::{CliError, UNHEALTHY};
@@ -206,7 +206,8 @@ async fn confirm(
         session.print_note("nothing was changed");
         return Ok(None);
     }
-    if !options.yes && !preview::ask_to_confirm("Make this change?")? {
+    // Without a terminal there is nobody to ask, and scripts go on.
+    if !options.yes && crate::confirm::ask("Make this change?")? == Some(false) {
         return Err(CliError::other("nothing was changed"));
     }
     let InstalledMap { epoch, changed } = make_change().await?;

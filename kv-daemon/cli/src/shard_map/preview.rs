@@ -1,7 +1,7 @@
 //! The dry run that precedes each change of the shard map: shows what would move, and asks whether
 //! to go on. The shard map assigns slots (groups of keys) to members (clusters).
 
-use std::io::{self, IsTerminal, Write as _};
+use std::io::Write as _;
 
 use carp::ShardMap;
 use kv_client::internal::{BlockingLease, MovingKeys, blocking_leases};
@@ -101,19 +101,6 @@ fn totals<'a>(moving: impl Iterator<Item = &'a MovingKeys>) -> (u64, u64) {
     moving.fold((0, 0), |(keys, bytes), it| {
         (it.keys.saturating_add(keys), it.bytes.saturating_add(bytes))
     })
-}
-
-/// Asks for confirmation. Without a terminal there is nobody to ask, so this returns `true`, and
-/// scripts run without a prompt.
-pub fn ask_to_confirm(question: &str) -> Result<bool, CliError> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(true);
-    }
-    let _ = write!(io::stderr(), "{question} [y/N] ");
-    let mut answer = String::new();
-    let read_result = io::stdin().read_line(&mut answer);
-    read_result.map_err(|error| CliError::other(format!("cannot read the answer: {error}")))?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
 /// A table with the source, the destination and the number of slots of each move, and its data if that

@@ -109,7 +109,7 @@ fn a_terminating_pod_counts_as_down() {
     pod(&mut view, 2).is_terminating = true;
     assert_says(next_step(&cluster(3), &view), "kv-2, which is terminating");
     pod(&mut view, 2).is_stuck = true;
-    assert_says(next_step(&cluster(3), &view), "kubectl delete pod kv-2 --force");
+    assert_says(next_step(&cluster(3), &view), "kubectl delete pod kv-2 --force -n ");
 }
 
 #[test]

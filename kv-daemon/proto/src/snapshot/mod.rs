@@ -258,6 +258,6 @@ impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let SnapshotError { offset, reason } = self;
         write!(f, "etcd's snapshot is not valid, at byte {offset}: {reason}. ")?;
-        f.write_str("Make a new one with etcdctl snapshot save")
+        f.write_str("Make a new one with etcdctl snapshot save FILE --endpoints ETCD_URL")
     }
 }

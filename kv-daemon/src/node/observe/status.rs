@@ -334,12 +334,21 @@ pub fn root_page(node: &KvNode) -> String {
         }
     };
     let (name, url) = (&node.me.name, node.tls.url(&node.me.address));
+    // Only the reader knows its files, so the variables of `kv` stand for them.
+    let mut credentials = String::new();
+    if node.tls.is_used_by_clients {
+        credentials += r#" ${KV_CA:+--cacert "$KV_CA"}"#;
+        credentials += r#" ${KV_CERT:+--cert "$KV_CERT" --key "$KV_CERT_KEY"}"#;
+    }
+    if node.tokens.is_some() || node.has_rights_on() {
+        credentials += r#" -H "Authorization: Bearer $KV_TOKEN""#;
+    }
     format!(
         "kv-daemon {VERSION}: {name}, {role}\n\n\
-         curl -X PUT {url}/kv/color -d blue\n\
-         curl {url}/kv/color\n\
-         curl '{url}/kv?prefix=c'\n\
-         curl {url}/cluster/status?pretty\n\n"
+         curl -X PUT {url}/kv/color -d blue{credentials}\n\
+         curl {url}/kv/color{credentials}\n\
+         curl '{url}/kv?prefix=c'{credentials}\n\
+         curl '{url}/cluster/status?pretty'{credentials}\n\n"
     )
 }
 
@@ -392,6 +401,7 @@ mod tests {
     fn the_examples_on_the_root_page_work_with_tls() {
         let text = root_page(&new_node(NodeTls { is_used_by_clients: true, ..NodeTls::default() }));
         assert!(text.contains("curl -X PUT https://a:1/kv/color"), "{text}");
+        assert_eq!(text.matches("--cacert").count(), text.matches("curl ").count(), "{text}");
     }
 
     /// Regression: while a node was reading a long log at startup, it used to tell clients that it

@@ -163,7 +163,7 @@ fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
     let mixed = Setup { data_dir: sandbox.path("mixed"), ..setup }.start();
     mixed.wait_problem("shard-map", "may have taken over slots");
     let port = mixed.setup().port.to_string();
-    let delete = kv(&["-p", &port, "--timeout", "2s", "delete", "k", "--prefix"]);
+    let delete = kv(&["-p", &port, "--timeout", "2s", "delete", "k", "--prefix", "--yes"]);
     // The timeout may end between two refusals, or during a request.
     assert!(matches!(delete.code, Some(3 | 6)), "{delete:?}");
     assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);

@@ -122,7 +122,9 @@ fn a_deleted_prefix_comes_back_from_a_set_that_was_taken_during_a_move() {
         "{}",
         exported.stderr
     );
-    assert!(exported.text().lines().filter(|it| !it.contains("kv_export")).eq(original.lines()));
+    let item = |line| kv_client::json::parse_item(line).unwrap();
+    let records = exported.text().lines().filter(|it| !it.contains("kv_export"));
+    assert!(records.map(item).eq(original.lines().map(item)));
     let import = |export: &str, flags: &str| {
         let mut source =
             command("", export).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

@@ -110,7 +110,7 @@ fn the_last_write_stays_in_a_pair_and_reaches_a_third_cluster() {
         expect(&[a, b, c], &numbered_keys(30, last));
     }
     let counts = nodes.each_ref().map(|node| node.get("/kv?count").json()["count"].clone());
-    assert_eq!(counts, [31, 31, 30]);
+    assert_eq!(counts, [31, 31, 31]);
 }
 
 /// Regression: a mirror ended if the new cluster appeared between two requests of one reconnect.

@@ -145,7 +145,7 @@ fn a_follower_stays_equal_to_the_store_through_moves_and_announces_a_fresh_start
     (1..4).for_each(|value| drop(write(value)));
     kv_ok(port, "carp drain a", "");
     write(4);
-    kv_ok(port, "delete app/2 --prefix", "");
+    kv_ok(port, "delete app/2 --prefix --yes", "");
     assert_eq!(catch_up(&runtime, &mut follower, &mut copy, port), 0);
 
     store.clusters[1].kill(0);

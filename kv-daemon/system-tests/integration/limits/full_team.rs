@@ -109,7 +109,7 @@ fn an_import_makes_room_only_if_its_file_is_whole_and_fits() {
     let (first, directory) = (revision(&pay), TempDir::new().unwrap());
     let (new, file) = (lines('a', 1100, "1") + &lines('z', 1, "1"), directory.path().join("new"));
     std::fs::write(&file, &new).unwrap();
-    let import = format!("import {} --replace pay/", file.display());
+    let import = format!("import {} --replace pay/ --yes", file.display());
     let refuse = |line: &str, stdin: &str, advice: &str| {
         expect_refusal(&pay, line, stdin, advice);
         assert_eq!(revision(&pay), first);
@@ -119,12 +119,9 @@ fn an_import_makes_room_only_if_its_file_is_whole_and_fits() {
     refuse(&import, "", "nothing was deleted");
     refuse(&format!("{import} --dry-run"), "", "nothing was deleted");
     limit(&root, 1);
-    refuse("import /dev/stdin --replace pay/", &new, "save the input as a file");
+    refuse("import - --replace pay/", &new, "--yes");
     refuse(&format!("import {}", file.display()), "", "--replace");
     refuse(&format!("{import} --lease 7"), "", "nothing was deleted");
-    let page = directory.path().join("page");
-    std::fs::write(&page, lines('a', 1000, "1")).unwrap();
-    refuse(&format!("import {} --replace pay/", page.display()), "", "first page");
 
     let plan = kv(&pay, &format!("{import} --dry-run")).stderr;
     assert!(plan.contains("create 1100 keys, change 1, delete 1099"), "{plan}");
@@ -149,7 +146,7 @@ fn an_import_makes_no_room_if_a_value_is_too_large() {
     let (old, directory) = (keys(&pay), TempDir::new().unwrap());
     let file = directory.path().join("new");
     std::fs::write(&file, new).unwrap();
-    let output = run(&pay, &format!("import {} --replace pay/", file.display()), "");
+    let output = run(&pay, &format!("import {} --replace pay/ --yes", file.display()), "");
     assert!(keys(&pay) == old, "{}", output.stderr);
     assert_ne!(output.code, Some(0));
     assert!(output.stderr.contains("`pay/b0000`"), "{}", output.stderr);

@@ -52,7 +52,7 @@ fn check_is_only_a_copy(copy: &Daemon, live: &ShardedClusters, [own, foreign]: [
         &["delete", foreign][..],
         &["carp", "pause"],
         &["export"],
-        &["delete", "k", "--prefix"],
+        &["delete", "k", "--prefix", "--yes"],
         &["watch", foreign],
     ] {
         let output = kv_at(copy, args);

@@ -1,0 +1,114 @@
+//! Keeps all pages of a list at one revision of each cluster, and says so where that cannot be done.
+//!
+//! The client does that by itself for one range of one cluster. Several clusters, or several ranges, need a
+//! position.
+
+use carp::ClusterName;
+use kv_client::internal::history::{self, clusters_of, current_position};
+use kv_client::internal::next_page_with_sizes;
+use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, ReadLevel, Revision};
+
+use crate::session::Session;
+
+const MOVED: &str = "keys are moving between clusters, so the list has each key once, but is not of \
+    one moment";
+const STALE: &str = "this stale list is read in parts, so it is not of one moment";
+
+pub struct Moment<'a> {
+    session: &'a Session,
+    range: KeyRange,
+    is_stale: bool,
+    /// The position of `--at`.
+    given: &'a [Revision],
+    /// The revisions of the clusters that `given` does not name.
+    pinned: Vec<Revision>,
+    /// Whether the last page came from a store without a shard map.
+    had_revision: bool,
+}
+
+impl<'a> Moment<'a> {
+    pub fn new(session: &'a Session, options: &ListOptions, given: &'a [Revision]) -> Self {
+        let bounds = KeyRange { start: options.start.clone(), end: options.end.clone() };
+        let range = bounds.intersection(KeyRange::with_prefix(&options.prefix));
+        let is_stale = options.level != ReadLevel::Linearizable;
+        Moment { session, range, is_stale, given, pinned: Vec::new(), had_revision: false }
+    }
+
+    pub fn position(&self) -> Vec<Revision> {
+        [self.given, &self.pinned[..]].concat()
+    }
+
+    /// Whether a list of up to `wanted` keys that begins with this page needs a position to be of one moment.
+    pub async fn needs_position(&self, first: &ListPage, wanted: u64) -> Result<bool, Error> {
+        if first.revision.is_some() {
+            return Ok(false);
+        }
+        if first.has_more && (first.items.len() as u64) < wanted {
+            return Ok(true);
+        }
+        // To merge a single page, a server may read a cluster several times.
+        Ok(!self.is_stale
+            && 1 < first.items.len()
+            && 1 < clusters_of(&self.session.client, &self.range).await?.len())
+    }
+
+    /// Adds the present revisions to the position. Returns whether that has changed it.
+    pub async fn pin(&mut self) -> Result<bool, Error> {
+        let client = &self.session.client;
+        let given = history::resolve(client, self.given, &self.range).await?;
+        let is_given =
+            |cluster: &Option<ClusterName>| given.iter().any(|it| it.cluster == *cluster);
+        if clusters_of(client, &self.range).await?.iter().all(is_given) {
+            return Ok(false);
+        }
+        // Only leaders know the present revisions, and a stale read must work without them.
+        if self.is_stale {
+            self.session.print_warning(STALE);
+            return Ok(false);
+        }
+        self.pinned = current_position(client, &self.range).await?;
+        self.pinned.retain(|it| !is_given(&it.cluster));
+        Ok(true)
+    }
+
+    /// The next page. No cluster can read a revision from before a move, so the list then goes on in the present.
+    pub async fn read(
+        &mut self,
+        listing: &mut Listing,
+        limit: u32,
+    ) -> Result<(ListPage, Vec<u64>), Error> {
+        let mut result = next_page_with_sizes(listing, limit).await;
+        let has_moved = matches!(result, Err(Error::InvalidRequest(_))) && self.has_moved().await;
+        if has_moved {
+            self.pinned.clear();
+            let unused = self.session.client.list(ListOptions::default());
+            *listing = std::mem::replace(listing, unused).at(self.given);
+            result = next_page_with_sizes(listing, limit).await;
+        }
+        let (page, sizes) = result?;
+        let had_revision = std::mem::replace(&mut self.had_revision, page.revision.is_some());
+        if has_moved || (had_revision && page.revision.is_none()) {
+            self.session.print_warning(MOVED);
+        }
+        Ok((page, sizes))
+    }
+
+    /// Tells a move from a history that has become too short.
+    async fn has_moved(&self) -> bool {
+        let client = &self.session.client;
+        for Revision { cluster, number } in &self.pinned {
+            let page = history::page(client, cluster.as_ref(), &self.range, (Some(0), 1)).await;
+            let has_moved = match page {
+                // The store has got its first shard map.
+                Ok(page) if page.cluster.is_some() && cluster.is_none() => true,
+                Ok(page) => Some(*number) < page.moved_at,
+                // The cluster has left the store.
+                Err(error) => matches!(error, Error::InvalidRequest(_)),
+            };
+            if has_moved {
+                return true;
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,123 @@
+//! Which sources `kv mirror` takes for a destination, and when it asks first.
+
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::support::kv::{kv_at, kv_ok, new_token, spawn_kv};
+use crate::support::one_node::OneNode;
+use crate::support::paths::kv_program;
+use crate::support::process::{Exit, Process};
+use crate::support::{budget, wait_until};
+
+/// Starts a mirror, and waits until it follows the changes or has ended.
+fn mirror(source: &OneNode, target: &OneNode, flags: &str) -> Process {
+    let line = format!("-p {} mirror 127.0.0.1:{} {flags}", source.port(), target.port());
+    let mirror = spawn_kv(&Vec::from_iter(line.split_whitespace()));
+    wait_until("the mirror decides", || mirror.log().contains("following") || mirror.has_ended());
+    mirror
+}
+
+#[track_caller]
+fn running(mirror: Process) -> Process {
+    assert!(!mirror.has_ended(), "{}", mirror.log());
+    mirror
+}
+
+/// Returns what the mirror has printed.
+#[track_caller]
+fn ended(mut mirror: Process, code: i32) -> String {
+    assert!(mirror.has_ended() && mirror.wait() == Exit::Code(code), "{}", mirror.log());
+    mirror.log()
+}
+
+/// Regression: the mirror deleted the keys that were newer than the backup.
+#[test]
+fn a_restored_source_is_refused_until_it_is_accepted() {
+    budget::reserve(3);
+    let dir = TempDir::new().unwrap();
+    let [backup, tokens] = ["backup", "tokens"].map(|it| dir.path().join(it).display().to_string());
+    let token = new_token(&tokens, "mirror", &["--role", "write", "--prefix", "it's/"]);
+    let (source, target) = (OneNode::start(""), OneNode::start(&format!("--auth-file {tokens}")));
+    let flags = format!("--prefix it's/ --dest-token {token} --delete");
+    kv_ok(source.port(), "put it's/old 1", "");
+    kv_ok(source.port(), &format!("backup {backup}"), "");
+    kv_ok(source.port(), "put it's/new 2", "");
+    running(mirror(&source, &target, &flags));
+    running(mirror(&source, &target, &flags));
+
+    let restored = OneNode::start(&format!("--restore {backup}"));
+    ended(mirror(&restored, &target, &format!("{flags} --accept-source 1234")), 1);
+    let advice = ended(mirror(&restored, &target, &flags), 1);
+    assert!(!advice.contains(&token));
+    for command in advice.lines().filter(|it| it.starts_with("    ")) {
+        let command =
+            command.replace("--dry-run", "").replacen("kv ", "\"$KV\" --timeout 100s ", 1);
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &command]).current_dir(dir.path()).env_clear();
+        let output = shell.env("KV", kv_program()).env("KV_DEST_TOKEN", &token).output().unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+    assert_eq!(kv_ok(restored.port(), "list --keys", "").text(), "it's/new\nit's/old\n");
+
+    let accept = &advice[advice.find("--accept-source").unwrap()..];
+    running(mirror(&restored, &target, &format!("{flags} {accept}")));
+    running(mirror(&restored, &target, &flags));
+    ended(mirror(&source, &target, &flags), 1);
+}
+
+#[test]
+fn several_sources_can_feed_one_destination() {
+    budget::reserve(3);
+    let [a, b, target] = &[(); 3].map(|()| OneNode::start(""));
+    running(mirror(a, target, "--prefix a/ --delete"));
+    running(mirror(b, target, "--prefix b/ --delete"));
+    for prefix in ["", "--prefix a/", "--prefix a/x/"] {
+        ended(mirror(b, target, prefix), 1);
+    }
+
+    let first = running(mirror(a, target, "--prefix all/"));
+    ended(mirror(b, target, "--prefix all/ --delete"), 1);
+    running(mirror(b, target, "--prefix all/"));
+    drop(first);
+    for source in [a, b] {
+        running(mirror(source, target, "--prefix all/"));
+    }
+}
+
+#[test]
+fn the_record_of_the_source_is_neither_copied_nor_deleted() {
+    budget::reserve(3);
+    let [a, b, c] = &[(); 3].map(|()| OneNode::start(""));
+    let keys = |node: &OneNode| kv_ok(node.port(), "list --keys", "").text().to_owned();
+    a.put("/kv/app/k", b"1");
+    running(mirror(a, b, "--prefix app/"));
+    let before = keys(b);
+    assert!(before.starts_with("app/.kv-mirror/from-"), "{before}");
+    running(mirror(a, b, "--prefix app/ --delete"));
+    running(mirror(b, c, "--delete"));
+    assert_eq!(keys(c).matches(".kv-mirror").count(), 1);
+    assert!(kv_ok(b.port(), "to-etcd --check", "").stderr.contains("to copy: 1 key "));
+    let export = kv_ok(b.port(), "export app/", "");
+    assert_eq!(export.text().lines().count(), 1);
+    kv_ok(b.port(), "import - --replace app/", export.text());
+    assert_eq!(keys(b), before);
+}
+
+/// Regression: `--prefix pay --delete` deleted `payroll/` unasked.
+#[test]
+fn a_prefix_that_ends_within_a_name_needs_a_confirmation() {
+    budget::reserve(2);
+    let [source, target] = &[(); 2].map(|()| OneNode::start(""));
+    source.put("/kv/pay/1", b"new");
+    running(mirror(source, target, "--prefix pay --delete"));
+    running(mirror(source, target, "--prefix pay --delete"));
+    target.put("/kv/payroll/1", b"old");
+    assert!(ended(mirror(source, target, "--prefix pay --delete"), 2).contains("--yes"));
+    source.put("/kv/payroll/1", b"new");
+    assert!(ended(mirror(source, target, "--prefix pa"), 2).contains("--yes"));
+    assert_eq!(target.get("/kv/payroll/1").text(), "old");
+    kv_ok(source.port(), "delete payroll/1", "");
+    running(mirror(source, target, "--prefix pay --delete --yes"));
+    assert_eq!(kv_at(target.port(), "get payroll/1").code, Some(4));
+}
