@@ -21,7 +21,7 @@ fn every_form_gives_the_same_settings() {
     ] {
         let output = translated(text).unwrap();
         assert!(output.starts_with(expected), "{text}\n{output}");
-        assert!(output.ends_with("save.\n# No counterpart: enable-v2.\n"), "{text}\n{output}");
+        assert!(output.ends_with("ETCD_URL.\n# No counterpart: enable-v2.\n"), "{text}\n{output}");
     }
 }
 

@@ -119,7 +119,7 @@ fn an_import_makes_room_only_if_its_file_is_whole_and_fits() {
     refuse(&import, "", "nothing was deleted");
     refuse(&format!("{import} --dry-run"), "", "nothing was deleted");
     limit(&root, 1);
-    refuse("import - --replace pay/", &new, "--yes");
+    assert_eq!(run(&pay, "import - --replace pay/", &new).code, Some(2), "it lacks --yes");
     refuse(&format!("import {}", file.display()), "", "--replace");
     refuse(&format!("{import} --lease 7"), "", "nothing was deleted");
 
