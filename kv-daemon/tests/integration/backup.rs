@@ -213,7 +213,7 @@ fn a_backup_never_replaces_a_link_or_a_device() {
     let (dir, node) = (TempDir::new().unwrap(), OneNode::start(""));
     let port = node.port().to_string();
     let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
-    fs::write(&file, "old").unwrap();
+    fs::write(&file, "").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     let output = kv(&["-p", &port, "backup", link.to_str().unwrap()]);
     assert_eq!(output.code, Some(0), "{output:?}");

@@ -4,6 +4,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::support::cluster::Cluster;
+use crate::support::files::copy_dir;
 use crate::support::kv::{kv_at, kv_ok, new_token, spawn_kv};
 use crate::support::one_node::OneNode;
 use crate::support::paths::kv_program;
@@ -120,4 +122,41 @@ fn a_prefix_that_ends_within_a_name_needs_a_confirmation() {
     kv_ok(source.port(), "delete payroll/1", "");
     running(mirror(source, target, "--prefix pay --delete --yes"));
     assert_eq!(kv_at(target.port(), "get payroll/1").code, Some(4));
+}
+
+/// Regression: in `kv mirror FROM TO --delete`, the first address lost its keys.
+#[test]
+fn the_addresses_of_two_clusters_are_not_one_destination() {
+    budget::reserve(3);
+    let [default, from, to] = [""; 3].map(OneNode::start);
+    from.put("/kv/a", b"1");
+    let message = ended(mirror(&default, &from, &format!("127.0.0.1:{} --delete", to.port())), 2);
+    assert!(message.contains("kv -s SOURCE mirror DESTINATION"), "{message}");
+    assert_eq!(from.get("/kv/a").status, 200);
+
+    let log =
+        running(mirror(&default, &from, &format!("localhost:{} --delete", from.port()))).log();
+    assert!(log.contains("deleted 1 key that the source lacks"), "{log}");
+}
+
+/// Regression: the mirror waited for the source to reach its former revision, and missed those changes.
+#[test]
+fn a_source_that_goes_back_to_an_older_disk_ends_the_mirror() {
+    budget::reserve(3);
+    let (mut source, target) = (Cluster::start(1, &[]), OneNode::start(""));
+    let (dir, copy) = (source.node_setup_mut(0).data_dir.clone(), source.sandbox.path("copy"));
+    source.stop(0);
+    copy_dir(&dir, &copy);
+    source.start_node(0);
+    source.put(0, "/kv/newer", b"1");
+    let [from, to] = [source.ports()[0], target.port()].map(|it| format!("127.0.0.1:{it}"));
+    let mut mirror = spawn_kv(&["-s", &from, "mirror", &to]);
+    wait_until("the key is copied", || target.get("/kv/newer").status == 200);
+
+    source.stop(0);
+    source.node_setup_mut(0).data_dir = copy;
+    source.start_node(0);
+    assert_eq!(mirror.wait(), Exit::Code(1), "{}", mirror.log());
+    assert!(mirror.log().contains("is back at"), "{}", mirror.log());
+    assert_eq!(target.get("/kv/newer").status, 200);
 }

@@ -6,9 +6,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use kv_proto::snapshot::is_snapshot;
 use kv_service::backup::BackupInfo;
-use kv_service::internal::{describe_packed, is_backup, read_backup_info};
+use kv_service::internal::{is_backup, read_backup_info};
 
 use super::files::{self, Backup, Download};
 use crate::exit::CliError;
@@ -96,10 +95,8 @@ fn examine(path: &Path, new: &[&BackupInfo]) -> Option<String> {
         // The files of a manifest are examined one by one.
         (_, Ok(parts)) if parts.iter().all(|it| it.cluster.is_some()) => None,
         (_, Err(error)) if is_backup(&head) => in_doubt(error.message),
-        (Err(error), _) if is_backup(&head) || describe_packed(&head).is_some() => {
-            in_doubt(error.reason)
-        }
-        _ => is_snapshot(&head[..]).then(|| "it begins like a snapshot of etcd".to_owned()),
+        _ if head.is_empty() => None,
+        (Err(error), _) => in_doubt(error.reason),
     }
 }
 

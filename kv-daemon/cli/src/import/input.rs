@@ -148,8 +148,8 @@ pub fn items<'a>(
 /// Checks what only the whole input shows.
 fn check_end(values: &Base64Values, remarks: &Remarks) -> Result<(), String> {
     if values.are_all() {
-        let why = "all values look like base64, but are taken as text; for JSON, --from consul \
-            decodes the values, and --from etcd the keys too";
+        let why = "all values look like base64, but are taken as text; for JSON with the fields `key` \
+            and `value`, --from consul decodes the values, and --from etcd the keys too";
         remarks.doubt(0, why);
     }
     let marked = remarks.marked.borrow();

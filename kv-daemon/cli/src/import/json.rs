@@ -35,6 +35,9 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
     let values = json::values(text).map_err(|why| explain_cut(text, why))?;
     let (line_of, mut entries) = (json::line_finder(text), Vec::new());
     let is_alone = values.len() == 1 && text.trim_start().starts_with('{');
+    // Consul and etcd have an object for each key.
+    let is_foreign =
+        matches!(remarks.named_format, Some(ImportFormat::Consul | ImportFormat::Etcd));
     let to_entry = |value: &RawValue| {
         let line = line_of(value);
         Fields::parse(value.get())
@@ -60,7 +63,7 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
             }
             doubt_unread(0, &fields, LIST_FIELDS.to_vec(), remarks);
             entries.extend(items);
-        } else if is_object || (is_alone && !has_key(&fields)) {
+        } else if is_object || (is_alone && !is_foreign && !has_key(&fields)) {
             for (key, value) in fields.0 {
                 let line = line_of(value);
                 let value = bytes_of(line, value.get(), remarks);
@@ -71,7 +74,7 @@ pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Ent
                 entries.push(entry);
             }
         } else {
-            if is_alone {
+            if is_alone && !is_foreign {
                 check_single_item(value.get(), remarks);
             }
             entries.push(to_entry(value)?);

@@ -143,6 +143,8 @@ fn a_refusal_names_the_line_and_the_cause() {
         let error = read("f", content).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
+    let error = read("f --from consul", br#"{"a":"cmVk"}"#).unwrap_err();
+    assert!(error.contains("there is no `key`"), "{error}");
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! The source or the target of a mirror: who it is, and which of its errors pass.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use kv_client::internal::{oldest_revision, set_waiting_for_room};
 use kv_client::json::status::ClusterStatus;
@@ -13,6 +14,7 @@ use kv_client::{
     Client, Error, Event, EventId, KeyRange, Protocol, Record, Settings, WatchOptions, Watcher,
 };
 use kv_service::internal::room::{Effect, Size};
+use serde_json::Value;
 
 use super::{RETRY_PAUSE, Stop};
 use crate::cluster::get_json;
@@ -72,6 +74,27 @@ impl Remote {
         let mut remote = Remote { client, is_sharded: map.is_some(), id: String::new(), is_target };
         remote.id = remote.fetch_id().await?;
         Ok(remote)
+    }
+
+    /// Fails if the servers that were named belong to different stores, as in `kv mirror FROM TO`.
+    pub async fn require_one_store(&self) -> Result<(), CliError> {
+        let client = self.new_client();
+        let store_of = async |server| {
+            let status =
+                get_json::<ClusterStatus>(&client, server, "/cluster/status").await.ok()?;
+            let has_map =
+                self.is_sharded && get_json::<Value>(&client, server, "/carp").await.is_ok();
+            // The clusters of a sharded store have different ids.
+            (!status.cluster.is_empty()).then(|| (!has_map).then(|| status.cluster.clone()))
+        };
+        let stores = join_all(self.client.settings().servers.iter().map(store_of)).await;
+        if BTreeSet::from_iter(stores.into_iter().flatten()).len() <= 1 {
+            return Ok(());
+        }
+        Err(CliError::usage(
+            "all addresses after `mirror` are those of the destination, but they belong to different \
+             clusters. Name the source with -s: kv -s SOURCE mirror DESTINATION",
+        ))
     }
 
     /// Asks again who answers at the addresses. Returns whether that is another cluster.

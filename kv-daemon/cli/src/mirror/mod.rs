@@ -77,6 +77,8 @@ struct Mirror<'a> {
     is_paired: Cell<bool>,
     /// The id that the source had before it was replaced.
     former_source: Option<String>,
+    /// The highest revision at which the source has been seen.
+    source_revision: Cell<u64>,
 }
 
 pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError> {
@@ -88,6 +90,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     let tls = args.tls.clone();
     settings.tls = read_tls(tls.dest_ca, tls.dest_cert, tls.dest_cert_key)?;
     let (prefix, target) = (session.bytes(&args.prefix)?, Remote::connect(settings, true).await?);
+    target.require_one_store().await?;
     let source = Remote::connect(session.client.settings().clone(), false).await;
     let source =
         source.map_err(|error| with_ends_for_etcdctl(error, session, &target, &args.tls))?;
@@ -105,6 +108,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         hints: Hints::default(),
         is_paired: Cell::new(false),
         former_source: None,
+        source_revision: Cell::new(0),
     };
     mirror.check_clusters()?;
     if !args.yes {
@@ -181,7 +185,16 @@ impl Mirror<'_> {
 
     async fn run(&mut self) -> Result<Infallible, Stop> {
         let Mirror {
-            session, source, target, prefix, admission, one_way, hints, is_paired, ..
+            session,
+            source,
+            target,
+            prefix,
+            admission,
+            one_way,
+            hints,
+            is_paired,
+            source_revision,
+            ..
         } = self;
         let note = &|text| session.print_note(text);
         let warn = &|text: String| print_message(&text);
@@ -199,6 +212,14 @@ impl Mirror<'_> {
         if runs_as_pair && admission.deletes {
             session.print_note("--delete has no effect while the clusters mirror each other");
         }
+        let check_revision = |revision| match source_revision.replace(revision) {
+            seen if revision < seen && !runs_as_pair => {
+                source_revision.set(seen);
+                Err(Stop::from(went_back(seen, revision)))
+            }
+            _ => Ok(()),
+        };
+        check_revision(revision)?;
         let supervise = async {
             loop {
                 sleep(RETRY_PAUSE).await;
@@ -206,6 +227,11 @@ impl Mirror<'_> {
                     || (runs_as_pair && !should_pair(ends).await?)
                 {
                     return Err(Stop::Restart);
+                }
+                if !runs_as_pair
+                    && let Ok(result) = source.client.transaction(&Command::default()).await
+                {
+                    check_revision(result.revision)?;
                 }
             }
         };
@@ -244,6 +270,14 @@ impl Mirror<'_> {
         }
         Ok(())
     }
+}
+
+fn went_back(seen: u64, revision: u64) -> CliError {
+    CliError::other(format!(
+        "the source was at revision {seen}, and is back at {revision}, as after a start on an older \
+         copy of its disk. The destination may have the only copy of newer keys: save them with kv \
+         export before you start the mirror again"
+    ))
 }
 
 async fn have_changed(source: &Remote, target: &Remote) -> bool {

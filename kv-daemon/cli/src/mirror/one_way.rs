@@ -136,6 +136,7 @@ impl OneWay {
             session.show_progress(&format!("{} keys", counts.user_keys));
         }
         source.check_id().await?;
+        let deleted_count = to_delete.len() as u64;
         for key in to_delete {
             batch.add(key, 0, None);
             if batch.is_full() {
@@ -144,6 +145,10 @@ impl OneWay {
         }
         self.write(ends, &mut batch).await?;
         session.show_progress("");
+        if deleted_count != 0 {
+            let keys = count_with_noun(deleted_count, "key");
+            session.print_note(format!("deleted {keys} that the source lacks"));
+        }
         let (keys, remarks) = (count_with_noun(counts.user_keys, "key"), counts.remarks());
         session.print_note(format!("copied {keys}{remarks}; following the changes"));
         Ok(())
