@@ -1,7 +1,7 @@
 # An image with kv-daemon and kv, and their licences. Build it in the root of the repository:
 #
 #     docker build -t kv-daemon -f kv-daemon/deploy/Dockerfile .
-#     docker run -p 127.0.0.1:8001:8001 -v kv:/data kv-daemon
+#     docker run -p 127.0.0.1:8001:8001 -v kv:/data kv-daemon --insecure
 
 # On Alpine, Rust links with musl, so that the programs need no files of an operating system.
 # The version is that of the archives (.ci/release). It also decides which musl is linked.
@@ -24,8 +24,7 @@ COPY --from=build --chown=65532:65532 /data /data
 USER 65532:65532
 # Other containers and published ports do not reach 127.0.0.1. A cluster of several nodes has to replace
 # KV_ADVERTISE by an address that all of them can reach.
-# Whoever reaches the container can read and write everything, unless it gets certificates or tokens.
-ENV KV_HOST=0.0.0.0 KV_ADVERTISE=localhost:8001 KV_INSECURE=true
+ENV KV_HOST=0.0.0.0 KV_ADVERTISE=localhost:8001
 # A directory inside the volume, so that a node with damaged data can put a new directory in its place.
 ENV KV_DATA_DIR=/data/node
 VOLUME /data

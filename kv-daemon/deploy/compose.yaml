@@ -14,6 +14,8 @@ x-node: &node
   environment:
     # All nodes; each one leaves itself out.
     KV_PEERS: node1:8001,node2:8001,node3:8001
+    # Neither certificates nor tokens: whoever can connect may read and write all keys.
+    KV_INSECURE: "true"
   # The image says how the health of a node is checked.
   healthcheck:
     interval: 5s
@@ -21,7 +23,7 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
-# There is no authentication, so only this machine can connect to the ports.
+# Because of KV_INSECURE, the ports are published only to this machine.
 services:
   node1:
     <<: *node

@@ -1,10 +1,10 @@
 # A cluster of three nodes, for Kubernetes 1.30 or newer. Replace `image`, and the sizes of the memory and of the
-# volumes. Then:
+# volumes. Create the secrets kv-tls and kv-tokens, as docs/deploy.md shows. Then:
 #
 #     kubectl apply -f kv-daemon/deploy/kubernetes.yaml
 #     kubectl exec kv-0 -- kv cluster-status
 #
-# Clients use http://kv:8001. After a change of the image or the settings, run
+# Clients use https://kv:8001, with the CA and a token. After a change of the image or the settings, run
 #
 #     kv-daemon/deploy/kubernetes-update kv-daemon/deploy/kubernetes.yaml
 
@@ -96,7 +96,7 @@ spec:
           image: kv-daemon:0.8.0
           ports:
             - {name: http, containerPort: 8001}
-            # Stays plain HTTP when the nodes get certificates and tokens.
+            # For probes and metrics. It needs neither TLS nor a token, and serves no keys.
             - {name: metrics, containerPort: 9001}
           env:
             - name: KV_ID
@@ -113,6 +113,26 @@ spec:
             # The first three nodes. If you add replicas later, add them with `kv member add`.
             - name: KV_PEERS
               value: kv-0.$(NODES),kv-1.$(NODES),kv-2.$(NODES)
+            # One certificate serves for clients and for the other nodes.
+            - name: KV_TLS_CERT
+              value: /tls/tls.crt
+            - name: KV_TLS_KEY
+              value: /tls/tls.key
+            - name: KV_PEER_CERT
+              value: /tls/tls.crt
+            - name: KV_PEER_KEY
+              value: /tls/tls.key
+            - name: KV_PEER_CA
+              value: /tls/ca.crt
+            - name: KV_AUTH_FILE
+              value: /auth/tokens
+            # For `kubectl exec kv-0 -- kv`.
+            - name: KV_SERVER
+              value: https://$(KV_ADVERTISE)
+            - name: KV_CA
+              value: /tls/ca.crt
+            - name: KV_TOKEN
+              valueFrom: {secretKeyRef: {name: kv-tokens, key: operator-token}}
           # By default, keys and values may take half of the memory limit, and the node keeps all else within the other
           # half. Give it at least 512Mi. There is no limit for the CPU, because a
           # node that is paused loses its leadership.
@@ -141,6 +161,11 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /data}
+            - {name: tls, mountPath: /tls}
+            - {name: auth, mountPath: /auth}
+      volumes:
+        - {name: tls, secret: {secretName: kv-tls, defaultMode: 0440}}
+        - {name: auth, secret: {secretName: kv-tokens, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata:
         name: data

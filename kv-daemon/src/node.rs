@@ -16,6 +16,7 @@ mod integrity;
 pub mod legacy;
 pub mod observe;
 mod other_clusters;
+pub mod outsiders;
 pub mod quota;
 mod readiness;
 mod recent;
@@ -117,6 +118,8 @@ pub struct KvNode {
     surroundings: Mutex<surroundings::Surroundings>,
     /// The tokens of `--auth-file`.
     pub tokens: Option<Reloadable<Tokens>>,
+    /// `None` if the settings check clients, or let everybody in.
+    pub own_names: Option<outsiders::OwnNames>,
     token_gate: AtomicU8,
     pub rights: rights::RightsState,
     /// Whether every write gets into the audit log.
@@ -151,6 +154,8 @@ pub struct NodeTls {
     pub between_nodes: Option<Arc<ClientTls>>,
     /// Whether clients use TLS.
     pub is_used_by_clients: bool,
+    /// Whether clients have certificates, which name their users.
+    pub names_clients: bool,
 }
 
 impl NodeTls {
@@ -228,6 +233,7 @@ impl KvNode {
             integrity: Mutex::default(),
             surroundings: Mutex::default(),
             tokens: None,
+            own_names: None,
             token_gate: AtomicU8::default(),
             rights: rights::RightsState::default(),
             streamed_puts: Mutex::default(),

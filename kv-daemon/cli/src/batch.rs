@@ -7,6 +7,7 @@ use bytes::Bytes;
 use carp::ShardMap;
 use kv_client::transaction::{
     Command, Compare, KeyOrRange, Operation, OperationResult, Predicate, RecordField, Relation,
+    TransactionResult,
 };
 use kv_client::{Client, Error, Expiry};
 
@@ -87,11 +88,26 @@ pub async fn execute(
     client: &Client,
     map: &mut Option<ShardMap>,
     operations: Vec<(Bytes, Operation)>,
-    mut on_result: impl FnMut(Bytes, OperationResult),
+    on_result: impl FnMut(Bytes, OperationResult),
 ) -> Result<(), Error> {
-    let on_answer = |keys: Vec<Bytes>, results: Vec<OperationResult>| {
-        let mut results = results.into_iter();
-        for key in keys {
+    execute_if(client, map, operations, |_| None, on_result).await.map(drop)
+}
+
+/// Like [`execute`], but each transaction has the conditions of all its keys. Returns whether all have held;
+/// the keys of the other transactions get no result. Unlike a nested transaction for each key, this lets
+/// a quota count the room that the operations free.
+pub async fn execute_if(
+    client: &Client,
+    map: &mut Option<ShardMap>,
+    operations: Vec<(Bytes, Operation)>,
+    condition_of: impl Fn(&Bytes) -> Option<Compare>,
+    mut on_result: impl FnMut(Bytes, OperationResult),
+) -> Result<bool, Error> {
+    let mut have_all_held = true;
+    let on_answer = |keys: Vec<Bytes>, answer: TransactionResult| {
+        have_all_held &= answer.succeeded;
+        let mut results = answer.operations.into_iter();
+        for key in keys.into_iter().filter(|_| answer.succeeded) {
             let missing = || Error::InvalidAnswer("a result is missing".to_owned());
             let result = results.next().ok_or_else(missing)?;
             if let OperationResult::Transaction { result_count, .. } = result {
@@ -101,7 +117,13 @@ pub async fn execute(
         }
         Ok(())
     };
-    send(client, map, operations, |then| Command { then, ..Command::default() }, on_answer).await
+    let to_command = |keys: &[Bytes], then| Command {
+        compares: keys.iter().filter_map(&condition_of).collect(),
+        then,
+        otherwise: Vec::new(),
+    };
+    send(client, map, operations, to_command, on_answer).await?;
+    Ok(have_all_held)
 }
 
 /// Is refused like [`execute`], but changes no key. A server checks both branches of a transaction, and
@@ -111,7 +133,7 @@ pub async fn rehearse(
     map: &mut Option<ShardMap>,
     operations: Vec<(Bytes, Operation)>,
 ) -> Result<(), Error> {
-    let to_command = |otherwise| Command { otherwise, ..Command::default() };
+    let to_command = |_: &[Bytes], otherwise| Command { otherwise, ..Command::default() };
     send(client, map, operations, to_command, |_, _| Ok(())).await
 }
 
@@ -119,14 +141,15 @@ async fn send(
     client: &Client,
     map: &mut Option<ShardMap>,
     operations: Vec<(Bytes, Operation)>,
-    to_command: impl Fn(Vec<Operation>) -> Command,
-    mut on_answer: impl FnMut(Vec<Bytes>, Vec<OperationResult>) -> Result<(), Error>,
+    to_command: impl Fn(&[Bytes], Vec<Operation>) -> Command,
+    mut on_answer: impl FnMut(Vec<Bytes>, TransactionResult) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut groups = group_by_owner(map.as_ref(), operations);
     while let Some(mut group) = groups.pop() {
-        let command = to_command(group.iter().map(|(_, operation)| operation.clone()).collect());
+        let (keys, operations): (Vec<_>, _) = group.iter().cloned().unzip();
+        let command = to_command(&keys, operations);
         match client.transaction(&command).await {
-            Ok(result) => on_answer(group.into_iter().map(|it| it.0).collect(), result.operations)?,
+            Ok(result) => on_answer(keys, result)?,
             Err(Error::InvalidRequest(problem) | Error::TooLarge(problem))
                 if 1 < group.len()
                     && ["invalid", "keys-apart", "too-large"].contains(&&*problem.kind) =>

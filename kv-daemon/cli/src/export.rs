@@ -6,9 +6,9 @@ mod records;
 
 use std::io;
 
-use kv_client::internal::format_position;
+use kv_client::internal::{format_position, next_page_with_details, with_ttls};
 use kv_client::json::insert_bytes;
-use kv_client::{Error, Item, ListOptions};
+use kv_client::{Error, Item, ListOptions, TTL_MS_RANGE};
 use kv_service::text::BOM;
 use serde_json::Value;
 
@@ -18,8 +18,9 @@ use crate::args::ExportArgs;
 use crate::batch::BATCH_KEYS_MAX;
 use crate::data::record_fields;
 use crate::exit::CliError;
+use crate::expiring::{ENDED, ReadAt, ttls_of};
 use crate::list::warn_of_present_clusters;
-use crate::output::count_with_noun;
+use crate::output::{count_with_noun, make_stdout_private};
 use crate::rights::quota;
 use crate::session::Session;
 use crate::spreadsheet;
@@ -27,6 +28,7 @@ use crate::user_keys::KeyCounts;
 
 pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError> {
     let (prefix, position) = (session.bytes(&args.prefix)?, &args.at.position);
+    make_stdout_private()?;
     if let Some(path) = &args.backup {
         return match args.is_csv {
             true => Err(CliError::usage(
@@ -36,7 +38,7 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         };
     }
     let options = ListOptions { prefix: prefix.clone(), same_revision: true, ..Default::default() };
-    let mut listing = session.client.list(options).at(position);
+    let mut listing = with_ttls(session.client.list(options).at(position));
     let (mut out, mut counts) = (Records::to_stdout(), KeyCounts::default());
     if args.is_csv {
         // Without the mark, Excel does not read UTF-8.
@@ -44,11 +46,18 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
     }
     // A record waits for the next one, because the last one gets the count.
     let mut last = None;
+    let mut is_unsure = false;
     let revision = loop {
-        let page = listing.next_page(BATCH_KEYS_MAX as u32).await;
-        let page = page.map_err(|error| incomplete(error, position.is_empty()))?;
-        let items = page.items.into_iter().filter(|it| counts.admit(&it.key, &it.record));
-        for Item { key, record } in items {
+        let page = next_page_with_details(&mut listing, BATCH_KEYS_MAX as u32).await;
+        let (page, details) = page.map_err(|error| incomplete(error, position.is_empty()))?;
+        is_unsure |= details.ttls.is_none() && !position.is_empty();
+        let ttls = ttls_of(&session.client, &page.items, details.ttls, ReadAt::of(position)).await;
+        let ttls = ttls.map_err(|error| incomplete(error, false))?;
+        for (Item { key, record }, ttl_ms) in page.items.into_iter().zip(ttls) {
+            let would_outlive = ttl_ms == ENDED || (args.is_csv && ttl_ms.is_some());
+            if !counts.admit(&key, &record, would_outlive && !args.include_expiring) {
+                continue;
+            }
             if args.is_csv {
                 out.print(&csv_row(spreadsheet::encode_row(&key, &record.value))?)?;
                 continue;
@@ -56,6 +65,9 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
             let mut fields = record_fields(&key, &record, true);
             if record.lease != 0 {
                 fields.insert("lease".to_owned(), record.lease.into());
+            }
+            if let Some(ttl_ms) = ttl_ms {
+                fields.insert("ttl_ms".to_owned(), ttl_ms.max(*TTL_MS_RANGE.start()).into());
             }
             if last.is_none() {
                 insert_bytes(&mut fields, PREFIX_FIELD, &prefix);
@@ -82,8 +94,14 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
             None => "of several clusters, each as it was when it was read".to_owned(),
         };
         let keys = count_with_noun(counts.user_keys, "key");
-        counts.report(session, format!("exported {keys} {moment}, without times to live"));
+        counts.report(session, format!("exported {keys} {moment}"));
         quota::note_uncopied(session, &prefix).await;
+    }
+    if is_unsure {
+        session.print_warning(
+            "a node before 0.8.0 knows only the present times to live, so a key without a lease that \
+             has changed since is exported as permanent",
+        );
     }
     warn_of_present_clusters(session, &prefix, position).await
 }

@@ -1,12 +1,14 @@
 //! Reports errors in the command line, without the secrets in it. Suggests our equivalent for a
 //! command or flag from another tool, which clap would treat as a typo.
 
+use std::path::Path;
+
 use clap::error::{ContextKind, Error, ErrorKind};
 use clap::{Arg, Command, CommandFactory};
 use kv_service::text::without_secrets;
 
 use crate::args::Args;
-use crate::exit::USAGE;
+use crate::exit::{CliError, USAGE};
 use crate::{suggest, terminal};
 
 /// Follows the word "use".
@@ -72,6 +74,38 @@ const SYNONYMS: [(&[&str], &[&str]); 4] = [
     (&["add", "create", "new", "put"], &["add", "new", "set", "grant"]),
 ];
 
+/// Words that people try as a command of `kv backup`, each with what does the job.
+const BACKUP_WORDS: [(&[&str], &str); 5] = [
+    (&["list", "ls", "show", "status", "info"], "kv backup --list DIR"),
+    (&["check", "validate", "test", "inspect"], "kv backup verify FILE"),
+    (&["create", "new", "add", "save", "take", "run", "start", "now"], "kv backup FILE"),
+    (&["prune", "clean", "cleanup", "delete", "del", "remove", "rm"], "kv backup DIR --keep N"),
+    (&["restore", "recover", "load", "import"], RESTORE_STEPS),
+];
+
+/// Refuses a path of `kv backup` that was probably meant as a command.
+pub(crate) fn check_backup_path(path: &Path) -> Result<(), CliError> {
+    let found = BACKUP_WORDS.iter().find(|it| it.0.iter().any(|word| path.as_os_str() == *word));
+    found.map_or(Ok(()), |it| refuse_as_path(path, it.1))
+}
+
+/// Refuses a directory of `kv man` that was probably meant as the command to read about.
+pub(crate) fn check_man_path(path: &Path) -> Result<(), CliError> {
+    match Args::command().find_subcommand(path).filter(|it| it.get_name() != "man") {
+        Some(command) => refuse_as_path(path, &format!("kv {} --help", command.get_name())),
+        None => Ok(()),
+    }
+}
+
+/// A directory that exists is no guess.
+fn refuse_as_path(word: &Path, advice: &str) -> Result<(), CliError> {
+    if word.is_dir() {
+        return Ok(());
+    }
+    let word = word.display();
+    Err(CliError::usage(format!("if `{word}` is a path, write ./{word}. Otherwise use {advice}")))
+}
+
 /// Keeps `--help` from showing a secret that a variable has in place of a path.
 #[doc(hidden)]
 pub fn hide_secret_variable(flag: Arg) -> Arg {
@@ -110,10 +144,11 @@ pub(crate) fn advice_for(error: &Error) -> Option<String> {
     // As in `Usage: kv get [OPTIONS] <KEY>`.
     let in_command = usage.split(' ').nth(2);
     // Such as `kv backup list DIR`, where clap takes `list` for the file.
-    if in_command == Some("backup") && command.is_some() && std::path::Path::new(&word).is_dir() {
+    if in_command == Some("backup") && command.is_some() {
+        let dir = if Path::new(&word).is_dir() { &word } else { "DIR" };
         return Some(format!(
-            "to list a directory, use kv backup{}",
-            suggest::flag("--list", &word)
+            "{word}: use one of these:\n  kv backup FILE\n  kv backup verify FILE\n  kv backup{}",
+            suggest::flag("--list", dir)
         ));
     }
     let kv = Args::command();
@@ -225,6 +260,14 @@ mod tests {
                 let advice = error.as_ref().and_then(advice_for);
                 assert!(advice.as_ref().is_none_or(|it| it.contains(&path)), "{path}: {advice:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_guessed_command_of_backup_with_a_path_gets_the_real_ones() {
+        for line in ["kv backup create all.backup", "kv backup verfy all.backup"] {
+            let advice = advice(line).unwrap();
+            assert!(advice.contains("kv backup FILE\n  kv backup verify FILE"), "{advice}");
         }
     }
 

@@ -3,6 +3,7 @@
 //! Each lease belongs to one cluster. The `key` of a subcommand only selects that cluster: the
 //! request goes to the cluster that owns the key.
 
+use bytes::Bytes;
 use carp::ClusterName;
 use futures_util::{StreamExt, stream};
 use kv_client::internal::history::clusters_of;
@@ -10,7 +11,7 @@ use kv_client::internal::lock::keep_renewing;
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{leases_of_user, revoke_lease_in};
 use kv_client::json::lease::{LeaseJson, LeasePage};
-use kv_client::{Error, KeyRange};
+use kv_client::{Error, Item, KeyRange, ListOptions};
 use kv_service::internal::owners::owner_name;
 use kv_service::request::LeaseInfo;
 use serde_json::json;
@@ -18,6 +19,7 @@ use serde_json::json;
 use crate::args::{Format, LeaseCommand};
 use crate::exit::{CliError, DENIED};
 use crate::output::{self, count_with_noun, escaped};
+use crate::rights::listing::ReadableListing;
 use crate::session::Session;
 
 const CONCURRENT_REVOCATIONS: usize = 32;
@@ -36,22 +38,7 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
             client.renew_lease(key.as_bytes(), id).await?;
         }
         LeaseCommand::Keepalive { id, key, .. } => keep_alive(session, id, key.as_bytes()).await?,
-        LeaseCommand::Show { id, key } => {
-            let LeaseInfo { id, ttl_ms, left_ms, keys, key_count } =
-                client.lease(key.as_bytes(), id).await?;
-            if (keys.len() as u64) < key_count {
-                session.print_warning(format!(
-                    "only {} of its {key_count} keys are listed",
-                    keys.len()
-                ));
-            }
-            let user = user_of(session, id, key.as_bytes()).await;
-            let keys: Vec<String> = keys.iter().map(|key| escaped(key)).collect();
-            output::print_json(&json!({
-                "id": id, "ttl_ms": ttl_ms, "left_ms": left_ms, "key_count": key_count, "keys": keys,
-                "user": user,
-            }))?;
-        }
+        LeaseCommand::Show { id, key } => show(session, id, key.as_bytes()).await?,
         LeaseCommand::Revoke { id: None, user, .. } => {
             revoke_all_of(session, &user.unwrap_or_default()).await?
         }
@@ -78,6 +65,51 @@ pub async fn run(session: &Session, command: LeaseCommand) -> Result<(), CliErro
         },
     }
     Ok(())
+}
+
+async fn show(session: &Session, id: u64, key: &[u8]) -> Result<(), CliError> {
+    let LeaseInfo { id, ttl_ms, left_ms, mut keys, key_count } =
+        session.client.lease(key, id).await?;
+    if (keys.len() as u64) < key_count {
+        let neighbor = keys.first().map_or(key, |it| it);
+        match find_keys(session, id, neighbor).await {
+            // The client may read no key.
+            Err(Error::Denied(_)) if keys.is_empty() => {}
+            found => keys = found?,
+        }
+    }
+    let key_count = key_count.max(keys.len() as u64);
+    if (keys.len() as u64) < key_count {
+        session.print_warning(format!(
+            "only {} of its {key_count} keys are listed: the others are not yours to read, or have just left it",
+            keys.len()
+        ));
+    }
+    let user = user_of(session, id, key).await;
+    let keys: Vec<String> = keys.iter().map(|key| escaped(key)).collect();
+    Ok(output::print_json(&json!({
+        "id": id, "ttl_ms": ttl_ms, "left_ms": left_ms, "key_count": key_count, "keys": keys,
+        "user": user,
+    }))?)
+}
+
+/// A server names only the first keys of a lease, so this looks through all keys. Only those in the cluster
+/// of `neighbor` count, since another cluster may have a lease with the same id.
+async fn find_keys(session: &Session, id: u64, neighbor: &[u8]) -> Result<Vec<Bytes>, Error> {
+    let map = session.client.shard_map().await?.filter(|_| !neighbor.is_empty());
+    let owner = |key: &[u8]| map.as_ref().map(|it| &it.route(key).member.id);
+    let options = ListOptions { keys_only: true, ..ListOptions::default() };
+    let mut listing = ReadableListing::new(session, options, &[]);
+    let (mut keys, mut has_more) = (Vec::new(), true);
+    while has_more {
+        let (page, _) = listing.next_page(u64::MAX).await?;
+        has_more = page.has_more;
+        let is_attached = |it: &&Item| it.record.lease == id && owner(&it.key) == owner(neighbor);
+        keys.extend(
+            page.items.iter().filter(is_attached).map(|it| Bytes::copy_from_slice(&it.key)),
+        );
+    }
+    Ok(keys)
 }
 
 /// What `--user` calls this client.

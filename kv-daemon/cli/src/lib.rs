@@ -32,6 +32,7 @@ mod distribution;
 mod doctor;
 mod du;
 mod exit;
+mod expiring;
 mod export;
 #[doc(hidden)]
 pub mod from_etcd;
@@ -224,6 +225,7 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
         Command::FromEtcd { files, flags } => from_etcd::run(&files, flags),
         Command::Man { dir } => manual::write_man_pages(&dir),
         Command::Debug(command) => {
+            output::make_stdout_private()?;
             let mut out = output::stdout();
             let result = match command {
                 DebugCommand::Log { dir, key } => {

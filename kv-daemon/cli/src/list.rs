@@ -5,6 +5,7 @@ pub mod moment;
 
 use std::io::Write;
 
+use kv_client::internal::PageDetails;
 use kv_client::internal::history::clusters_of;
 use kv_client::{Error, Item, KeyRange, ListOptions, Revision};
 use serde_json::Value;
@@ -12,9 +13,10 @@ use serde_json::Value;
 use crate::args::{Format, ListArgs};
 use crate::data::record_fields;
 use crate::exit::CliError;
+use crate::expiring::{ReadAt, ttls_of};
 use crate::hints::NO_WILDCARD;
 use crate::output::{self, Table, escaped};
-use crate::rights::listing::ReadableListing;
+use crate::rights::listing::{ReadableListing, shows_ttls};
 use crate::session::Session;
 
 /// A longer list is printed as several tables.
@@ -82,13 +84,22 @@ pub async fn print_keys(
     }
     while has_more && count < limit && !out.get_ref().is_closed {
         let page = listing.next_page(limit - count).await;
-        let (page, sizes) =
+        let (page, PageDetails { sizes, ttls }) =
             page.map_err(|it| if count == 0 { it.into() } else { incomplete(it) })?;
         has_more = page.has_more;
-        for (item, size) in page.items.into_iter().zip(sizes) {
+        let ttls = match shows_ttls(session) {
+            true => ttls_of(&session.client, &page.items, ttls, ReadAt::of(position)).await?,
+            false => vec![None; page.items.len()],
+        };
+        for ((item, size), ttl_ms) in page.items.into_iter().zip(sizes).zip(ttls) {
             let json = || {
                 let mut fields = record_fields(&item.key, &item.record, !keys_only);
                 fields.entry("bytes").and_modify(|bytes| *bytes = size.into());
+                fields.extend(
+                    (item.record.lease != 0)
+                        .then(|| ("lease".to_owned(), item.record.lease.into())),
+                );
+                fields.extend(ttl_ms.map(|it| ("ttl_ms".to_owned(), it.into())));
                 Value::Object(fields)
             };
             match session.format {

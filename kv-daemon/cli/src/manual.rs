@@ -10,7 +10,7 @@ use clap_complete::Shell;
 
 use crate::args::Args;
 use crate::exit::CliError;
-use crate::output;
+use crate::{hints, output};
 
 pub fn print_completions(shell: Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
@@ -22,6 +22,7 @@ pub fn print_completions(shell: Shell) -> Result<(), CliError> {
 
 /// Writes a page for `kv` and one for each command.
 pub fn write_man_pages(dir: &Path) -> Result<(), CliError> {
+    hints::check_man_path(dir)?;
     let file_error = |error| CliError::file(dir, error);
     fs::create_dir_all(dir).map_err(file_error)?;
     clap_mangen::generate_to(Args::command(), dir).map_err(file_error)

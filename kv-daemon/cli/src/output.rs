@@ -1,12 +1,16 @@
 //! Output formats: aligned columns for people, tab-separated lines for shells, JSON for programs.
 
 use std::fmt::Display;
+use std::fs::{File, Permissions};
 use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
 
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::args::Format;
+use crate::exit::CliError;
 use crate::terminal;
 
 /// How many keys a summary names.
@@ -119,6 +123,23 @@ impl Write for Stdout {
 /// Returns a buffered stdout, so that a long list is not written line by line.
 pub fn stdout() -> io::BufWriter<Stdout> {
     io::BufWriter::new(Stdout::default())
+}
+
+/// If stdout is a regular file, leaves it to its owner alone. Call this before a secret or a copy of the store is
+/// made, so that a failure loses nothing.
+pub fn make_stdout_private() -> Result<(), CliError> {
+    let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    let metadata = file.metadata()?;
+    let mode = metadata.permissions().mode();
+    if !metadata.is_file() || mode & 0o077 == 0 {
+        return Ok(());
+    }
+    file.set_permissions(Permissions::from_mode(mode & 0o700)).map_err(|why| {
+        CliError::other(format!(
+            "the file that gets this output is open to others, and cannot be made private: {why}. \
+             Let its owner run chmod 600 on it, or write to a pipe"
+        ))
+    })
 }
 
 /// Prints a JSON document on one line.

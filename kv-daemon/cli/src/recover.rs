@@ -44,9 +44,6 @@ pub trait StoppedCluster {
         Ok(())
     }
 
-    /// Says by how much the new cluster's revisions are raised, if that is more than the default.
-    fn set_revision_bump(&mut self, _amount: u64) {}
-
     /// Contacts the address of each member, and fails if any member might still be running. The
     /// addresses in `ignored_addresses` are skipped.
     fn check_all_members_stopped<'a>(
@@ -55,8 +52,8 @@ pub trait StoppedCluster {
     ) -> Pin<Box<dyn Future<Output = Result<(), String>> + 'a>>;
 
     /// Creates the data directory `new_dir` for the first node of a new cluster, with all data of
-    /// the directory that has the newest log.
-    fn create_cluster(&self, new_dir: &Path) -> Result<StartCommands, String>;
+    /// the directory that has the newest log. Its revisions rise by `bump`, or else follow the clock.
+    fn create_cluster(&self, new_dir: &Path, bump: Option<u64>) -> Result<StartCommands, String>;
 }
 
 /// A summary of a data directory.
@@ -98,7 +95,6 @@ pub async fn run(
 ) -> Result<(), CliError> {
     let mut cluster = read_stopped_cluster(&args.dirs, args.key.path()).map_err(CliError::other)?;
     cluster.allow_distrusted(args.use_distrusted).map_err(CliError::other)?;
-    cluster.set_revision_bump(args.restore_revision_bump.unwrap_or(0));
     print_directories(session, &*cluster)?;
     let newest = cluster.newest_directory();
     session.print_note(explain_choice(cluster.directories(), newest));
@@ -122,7 +118,8 @@ pub async fn run(
         ));
         return Ok(());
     }
-    let mut commands = cluster.create_cluster(&new_dir).map_err(CliError::other)?;
+    let mut commands =
+        cluster.create_cluster(&new_dir, args.restore_revision_bump).map_err(CliError::other)?;
     if args.in_place {
         let old_dir = sibling(&newest.path, &format!(".old-{}", newest.cluster))?;
         replace(&newest.path, &old_dir, &new_dir)?;

@@ -157,8 +157,11 @@ fn last_speaker(text: &str) -> Option<ServerUrl> {
     urls.find_map(|it| it.strip_suffix(':')?.parse().ok())
 }
 
+/// An address without a scheme stays so, because `http://` would let a token travel in plain text.
 pub fn server_flag(servers: &[ServerUrl]) -> String {
-    let urls = Vec::from_iter(servers.iter().map(ServerUrl::to_string)).join(",");
+    let as_given =
+        |it: &ServerUrl| if it.has_scheme() { it.to_string() } else { it.authority().to_owned() };
+    let urls = Vec::from_iter(servers.iter().map(as_given)).join(",");
     if urls.is_empty() { urls } else { flag("-s", urls) }
 }
 

@@ -5,32 +5,28 @@
 
 mod advice;
 
-use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::ShardMap;
 use kv_client::grpc::Channel;
 use kv_client::internal::history::current_position;
-use kv_client::internal::{level_of, next_page_with_sizes, with_sizes};
+use kv_client::internal::{PageDetails, next_page_with_details, with_sizes, with_ttls};
 use kv_client::tls::{CertificateFiles, ClientTls, TlsFiles};
-use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Item, KeyRange, ListOptions, Protocol, ServerUrl, Settings};
 use kv_proto::encoding::Message;
 use kv_proto::request_op::Request;
 use kv_proto::status::Status;
 use kv_proto::{PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
-use kv_service::internal::{TTL_GUARD_LEVEL, is_permanent};
 use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use self::advice::Advice;
 use crate::args::{DestTlsArgs, ToEtcdArgs};
-use crate::batch::{self, BATCH_KEYS_MAX};
+use crate::batch::BATCH_KEYS_MAX;
 use crate::exit::{CliError, NO_SERVER};
-use crate::import::present;
+use crate::expiring::{ReadAt, ttls_of};
 use crate::mirror::{has_mark, has_mark_name};
 use crate::output::{self, count_with_noun, escaped, format_bytes};
 use crate::session::Session;
@@ -44,7 +40,7 @@ const PUT_OVERHEAD_BYTES: u64 = 64;
 const PUTS_MAX: usize = 128;
 
 pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
-    let store = Store::open(session).await?;
+    let store = Store::new(session);
     let bytes_max = args.max_request_bytes;
     let found = store.check_sizes(bytes_max).await?;
     let quota_bytes = advice::quota_bytes(found.permanent, found.permanent_bytes);
@@ -59,6 +55,7 @@ pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
         writeln!(out, "{}", found.last_revision + REVISION_MARGIN)?;
         return Ok(out.flush()?);
     };
+    let url = url.with_tls_by_default(args.tls.dest_ca.is_some() || args.tls.dest_cert.is_some());
     let advice = Advice::new(&url, &args.tls, quota_bytes, |it| std::env::var_os(it).is_some());
     let mut etcd = Etcd::connect(url, args.tls, advice, session.client.settings().timeout).await?;
     etcd.require_empty().await?;
@@ -123,21 +120,12 @@ impl Summary {
 struct Store<'a> {
     session: &'a Session,
     client: Client,
-    map: Option<ShardMap>,
-    can_compare_ttl: bool,
 }
 
 impl Store<'_> {
-    async fn open(session: &Session) -> Result<Store<'_>, CliError> {
+    fn new(session: &Session) -> Store<'_> {
         let settings = session.client.settings().clone();
-        let client = Client::new(Settings { protocol: Protocol::Http, ..settings });
-        let mut can_compare_ttl = true;
-        for revision in current_position(&client, &KeyRange::default()).await? {
-            can_compare_ttl &=
-                TTL_GUARD_LEVEL <= level_of(&client, revision.cluster.as_ref()).await?;
-        }
-        let map = client.shard_map().await?;
-        Ok(Store { session, client, map, can_compare_ttl })
+        Store { session, client: Client::new(Settings { protocol: Protocol::Http, ..settings }) }
     }
 
     /// Names each key that etcd would refuse, and fails if there is one.
@@ -169,17 +157,18 @@ impl Store<'_> {
         options: ListOptions,
         mut on_key: impl AsyncFnMut(Item, u64) -> Result<(), CliError>,
     ) -> Result<Summary, CliError> {
-        let mut listing = with_sizes(self.client.list(options));
+        let mut listing = with_ttls(with_sizes(self.client.list(options)));
         let (mut summary, mut has_more) = (Summary::default(), true);
         while has_more {
-            let (page, sizes) = next_page_with_sizes(&mut listing, BATCH_KEYS_MAX as u32).await?;
+            let (page, PageDetails { sizes, ttls }) =
+                next_page_with_details(&mut listing, BATCH_KEYS_MAX as u32).await?;
             has_more = page.has_more;
-            let permanent = self.permanent_keys(&page.items).await?;
-            for (item, value_bytes) in page.items.into_iter().zip(sizes) {
+            let ttls = ttls_of(&self.client, &page.items, ttls, ReadAt::Present).await?;
+            for ((item, value_bytes), ttl_ms) in page.items.into_iter().zip(sizes).zip(ttls) {
                 if has_mark_name(&item.key) && has_mark(&self.client, &item.key).await? {
                     continue;
                 }
-                if !permanent.contains(&item.key) {
+                if ttl_ms.is_some() {
                     summary.expiring += 1;
                     continue;
                 }
@@ -197,30 +186,6 @@ impl Store<'_> {
         let revision = position.iter().map(|it| it.number).max().unwrap_or(0);
         summary.last_revision = revision + summary.expiring;
         Ok(summary)
-    }
-
-    /// A list shows no time to live. A key that has expired since the list is not permanent either.
-    async fn permanent_keys(&self, items: &[Item]) -> Result<BTreeSet<Bytes>, CliError> {
-        let keys = items.iter().map(|it| &it.key);
-        if !self.can_compare_ttl {
-            let found = keys.clone().zip(present::read_keys(&self.client, keys).await?);
-            let found = found.filter(|(_, it)| it.as_ref().is_some_and(|it| !it.expires));
-            return Ok(found.map(|(key, _)| key.clone()).collect());
-        }
-        let questions = keys.map(|key| {
-            let mut compares = Vec::from(is_permanent(key));
-            compares.push(batch::compare(key, RecordField::Version, Relation::Greater, 0));
-            let command = Command { compares, ..Command::default() };
-            (key.clone(), Operation::Transaction(Box::new(command)))
-        });
-        let (mut map, mut permanent) = (self.map.clone(), BTreeSet::new());
-        batch::execute(&self.client, &mut map, questions.collect(), |key, result| {
-            if let OperationResult::Transaction { succeeded: true, .. } = result {
-                permanent.insert(key);
-            }
-        })
-        .await?;
-        Ok(permanent)
     }
 }
 
@@ -245,7 +210,7 @@ impl Etcd {
         let client_certificate = (dest_cert.zip(dest_cert_key))
             .map(|(certificate, key)| CertificateFiles { certificate, key });
         let mut settings = Settings::new(vec![url.clone()]);
-        if url.uses_tls() || authorities.is_some() || client_certificate.is_some() {
+        if url.uses_tls() {
             // Unlike our nodes, etcd serves gRPC only if the handshake has named HTTP/2.
             let tls = ClientTls::read(TlsFiles { authorities, client_certificate }, b"h2", false);
             settings.tls = Some(Arc::new(tls.map_err(CliError::usage)?));

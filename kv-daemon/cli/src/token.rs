@@ -60,6 +60,7 @@ pub fn run(session: &Session, command: TokenCommand) -> Result<(), CliError> {
             // If one line is invalid, servers reject the whole file and keep their old tokens. From
             // then on, removing a token from the file would not revoke that token.
             check_prefixes(&prefixes, role == Some(Role::Admin)).map_err(CliError::usage)?;
+            output::make_stdout_private()?;
             let mut random_bytes = [0; TOKEN_BYTES];
             let fill_result = crypto_provider().secure_random.fill(&mut random_bytes);
             fill_result.map_err(|_| CliError::other("cannot generate secure random numbers"))?;

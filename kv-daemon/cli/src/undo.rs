@@ -252,8 +252,12 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
         writeln!(out, "{}", json!(report))?;
     } else {
         for item in &report.items {
-            let action = output::field_text(item.action);
-            writeln!(out, "{}\t{}", if item.had_ttl { "had-ttl" } else { &action }, key_of(item))?;
+            let action = match item {
+                UndoItem { had_ttl: true, .. } => "had-ttl",
+                UndoItem { expires: true, .. } => "expires",
+                _ => &output::field_text(item.action),
+            };
+            writeln!(out, "{action}\t{}", key_of(item))?;
         }
     }
     out.flush()?;
@@ -306,6 +310,9 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
             Some("moved between clusters, and no cluster that answers knows all changes since")
         }
         UndoAction::Restore | UndoAction::Remove => None,
+        UndoAction::ChangedSince if item.expires => Some(
+            "has a lease or a time to live, as a held lock has; if nobody holds it, change it with kv put or kv delete",
+        ),
         UndoAction::ChangedSince => Some(
             "changed since; kv history KEY shows how, and kv undo --to REV KEY takes that back too",
         ),
@@ -314,6 +321,9 @@ fn why_left(item: &UndoItem) -> Option<&'static str> {
         ),
         UndoAction::LeaseEnded => Some(
             "the lease has ended; kv get KEY --at REV reads the value, and kv history KEY shows the revisions",
+        ),
+        UndoAction::Denied if item.has_foreign_lease => Some(
+            "its lease now holds only keys of others; kv get KEY --at REV reads the value, and kv history KEY shows the revisions",
         ),
         UndoAction::Denied => Some("not yours to write"),
     }

@@ -1,7 +1,7 @@
 //! Which keys `kv export`, `import` and `mirror` copy or delete: all but locks and the marks of
 //! mirrors. Those mean something only in their own cluster.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kv_client::{Client, Error, Item, ListOptions, ReadLevel, Record};
@@ -16,10 +16,13 @@ pub fn is_user_key(key: &[u8], record: &Record) -> bool {
     !is_lock(key, record) && !is_mark(key, &record.value)
 }
 
-/// The names of all user keys with this prefix.
-pub async fn list_user_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<Bytes>, Error> {
+/// The names of all user keys with this prefix, and whether each has a lease.
+pub async fn list_user_keys(
+    client: &Client,
+    prefix: &Bytes,
+) -> Result<BTreeMap<Bytes, bool>, Error> {
     let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
-    let (mut listing, mut keys, mut has_more) = (client.list(options), BTreeSet::new(), true);
+    let (mut listing, mut keys, mut has_more) = (client.list(options), BTreeMap::new(), true);
     while has_more {
         let page = listing.next_page(BATCH_KEYS_MAX as u32).await?;
         has_more = page.has_more;
@@ -28,8 +31,8 @@ pub async fn list_user_keys(client: &Client, prefix: &Bytes) -> Result<BTreeSet<
                 true => client.get(&key, ReadLevel::Linearizable).await?,
                 false => Some(record),
             };
-            if record.is_some_and(|record| is_user_key(&key, &record)) {
-                keys.insert(key);
+            if let Some(record) = record.filter(|record| is_user_key(&key, record)) {
+                keys.insert(key, record.lease != 0);
             }
         }
     }
@@ -42,24 +45,21 @@ pub struct KeyCounts {
     pub user_keys: u64,
     /// The keys that were left out because they had a lease or a time to live.
     pub expiring: u64,
-    with_lease: u64,
     locks: u64,
     marks: u64,
 }
 
 impl KeyCounts {
-    /// Counts a key, and returns whether it is to be copied.
-    pub fn admit(&mut self, key: &[u8], record: &Record) -> bool {
-        let is_admitted = is_user_key(key, record);
-        if is_admitted {
-            self.user_keys += 1;
-            self.with_lease += u64::from(record.lease != 0);
-        } else if is_lock(key, record) {
-            self.locks += 1;
-        } else {
-            self.marks += 1;
-        }
-        is_admitted
+    /// Counts a key, and returns whether it is to be copied. One that `would_outlive` its original is not.
+    pub fn admit(&mut self, key: &[u8], record: &Record, would_outlive: bool) -> bool {
+        let is_user_key = is_user_key(key, record);
+        *match (is_user_key, would_outlive) {
+            (true, false) => &mut self.user_keys,
+            (true, true) => &mut self.expiring,
+            (false, _) if is_lock(key, record) => &mut self.locks,
+            (false, _) => &mut self.marks,
+        } += 1;
+        is_user_key && !would_outlive
     }
 
     /// Prints a message such as "wrote 7 keys" with the remarks; those even with `--quiet`.
@@ -81,11 +81,6 @@ impl KeyCounts {
         if self.expiring != 0 {
             let keys = count_with_noun(self.expiring, "key");
             text += &format!("; left out {keys} with a lease or a time to live");
-        }
-        if self.with_lease != 0 {
-            let keys = count_with_noun(self.with_lease, "key");
-            let is = if self.with_lease == 1 { "is" } else { "are" };
-            text += &format!("; {keys} had a lease, and {is} copied without it");
         }
         text
     }

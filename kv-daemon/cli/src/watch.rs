@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::Command;
 use std::time::Duration;
 
+use kv_client::internal::{ShownTtl, WithTtl, ttl_of_last_event, watch_with_ttls};
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_client::{WatchOptions, WatchPosition, Watcher};
 use kv_service::key_range::KeyRange;
@@ -44,14 +45,16 @@ pub async fn watch(session: &Session, args: WatchArgs) -> Result<(), CliError> {
         true => KeyRange::with_prefix(key),
         false => KeyRange::of_key(key),
     };
-    let options = WatchOptions { range, from: None, with_previous: args.prev };
-    let mut watcher = match &args.from {
-        None => session.client.watch(options).await,
-        &Some(Start::Revision(revision)) => {
-            let from = Some(EventId { revision, number: 0 });
-            session.client.watch(WatchOptions { from, ..options }).await
-        }
-        Some(Start::After(position)) => session.client.resume_watch(options, position).await,
+    let (from, after) = match &args.from {
+        None => (None, None),
+        &Some(Start::Revision(revision)) => (Some(EventId { revision, number: 0 }), None),
+        Some(Start::After(position)) => (None, Some(position)),
+    };
+    let options = WatchOptions { range, from, with_previous: args.prev };
+    let mut watcher = match (session.format, after) {
+        (Format::Json, _) => watch_with_ttls(&session.client, options, after).await,
+        (_, None) => session.client.watch(options).await,
+        (_, Some(position)) => session.client.resume_watch(options, position).await,
     };
     let mut note = None;
     let result = follow(session, &args, &mut watcher, &mut note).await;
@@ -92,7 +95,12 @@ async fn follow(
         match &args.command[..] {
             [] => {
                 let mut out = output::stdout();
-                print_event(session.format, (&event, position), args.prev, &mut out)?;
+                print_event(
+                    session.format,
+                    (&event, ttl_of_last_event(watcher), position),
+                    args.prev,
+                    &mut out,
+                )?;
                 out.flush()?;
                 if out.get_ref().is_closed {
                     return Ok(());
@@ -106,14 +114,15 @@ async fn follow(
 
 fn print_event(
     format: Format,
-    (event, position): (&Event, Option<String>),
+    (event, ttl, position): (&Event, ShownTtl, Option<String>),
     with_previous: bool,
     out: &mut impl Write,
 ) -> std::io::Result<()> {
     let kind = if event.record.is_some() { "put" } else { "delete" };
     if format == Format::Json {
-        let json = EventJson { event, with_previous, encoding: ValueEncoding::Text };
-        let json = serde_json::to_string(&json)?;
+        let fields = EventJson { event, with_previous, encoding: ValueEncoding::Text };
+        let ttl_ms = if let ShownTtl::Known(ttl_ms) = ttl { ttl_ms } else { None };
+        let json = serde_json::to_string(&WithTtl { fields, ttl_ms })?;
         // The event's kind and the position come first. Neither has a character that needs an escape.
         let position = position.map(|it| format!("\"position\":\"{it}\",")).unwrap_or_default();
         return writeln!(out, "{{\"event\":\"{kind}\",{position}{}", &json[1..]);

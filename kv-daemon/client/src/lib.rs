@@ -63,7 +63,7 @@
 //!
 //! A request passes through the modules `keys`, `leases` or `list` (which build it), `retry`
 //! (attempts, timeout), `route_cache` and `failover` (which server), `pool` (one exchange, idle
-//! connections) and `classify` (what the answer means). A watch (`watch`) and a backup (`backup`)
+//! connections), `privacy` (with TLS or not) and `classify` (what the answer means). A watch (`watch`) and a backup (`backup`)
 //! have connections of their own. `discovery` keeps the addresses up to date.
 //! `upload` and `download` stream the bodies of large values.
 
@@ -100,6 +100,7 @@ mod members;
 pub mod pem;
 #[doc(hidden)]
 pub mod pool;
+mod privacy;
 #[doc(hidden)]
 pub mod reloadable;
 mod resumable;
@@ -163,6 +164,7 @@ pub use kv_service::request::{
 pub use {carp, kv_proto, serde_json};
 
 use pool::Pool;
+use privacy::Privacy;
 use route_cache::RouteCache;
 use tls::ClientTls;
 
@@ -191,10 +193,12 @@ pub struct Settings {
     /// sends any further writes without an `Idempotency-Key`, and does not retry them if their
     /// outcome is unknown.
     pub idempotent_writes: bool,
-    /// The certificates for `https://` URLs. Default: those that this machine trusts.
+    /// The certificates for `https://` URLs. Default: those that this machine trusts. If they are
+    /// set, an address without a scheme means TLS.
     pub tls: Option<Arc<ClientTls>>,
     /// The token that is sent with every request, for servers that need one (`docs/secure.md`).
-    /// If all `servers` are `https://` URLs, it is never sent without TLS.
+    /// It leaves the machine without TLS only for a URL that says `http://`. If any of `servers` uses
+    /// TLS, that URL must be among them too.
     pub token: Option<String>,
     /// Called after every exchange (one request to one server) over HTTP, except for probes and
     /// the search for members.
@@ -243,13 +247,6 @@ impl Settings {
             observer: None,
             protocol: Protocol::Http,
         }
-    }
-
-    /// Whether `http://` URLs that servers name must not be used, since they would expose the token.
-    fn requires_tls(&self) -> bool {
-        self.token.is_some()
-            && self.servers.iter().all(ServerUrl::uses_tls)
-            && !self.tls.as_ref().is_some_and(|tls| tls.always_encrypt)
     }
 }
 
@@ -305,9 +302,15 @@ impl Client {
     /// # Panics
     /// If there is no server in the settings.
     pub fn new(settings: Settings) -> Client {
-        let routes = RouteCache::new(settings.servers.clone(), settings.requires_tls());
+        let privacy = Privacy::new(&settings, settings.token.is_some());
+        Client::with_privacy(settings, privacy)
+    }
+
+    fn with_privacy(mut settings: Settings, privacy: Privacy) -> Client {
+        settings.servers = settings.servers.iter().map(|it| privacy.resolve(it)).collect();
+        let routes = RouteCache::new(settings.servers.clone(), privacy.clone());
         let mut pool = Pool::new(settings.tls.clone(), settings.token.as_deref());
-        pool.requires_tls = settings.requires_tls();
+        pool.privacy = privacy;
         pool.keep_all_idle();
         let inner = Inner {
             waits_for_room: AtomicBool::new(true),
@@ -340,10 +343,20 @@ impl Client {
     /// This client would not send its token there.
     #[doc(hidden)]
     pub fn for_server(&self, server: &ServerUrl) -> Result<Client, Error> {
-        if self.settings().requires_tls() && !server.uses_tls() {
-            return Err(Error::Unavailable(format!("{server}: {}", pool::NO_DOWNGRADE)));
+        let privacy = self.inner.pool.privacy.clone();
+        let admitted =
+            privacy.admit(server).map_err(|why| Error::Unavailable(format!("{server}: {why}")))?;
+        let settings = Settings { servers: vec![admitted], ..self.settings().clone() };
+        Ok(Client::with_privacy(settings, privacy))
+    }
+
+    /// A client for a request or an answer with a secret, which it guards as it would a token.
+    fn for_secret(&self) -> Client {
+        let settings = self.settings();
+        match self.inner.pool.privacy.has_secret {
+            true => self.clone(),
+            false => Client::with_privacy(settings.clone(), Privacy::new(settings, true)),
         }
-        Ok(Client::new(Settings { servers: vec![server.clone()], ..self.settings().clone() }))
     }
 
     fn uses_grpc(&self) -> bool {
@@ -363,9 +376,10 @@ pub mod internal {
     pub use crate::backup::backup_from;
     pub use crate::grpc::coalesced::Coalesced;
     pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
+    pub use crate::json::ttl::{PageWithTtls, WithTtl};
     pub use crate::keys::{delete_prefix, oldest_revision};
     pub use crate::leases::{leases_of_user, revoke_lease_in};
-    pub use crate::list::{next_page_with_sizes, with_sizes};
+    pub use crate::list::{PageDetails, next_page_with_details, with_sizes, with_ttls};
     pub use crate::retry::set_waiting_for_room;
     pub use crate::revision::{format_position, parse_position};
     pub use crate::shard_map::{
@@ -373,6 +387,7 @@ pub mod internal {
         take_map,
     };
     pub use crate::trust::Trust;
+    pub use crate::watch::{ShownTtl, ttl_of_last_event, watch_with_ttls};
 
     /// Ends the problem of a node that reaches no majority. `kv doctor` may know better.
     pub const RECOVERY_HINT: &str = "; if too many disks are lost for good, see kv recover";

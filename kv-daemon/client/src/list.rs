@@ -63,12 +63,18 @@ pub struct ListPage {
 pub struct Listing {
     pager: Pager,
     /// Works on a copy of the pager, which replaces it when the caller gets the page.
-    fetch: ResumableTask<(Pager, SizedPage)>,
+    fetch: ResumableTask<(Pager, (ListPage, PageDetails))>,
     fetch_limit: u32,
 }
 
-/// A page, and the size of each of its values.
-type SizedPage = (ListPage, Vec<u64>);
+/// What a page says about each of its items, beyond their records.
+#[derive(Debug, Default)]
+pub struct PageDetails {
+    /// The sizes of the values.
+    pub sizes: Vec<u64>,
+    /// In milliseconds. `None` without [`with_ttls`], or if a server does not show them.
+    pub ttls: Option<Vec<Option<u64>>>,
+}
 
 /// What is listed, and how far the list has got.
 #[derive(Clone, Debug)]
@@ -83,27 +89,41 @@ struct Pager {
     /// Empty for the present.
     position: Vec<Revision>,
     wants_sizes: bool,
+    wants_ttls: bool,
 }
 
 impl Client {
     /// Lists keys. Nothing is sent before the first page is asked for.
     pub fn list(&self, options: ListOptions) -> Listing {
-        let (cursor, first_page_revision, position, wants_sizes) = Default::default();
+        let (cursor, first_page_revision, position, wants_sizes, wants_ttls) = Default::default();
         let client = Arc::new(self.clone());
-        Listing::new(Pager { client, options, cursor, first_page_revision, position, wants_sizes })
+        Listing::new(Pager {
+            client,
+            options,
+            cursor,
+            first_page_revision,
+            position,
+            wants_sizes,
+            wants_ttls,
+        })
     }
 }
 
-/// Lets [`next_page_with_sizes`] report the sizes of the values that [`ListOptions::keys_only`] leaves out.
+/// Lets [`next_page_with_details`] report the sizes of the values that [`ListOptions::keys_only`] leaves out.
 pub fn with_sizes(listing: Listing) -> Listing {
     Listing::new(Pager { wants_sizes: listing.pager.options.keys_only, ..listing.pager })
 }
 
-/// Like [`Listing::next_page`], and the size of each value.
-pub async fn next_page_with_sizes(
+/// Lets [`next_page_with_details`] report the times to live.
+pub fn with_ttls(listing: Listing) -> Listing {
+    Listing::new(Pager { wants_ttls: true, ..listing.pager })
+}
+
+/// Like [`Listing::next_page`].
+pub async fn next_page_with_details(
     listing: &mut Listing,
     limit: u32,
-) -> Result<(ListPage, Vec<u64>), Error> {
+) -> Result<(ListPage, PageDetails), Error> {
     if !listing.fetch.is_pending() || limit < listing.fetch_limit {
         listing.fetch_limit = limit;
         listing.fetch.abort();
@@ -134,26 +154,37 @@ impl Listing {
     /// # Errors
     /// The page or the shard map could not be read. Call `next_page` again to retry the same page.
     pub async fn next_page(&mut self, limit: u32) -> Result<ListPage, Error> {
-        Ok(next_page_with_sizes(self, limit).await?.0)
+        Ok(next_page_with_details(self, limit).await?.0)
     }
 }
 
 impl Pager {
-    async fn advance(mut self, limit: u32) -> Result<(Pager, SizedPage), Error> {
-        let page = match self.next_sized_page(limit).await {
-            // Servers before 0.4.0 tell a size only by sending the value.
-            Err(Error::InvalidRequest(it)) if self.wants_sizes && it.detail.contains("`sizes`") => {
-                (self.wants_sizes, self.options.keys_only) = (false, false);
-                self.next_sized_page(limit).await
+    async fn advance(mut self, limit: u32) -> Result<(Pager, (ListPage, PageDetails)), Error> {
+        loop {
+            match self.next_page(limit).await {
+                Err(Error::InvalidRequest(it))
+                    if self.wants_ttls && it.detail.contains("`ttl`") =>
+                {
+                    self.wants_ttls = false;
+                }
+                // Servers before 0.4.0 tell a size only by sending the value.
+                Err(Error::InvalidRequest(it))
+                    if self.wants_sizes && it.detail.contains("`sizes`") =>
+                {
+                    (self.wants_sizes, self.options.keys_only) = (false, false);
+                }
+                result => return result.map(|page| (self, page)),
             }
-            result => result,
-        };
-        Ok((self, page?))
+        }
     }
 
-    async fn next_sized_page(&mut self, limit: u32) -> Result<SizedPage, Error> {
+    async fn next_page(&mut self, limit: u32) -> Result<(ListPage, PageDetails), Error> {
         let length_of = |item: &Item| item.record.value.len() as u64;
-        if self.client.uses_grpc() && self.position.is_empty() && !self.wants_sizes {
+        if self.client.uses_grpc()
+            && self.position.is_empty()
+            && !self.wants_sizes
+            && !self.wants_ttls
+        {
             match self.next_page_over_grpc(limit.clamp(1, LIST_ITEMS_MAX)).await {
                 // A page of many large values ends earlier over HTTP.
                 Err(Error::NotApplied(_) | Error::TooLarge(_)) => {}
@@ -161,7 +192,7 @@ impl Pager {
                 result => {
                     let page = result?;
                     let sizes = page.items.iter().map(length_of).collect();
-                    return Ok((page, sizes));
+                    return Ok((page, PageDetails { sizes, ttls: None }));
                 }
             }
         }
@@ -191,6 +222,7 @@ impl Pager {
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;
         }
+        let ttls = self.wants_ttls.then(|| page.items.iter().map(|it| it.ttl_ms).collect());
         let stated_sizes = Vec::from_iter(page.items.iter().map(|it| it.bytes));
         let decode_item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
         let items: Option<Vec<Item>> = page.items.into_iter().map(decode_item).collect();
@@ -203,7 +235,7 @@ impl Pager {
         self.cursor = page.next;
         let sizes = items.iter().zip(stated_sizes).map(|(it, size)| size.unwrap_or(length_of(it)));
         let (sizes, revision) = (sizes.collect(), Some(page.revision).filter(|_| !is_sharded));
-        Ok((ListPage { items, has_more, revision }, sizes))
+        Ok((ListPage { items, has_more, revision }, PageDetails { sizes, ttls }))
     }
 
     async fn next_page_over_grpc(&mut self, limit: u32) -> Result<ListPage, Error> {
@@ -244,6 +276,9 @@ impl Pager {
         }
         if self.options.keys_only {
             push_param(&mut target, if self.wants_sizes { "sizes" } else { "keys" }, b"true");
+        }
+        if self.wants_ttls {
+            push_param(&mut target, "ttl", b"true");
         }
         push_read_level(&mut target, self.options.level);
         if let Some(cursor) = &self.cursor {

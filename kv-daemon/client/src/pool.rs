@@ -25,6 +25,7 @@ use tokio::time::{timeout, timeout_at};
 use crate::budget::{Admission, Budgets};
 use crate::connect::connect;
 use crate::failover::PROBE_TIMEOUT;
+use crate::privacy::Privacy;
 use crate::stream::Stream;
 use crate::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use crate::tls_errors::{NEEDS_TLS, PREFIX, Side, asks_for_tls};
@@ -47,9 +48,6 @@ const BODY_BYTES_MAX: usize = (VALUE_BYTES_MAX as usize).saturating_mul(7);
 
 /// Values up to this size are not worth streaming.
 pub const BUFFERED_BYTES_MAX: u64 = 256 << 10;
-
-pub(crate) const NO_DOWNGRADE: &str = "the token is not sent to an http:// URL, because only \
-    https:// URLs were given: start that node with --tls-cert, or give its URL too";
 
 /// An HTTP request.
 #[derive(Clone, Debug)]
@@ -173,8 +171,7 @@ pub struct Pool {
     tls: Option<Arc<ClientTls>>,
     /// The `Authorization` header that is sent with every request.
     authorization: Option<HeaderValue>,
-    /// Whether `http://` URLs are refused.
-    pub(crate) requires_tls: bool,
+    pub(crate) privacy: Privacy,
     /// The idle connections to each server. The most recently used one is last.
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
     /// Takes the place of [`IDLE_CONNECTIONS_MAX`], if it is greater.
@@ -474,13 +471,13 @@ impl Pool {
     /// A human-readable message that says why connecting failed.
     pub async fn connect(&self, server: &ServerUrl) -> Result<Stream, String> {
         static SYSTEM_TLS: OnceLock<Result<ClientTls, String>> = OnceLock::new();
+        let server = self.privacy.admit(server)?;
         let tls = match &self.tls {
             Some(tls) if server.uses_tls() || tls.always_encrypt => Some(&**tls),
             None if server.uses_tls() => {
                 let read_system_tls = || ClientTls::read(TlsFiles::default(), ALPN_HTTP, false);
                 Some(SYSTEM_TLS.get_or_init(read_system_tls).as_ref().map_err(String::clone)?)
             }
-            _ if self.requires_tls => return Err(NO_DOWNGRADE.to_owned()),
             _ => None,
         };
         connect(server.authority(), tls).await.map_err(|error| error.message)

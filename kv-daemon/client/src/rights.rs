@@ -33,7 +33,11 @@ pub async fn change(
     path: &str,
     body: Option<Value>,
 ) -> Result<RightsChanged, Error> {
-    let mut request = HttpRequest::new(method, path);
+    let has_secret = matches!(path, "/auth/enable" | "/auth/tokens")
+        || body.as_ref().and_then(|it| it["password"].as_str()).is_some_and(|it| !it.is_empty());
+    let private_client = has_secret.then(|| client.for_secret());
+    let (client, mut request) =
+        (private_client.as_ref().unwrap_or(client), HttpRequest::new(method, path));
     request.body = body.map(|it| it.to_string().into()).unwrap_or_default();
     parse_json(&client.request(None, RequestKind::Write, request).await?)
 }

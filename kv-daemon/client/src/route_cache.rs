@@ -15,6 +15,7 @@ use kv_service::internal::sharding::{Sender, StoreId};
 
 use crate::cluster_ids::Peers;
 use crate::error::Error;
+use crate::privacy::Privacy;
 use crate::url::ServerUrl;
 
 /// How long to wait before asking for the shard map again, after no server could send it.
@@ -102,8 +103,8 @@ pub(super) enum MapFetch {
 pub(super) struct RouteCache {
     /// The servers the client was given.
     given_servers: Arc<Servers>,
-    /// Whether `http://` URLs are left out of the routes.
-    requires_tls: bool,
+    /// The URLs that it refuses are left out of the routes.
+    privacy: Privacy,
     state: RwLock<CacheState>,
 }
 
@@ -131,11 +132,11 @@ struct CacheState {
 }
 
 impl RouteCache {
-    pub(super) fn new(servers: Vec<ServerUrl>, requires_tls: bool) -> RouteCache {
+    pub(super) fn new(servers: Vec<ServerUrl>, privacy: Privacy) -> RouteCache {
         assert!(!servers.is_empty(), "a client needs at least one server");
         RouteCache {
             given_servers: Arc::new(Servers::new(servers)),
-            requires_tls,
+            privacy,
             state: RwLock::default(),
         }
     }
@@ -244,7 +245,7 @@ impl RouteCache {
 
     fn usable_servers(&self, urls: &[String]) -> Option<Servers> {
         let mut servers = Servers::from_urls(urls)?;
-        servers.list.retain(|url| url.uses_tls() || !self.requires_tls);
+        servers.list.retain(|url| self.privacy.admit(url).is_ok());
         (!servers.list.is_empty()).then_some(servers)
     }
 
@@ -414,7 +415,7 @@ mod tests {
     }
 
     fn new_cache() -> RouteCache {
-        RouteCache::new(vec!["127.0.0.1:9".parse().unwrap()], false)
+        RouteCache::new(vec!["127.0.0.1:9".parse().unwrap()], Privacy::default())
     }
 
     fn preferred_address(route: &Route) -> &str {

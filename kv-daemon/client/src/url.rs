@@ -1,28 +1,57 @@
 //! Server URLs, and the encoding of keys and parameters in a request target (the path and the
 //! query of an HTTP request).
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use kv_service::text::{bare_address, is_blank, without_secrets};
 
-/// The root URL of a server: `http://host:port` or `https://host:port`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// The root URL of a server: `http://host:port`, `https://host:port`, or `host:port`.
+///
+/// Without a scheme, a client uses TLS if it has certificates, or if its token would leave the machine.
+/// Such a URL is printed and compared as if it began with `http://`.
+#[derive(Clone, Debug)]
 pub struct ServerUrl {
     authority: String,
     uses_tls: bool,
+    has_scheme: bool,
 }
 
 impl ServerUrl {
     /// The server on this machine that listens on `port`.
     pub fn local(port: u16) -> ServerUrl {
-        ServerUrl { authority: format!("127.0.0.1:{port}"), uses_tls: false }
+        ServerUrl { authority: format!("127.0.0.1:{port}"), uses_tls: false, has_scheme: true }
     }
 
     /// The same server, with TLS.
     #[must_use]
     pub fn with_tls(self) -> ServerUrl {
-        ServerUrl { uses_tls: true, ..self }
+        ServerUrl { uses_tls: true, has_scheme: true, ..self }
+    }
+
+    /// The same server, with TLS if `is_default` and the URL has no scheme.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tls_by_default(self, is_default: bool) -> ServerUrl {
+        if is_default && !self.has_scheme { self.with_tls() } else { self }
+    }
+
+    /// Whether the URL was written with `http://` or `https://`.
+    #[doc(hidden)]
+    pub fn has_scheme(&self) -> bool {
+        self.has_scheme
+    }
+
+    /// Whether the host is this machine, whatever a name server says.
+    #[doc(hidden)]
+    pub fn is_loopback(&self) -> bool {
+        let host = self.authority.rsplit_once(':').map_or("", |it| it.0);
+        let ip = host.trim_matches(['[', ']']).parse().map(|it: IpAddr| it.to_canonical());
+        host.eq_ignore_ascii_case("localhost")
+            || ip.is_ok_and(|it| it.is_loopback() || it.is_unspecified())
     }
 
     /// Whether the URL begins with `https://`.
@@ -33,6 +62,36 @@ impl ServerUrl {
     /// `host:port`, for connecting and for the `Host` header.
     pub fn authority(&self) -> &str {
         &self.authority
+    }
+
+    fn identity(&self) -> (&str, bool) {
+        (&self.authority, self.uses_tls)
+    }
+}
+
+impl PartialEq for ServerUrl {
+    fn eq(&self, other: &ServerUrl) -> bool {
+        self.identity() == other.identity()
+    }
+}
+
+impl Eq for ServerUrl {}
+
+impl PartialOrd for ServerUrl {
+    fn partial_cmp(&self, other: &ServerUrl) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for ServerUrl {
+    fn cmp(&self, other: &ServerUrl) -> Ordering {
+        self.identity().cmp(&other.identity())
+    }
+}
+
+impl Hash for ServerUrl {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.identity().hash(state);
     }
 }
 
@@ -72,7 +131,7 @@ impl FromStr for ServerUrl {
             None if scheme.is_some() => format!("{rest}:80"),
             None => return Err(invalid_url()),
         };
-        Ok(ServerUrl { authority, uses_tls })
+        Ok(ServerUrl { authority, uses_tls, has_scheme: scheme.is_some() })
     }
 }
 

@@ -281,9 +281,11 @@ impl Site {
             [] => String::new(),
             others => format!(" --join={}", join(others, ",", Node::address)),
         };
-        let security = if state.tls.is_some() { TLS_FLAGS } else { "--insecure" };
+        let tls = if state.tls.is_some() { TLS_FLAGS } else { "" };
+        // The clients are on another machine.
+        let open = if state.tokens.is_none() || node.is_neighbour { " --insecure" } else { "" };
         let (id, dir, address) = (&node.id, node.dir(), node.address());
-        format!("--id={id} --data-dir={dir} --advertise={address} {security}{join}")
+        format!("--id={id} --data-dir={dir} --advertise={address} {tls}{open}{join}")
     }
 
     /// The same without those that begin with `prefix`.

@@ -285,6 +285,8 @@ class Pod:
                 directory = claim_directory(self.get("persistentvolumeclaims", name))
             case {"secret": {"secretName": name, "items": items}}:
                 files = {item["path"]: self.secret(name)[item["key"]] for item in items}
+            case {"secret": {"secretName": name}}:
+                files = self.secret(name)
             case {"projected": _}:
                 # Only the volume of the service account is of this kind.
                 account = f"serviceaccounts/{self.spec['serviceAccountName']}"

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from control_plane import ControlPlane, kubectl, run
 from kubelet import Image, Kubelet, Network
-from scenarios import CURRENT, NEXT, OLD, SCENARIOS
+from scenarios import CURRENT, NEXT, OLD, SCENARIOS, old_deploy_file
 from stage import ROOT, Stage
 
 UNSHARE = "unshare --map-root-user --net --mount --pid --mount-proc --kill-child"
@@ -74,11 +74,14 @@ def existing(path):
 def images(flags):
     dockerfile = ROOT / "kv-daemon/deploy/Dockerfile"
     current = Image(dockerfile, [flags.programs / "kv-daemon", flags.programs / "kv"])
+    old_dockerfile = Path("old.Dockerfile")
+    if flags.old_daemon:
+        old_dockerfile.write_text(old_deploy_file("Dockerfile"))
     return {
         "kv-operator:0.8.0": Image(ROOT / "kv-daemon/operator/Dockerfile", [flags.operator]),
         CURRENT: current,
         NEXT: current,
-        OLD: flags.old_daemon and Image(dockerfile, [flags.old_daemon]),
+        OLD: flags.old_daemon and Image(old_dockerfile, [flags.old_daemon]),
     }
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -65,6 +66,7 @@ def refusals(stage):
         ({"storage": {"size": "much"}}, "spec.storage.size"),
         ({"storage": {"className": "other"}}, "className cannot change"),
         ({"insecure": False}, "insecure: true"),
+        ({"insecure": False, "tlsSecret": "tls"}, "insecure: true"),
         ({"tlsSecret": "tls"}, "TLS cannot be turned on"),
         ({"tokensSecret": "tokens"}, "needs tlsSecret"),
         ({"encryptionSecret": "key"}, "encryptionSecret cannot change"),
@@ -251,6 +253,8 @@ def backup(stage):
     kind = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
     stage.apply(kind | {"metadata": {"name": "backups"}, "spec": spec})
     stage.create(**secrets, backups={"schedule": "* * * * *", "claim": "backups", "keep": 2})
+    stage.expect("backups.plain: true", "BackedUp")
+    stage.change(backups={"plain": True})
     stage.expect("is complete", "BackedUp", "True")
 
     # Two more by hand, so that the first is replaced.
@@ -339,12 +343,32 @@ def docs(stage):
     stage.token = Path("docs/operator-token").read_text().strip()
 
 
-def plain_manifest(stage):
-    """deploy/kubernetes.yaml over that of 0.2.0, with its script. Then the operator takes over."""
-    deploy = ROOT / "kv-daemon/deploy"
+def manifest_docs(stage):
+    """The commands of docs/deploy.md make a cluster that only the holders of a token can use."""
+    create_manifest_secrets(stage)
+    # The stand-in for the kubelet has no `exec`. The test of deploy.rs runs that line.
+    block = re.sub("kubectl exec .*", "", commands_in_docs("manifest_docs", "deploy.md")[1])
+    run("bash", "-euc", f"cd {shlex.quote(str(ROOT))}\n{block}")
+    stage.start_writing()
+    stage.stop_writing()
+    assert "all 3 pods are up to date" in run(ROOT / "kv-daemon/deploy/kubernetes-update")
+    stage.token = None
+    assert [stage.ask(node, "/kv/1")[0] for node in stage.nodes()] == [401] * 3
+    stage.tls = None
+    assert all(stage.ask(node, "/kv/1")[0] != 200 for node in stage.nodes())
 
-    def manifest(image):
-        return re.sub("image: .*", f"image: {image}", (deploy / "kubernetes.yaml").read_text())
+
+def plain_manifest(stage):
+    """An open cluster of 0.2.0 is updated and closed by the script. The operator takes it over."""
+    deploy = ROOT / "kv-daemon/deploy"
+    text = (deploy / "kubernetes.yaml").read_text()
+    # The owner of an open cluster has no settings for secrets, and adds the changelog's variable.
+    insecure = '            - {name: KV_INSECURE, value: "true"}\n'
+    open_text = re.sub(r" +- name: KV_TLS_CERT\n(.*\n)+?.*secretKeyRef.*\n", insecure, text)
+    open_text = re.sub(r" +- \{name: (tls|auth), .*\n", "", open_text)
+
+    def manifest(image, text=text):
+        return re.sub("image: .*", f"image: {image}", text)
 
     def apply(image):
         kubectl("apply", "-f", "-", stdin=manifest(image))
@@ -361,17 +385,24 @@ def plain_manifest(stage):
         refused("Gave up waiting for", run, *gave_up)
         assert len(stage.intact(image)) == count, stage.intact(image)
 
-    old = run("git", "-C", deploy, "show", "77395765:./kubernetes.yaml")
-    kubectl("apply", "-f", "-", stdin=old)
+    kubectl("apply", "-f", "-", stdin=old_deploy_file("kubernetes.yaml"))
     kubectl("wait", "--for=jsonpath={.status.readyReplicas}=3", "--timeout=10m", "statefulset/kv")
     stage.start_writing()
 
     stage.crash("kv-0")
-    apply(CURRENT)
+    kubectl("apply", "-f", "-", stdin=manifest(CURRENT, open_text))
     stops("kv-0 to become ready", OLD, 2)
     stage.kubelet.down.clear()
     output = run(deploy / "kubernetes-update")
     assert re.findall("replacing .*", output)[-1].endswith("the leader"), output
+
+    stage.stop_writing()
+    stage.unwatch()
+    create_manifest_secrets(stage, "operator-token")
+    assert "without certificates" in run(deploy / "kubernetes-update", deploy / "kubernetes.yaml")
+    stage.check_keys(stage.acknowledged)
+    stage.kubelet.on_stop = stage.check_majority
+    stage.start_writing()
 
     stage.kubelet.lingering.add("kv-0")
     kubectl("delete", "pod", "kv-0", "--wait=false")
@@ -395,17 +426,35 @@ def plain_manifest(stage):
     assert "all 4 pods are up to date" in run(deploy / "kubernetes-update", "three.yaml")
 
     stage.install_operator()
-    stage.apply(stage.manifest(storage={"size": "10Gi"}))
+    stage.apply(
+        stage.manifest(storage={"size": "10Gi"}, tlsSecret="kv-tls", tokensSecret="kv-tokens")
+    )
     stage.expect("the StatefulSet kv is not ours")
     stage.unwatch()
     kubectl("delete", "-f", deploy / "kubernetes.yaml", "--cascade=foreground")
     stage.settle()
 
 
-def commands_in_docs(scenario):
-    page = (ROOT / "docs/kubernetes.md").read_text()
+def create_manifest_secrets(stage, token_file="app-token"):
+    """Follows docs/deploy.md in the scenario's namespace, and gives the client one of the tokens."""
+    directory = Path(stage.namespace)
+    directory.mkdir()
+    block = commands_in_docs("manifest_docs", "deploy.md")[0]
+    block = block.replace(".default.", f".{stage.namespace}.")
+    run("bash", "-euc", f"cd {directory}\n{block}")
+    token = (directory / token_file).read_text()
+    stage.use_credentials(directory / "certs/ca.pem", token, ".cluster.local")
+
+
+def old_deploy_file(name):
+    """The file as it was in 0.2.0."""
+    return run("git", "-C", ROOT, "show", f"77395765:kv-daemon/deploy/{name}")
+
+
+def commands_in_docs(scenario, page="kubernetes.md"):
+    text = (ROOT / "docs" / page).read_text()
     pattern = rf"<!-- the scenario `{scenario}` runs this -->\n```console\n(.*?)```"
-    return re.findall(pattern, page, re.DOTALL)
+    return re.findall(pattern, text, re.DOTALL)
 
 
 def lead(stage, name):
@@ -439,5 +488,6 @@ SCENARIOS = [
     larger_volume,
     change_of_mind,
     docs,
+    manifest_docs,
     plain_manifest,
 ]

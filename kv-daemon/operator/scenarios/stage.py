@@ -41,7 +41,8 @@ class Stage:
         threading.Thread(target=self.kill_operator, daemon=True).start()
 
     def install_operator(self):
-        values = f"watchNamespace={self.namespace},secretNames={{tls,tokens,disk,absent}}"
+        secrets = "{tls,tokens,disk,absent,kv-tls,kv-tokens}"
+        values = f"watchNamespace={self.namespace},secretNames={secrets}"
         run("helm", "install", "kv-operator", CHART, "--set", values)
 
     def use_credentials(self, ca, token, domain=""):

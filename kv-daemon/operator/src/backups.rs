@@ -109,6 +109,10 @@ pub fn cron_job(cluster: &KvCluster, backups: &Backups, file: &str) -> Value {
     if let Some(secret) = &cluster.spec.tls_secret {
         pod.mount_secret("tls", secret, &["ca.crt"]);
     }
+    // Not the flag, which the programs of older images would refuse.
+    if backups.plain {
+        pod.set("KV_BACKUP_PLAIN", "true");
+    }
     // A backup is streamed to its file, so it needs little memory.
     let limits = &node_resources(cluster)["limits"];
     let default = json!({"requests": {"cpu": "50m", "memory": "64Mi"}, "limits": limits});

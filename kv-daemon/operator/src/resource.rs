@@ -151,6 +151,9 @@ pub struct Backups {
     /// How many to keep. Each further backup replaces the oldest.
     #[schemars(range(min = 1, max = 10_000))]
     pub keep: u32,
+    /// Allows backups with encryptionSecret. They are not encrypted.
+    #[serde(default)]
+    pub plain: bool,
     /// The resources of a backup. By default, it asks for little, and has the limits of a node.
     #[schemars(transform = keep_fields)]
     pub resources: Option<Object>,

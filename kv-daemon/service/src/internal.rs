@@ -27,14 +27,14 @@ pub use crate::sharding::scatter::{
 };
 pub use crate::shared_limit::SharedLimit;
 use crate::store::Store;
-use crate::store::command::{Compare, HAS_NO_TTL, KeyOrRange, Predicate, RecordField, Relation};
+pub use crate::store::command::is_permanent;
 pub use crate::store::comparison::Comparison;
 pub use crate::store::entry::Entry;
 use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
 pub use crate::store::moves::leases::leases_blocking;
 pub use crate::store::moves::preview::planned_loads;
-pub use crate::store::restored::keep_share_of;
+pub use crate::store::restored::{DataOrigin, keep_share_of};
 use crate::store::shared::SharedStore;
 pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
@@ -71,12 +71,8 @@ pub fn level_of_backup(info: &BackupInfo) -> u32 {
 /// Below this level, [`is_permanent`] sees only a lease.
 pub const TTL_GUARD_LEVEL: u32 = crate::store::level::TTL_GUARD_LEVEL;
 
-/// The conditions that a key has neither a lease nor a time to live. It can get either without a new
-/// revision.
-pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
-    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), HAS_NO_TTL]
-        .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })
-}
+/// Below this level, a key can begin or cease to expire without an event.
+pub const EXPIRY_EVENT_LEVEL: u32 = crate::store::level::EXPIRY_EVENT_LEVEL;
 
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
 pub fn first_damaged_key(store: &Store) -> Option<Bytes> {

@@ -43,7 +43,7 @@ pub struct SecurityFlags {
     #[arg(long, env = "KV_ENCRYPTION_KEY_FILE", value_name = "FILE")]
     pub encryption_key_file: Option<PathBuf>,
 
-    /// Accept connections from the network even without certificates or tokens
+    /// Listen on a network without TLS, and let everybody in while there are no rights or tokens
     #[arg(long, env = "KV_INSECURE")]
     pub insecure: bool,
 }
@@ -97,11 +97,19 @@ impl SecurityFlags {
             return Err(why.to_owned());
         }
         if !self.insecure {
-            if !is_local && client_tls.is_none() && self.auth_file.is_none() {
-                return Err("this node would be open to the network with neither TLS nor tokens: \
-                    set --tls-cert and --tls-key, or --auth-file, or --insecure if that is \
-                    intended"
-                    .to_owned());
+            if !is_local && client_tls.is_none() {
+                let why = match self.auth_file {
+                    Some(_) => {
+                        "tokens would cross the network in plain text: set --tls-cert and --tls-key, \
+                        or --insecure if something else encrypts the connections; tokens are then \
+                        still checked"
+                    }
+                    None => {
+                        "this node would be open to the network without TLS: set --tls-cert and \
+                        --tls-key, or --insecure if that is intended"
+                    }
+                };
+                return Err(why.to_owned());
             }
             if has_peers && node_tls.is_none() && !is_local {
                 return Err("anyone on the network could act as a node of this cluster: set \
@@ -130,6 +138,12 @@ impl SecurityConfig {
     pub fn trusts_all_peers(&self) -> bool {
         self.node_tls.is_none() && self.token_file.is_none() && (self.insecure || self.is_local)
     }
+
+    /// Whether only the rights in the store can keep a client out, and nobody has opened the node.
+    pub(crate) fn relies_on_rights(&self) -> bool {
+        let has_client_ca = matches!(self.client_tls, Some((_, Some(_))));
+        !self.insecure && self.token_file.is_none() && !has_client_ca
+    }
 }
 
 #[cfg(test)]
@@ -155,7 +169,9 @@ mod tests {
         assert_eq!(trusts_all_peers(&insecure, false, true), Ok(true));
 
         let with_tokens = SecurityFlags { auth_file: file(), ..no_flags.clone() };
-        assert_eq!(trusts_all_peers(&with_tokens, false, false), Ok(false));
+        assert_eq!(trusts_all_peers(&with_tokens, true, false), Ok(false));
+        let refusal = trusts_all_peers(&with_tokens, false, false).unwrap_err();
+        assert!(refusal.contains("--tls-cert") && refusal.contains("--insecure"), "{refusal}");
         assert!(trusts_all_peers(&with_tokens, true, true).unwrap_err().contains("--peer-cert"));
         let insecure_with_tokens = SecurityFlags { insecure: true, ..with_tokens.clone() };
         assert_eq!(trusts_all_peers(&insecure_with_tokens, false, false), Ok(false));
@@ -171,6 +187,32 @@ mod tests {
         );
         let with_node_tls =
             SecurityFlags { peer_cert: file(), peer_key: file(), peer_ca: file(), ..with_tokens };
-        assert_eq!(trusts_all_peers(&with_node_tls, false, true), Ok(false));
+        assert_eq!(trusts_all_peers(&with_node_tls, true, true), Ok(false));
+        assert!(trusts_all_peers(&with_node_tls, false, true).unwrap_err().contains("plain text"));
+    }
+
+    #[test]
+    fn a_certificate_of_the_node_alone_keeps_nobody_out() {
+        let file = || Some(PathBuf::from("x"));
+        let tls = SecurityFlags { tls_cert: file(), tls_key: file(), ..SecurityFlags::default() };
+        for (flags, relies_on_rights) in [
+            (SecurityFlags::default(), true),
+            (tls.clone(), true),
+            (
+                SecurityFlags {
+                    peer_cert: file(),
+                    peer_key: file(),
+                    peer_ca: file(),
+                    ..tls.clone()
+                },
+                true,
+            ),
+            (SecurityFlags { tls_client_ca: file(), ..tls.clone() }, false),
+            (SecurityFlags { auth_file: file(), ..tls.clone() }, false),
+            (SecurityFlags { insecure: true, ..tls }, false),
+        ] {
+            let config = flags.check(true, false).unwrap();
+            assert_eq!(config.relies_on_rights(), relies_on_rights, "{flags:?}");
+        }
     }
 }

@@ -41,6 +41,7 @@ use crate::connection::browsers::{is_event_source, reconnect_response};
 use crate::connection::departure::Departure;
 use crate::connection::list_threads;
 use crate::connection::open_files::connection_limit;
+use crate::connection::origin::add_host_header;
 use crate::connection::pool::{Pool, Pools};
 use crate::connection::routing::{
     ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter, TOO_MANY_CONNECTIONS_BODY,
@@ -364,6 +365,7 @@ async fn serve_http1(
     let cancellation = &watch::Sender::new(Cancellation::default());
     let service = service_fn(|mut request: Request<Incoming>| {
         timer.begin_request();
+        add_host_header(&mut request, None);
         let guard = ResponseGuard(Arc::clone(&timer));
         let has_body = !request.body().is_end_stream();
         let path = request.uri().path();

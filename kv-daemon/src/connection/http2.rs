@@ -15,9 +15,10 @@ use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
 use tokio::time::timeout;
 use warp::http::Request;
-use warp::http::header::{CONTENT_TYPE, HOST, HeaderValue};
+use warp::http::header::CONTENT_TYPE;
 
 use super::departure::Departure;
+use super::origin::add_host_header;
 use super::timeouts::{DISCARD_TIMEOUT, ExpiredTimeout, PhaseTimer, TimedStream, timeout_ticker};
 use super::tls::Caller;
 use crate::config::HttpLimits;
@@ -113,15 +114,6 @@ pub(super) async fn serve(
             }
             close_result = poll_fn(|cx| calls.poll(cx)) => return Ok(close_result?),
         }
-    }
-}
-
-/// Handlers look for the host in the header of HTTP/1. Some gRPC clients send a whole URL.
-fn add_host_header(request: &mut Request<RecvStream>, overwritten: Option<&Vec<u8>>) {
-    let host = overwritten.and_then(|it| it.rsplit(|byte| *byte == b'/').find(|it| !it.is_empty()));
-    let host = host.or(request.uri().authority().map(|it| it.as_str().as_bytes()));
-    if let Some(Ok(host)) = host.map(HeaderValue::from_bytes) {
-        request.headers_mut().entry(HOST).or_insert(host);
     }
 }
 

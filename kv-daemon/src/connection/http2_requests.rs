@@ -55,7 +55,8 @@ pub fn handler(
     &HttpLimits { write_timeout, .. }: &HttpLimits,
     background_runtime: Handle,
 ) -> StreamHandler {
-    let (grpc, own_permit) = ((handlers.grpc)(caller.clone()), Semaphore::new(1));
+    let grpc = (handlers.grpc)(Caller { speaks_grpc: true, ..caller.clone() });
+    let own_permit = Semaphore::new(1);
     let connection = Arc::new(Connection {
         handlers,
         caller,

@@ -11,6 +11,7 @@
 //! http2_requests serves those of its streams that are not gRPC
 //! routing        refuses a request, or chooses its handler and its thread
 //! browsers       refuses writes from other sites, and keeps event streams going
+//! origin         tells from which machine a request comes, and for which host it asks
 //! allowance      limits the memory and the work of all calls of one connection
 //! open_files     limits client connections, so that file descriptors remain for the node's files
 //! workers        the threads that serve connections
@@ -32,6 +33,7 @@ mod http2_requests;
 pub mod list_threads;
 mod node_authority;
 pub mod open_files;
+pub mod origin;
 pub mod pool;
 pub mod routing;
 mod seat;

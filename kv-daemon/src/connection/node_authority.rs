@@ -5,7 +5,9 @@
 
 use std::path::PathBuf;
 
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, Error, RootCertStore};
 
@@ -22,6 +24,8 @@ pub struct NodeAuthority(pub Reloadable<Authorities>);
 pub struct Authorities {
     of_nodes: Trust,
     of_clients: Trust,
+    /// The first certificate in `--tls-cert`.
+    shown_to_clients: Option<CertificateDer<'static>>,
     pub validities: Vec<Validity>,
     /// Why others would refuse the certificates of this node, apart from their times.
     pub flaws: Vec<String>,
@@ -58,6 +62,7 @@ impl Authorities {
         let authorities = Authorities {
             of_nodes: read(config.node_tls.as_ref().map(|it| &it.ca_file))?,
             of_clients: read(config.client_tls.as_ref().and_then(|(_, ca)| ca.as_ref()))?,
+            shown_to_clients: None,
             validities: Vec::new(),
             flaws: Vec::new(),
         };
@@ -67,6 +72,13 @@ impl Authorities {
             return Err(why.to_owned());
         }
         Ok(authorities)
+    }
+
+    pub fn is_certified_for(&self, name: &str) -> bool {
+        let own =
+            self.shown_to_clients.as_ref().and_then(|it| ParsedCertificate::try_from(it).ok());
+        own.zip(ServerName::try_from(name).ok())
+            .is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
     }
 
     fn has_client_key(&self, store: &RootCertStore) -> bool {
@@ -137,7 +149,9 @@ impl Authorities {
             log::warn!("{flaw}");
             flaws.extend((!is_timing).then_some(flaw));
         }
-        Authorities { validities: Validity::of_files(config), flaws, ..self }
+        let shown_to_clients =
+            config.client_tls.as_ref().and_then(|(own, _)| chain_of(own)?.into_iter().next());
+        Authorities { shown_to_clients, validities: Validity::of_files(config), flaws, ..self }
     }
 }
 

@@ -22,6 +22,7 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use super::common_name::common_name;
 use super::node_authority::{Authorities, NodeAuthority};
+use super::origin::is_own_machine;
 use crate::config::security::{PeerCertificates, SecurityConfig};
 use kv_client::internal::Trust;
 use kv_client::reloadable::Reloadable;
@@ -59,6 +60,8 @@ pub struct ConnectionSecurity {
     node_authority: Arc<NodeAuthority>,
     /// Whether everybody who can connect may send node-to-node requests.
     trusts_all_peers: bool,
+    /// Whether only programs on this machine can connect.
+    is_local: bool,
     pub audits_writes: bool,
     /// The time of the last log line about a failed handshake with a client, and with a node.
     refusal_logged_at: [Mutex<Option<Instant>>; 2],
@@ -68,6 +71,8 @@ pub struct ConnectionSecurity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub address: SocketAddr,
+    /// Whether it runs on the machine of this node, by the addresses of its socket.
+    pub is_on_own_machine: bool,
     /// Whether the caller has presented a node certificate, which grants full access.
     pub has_node_certificate: bool,
     /// Whether the caller is allowed to send node-to-node requests: it is a node, or everybody is
@@ -79,6 +84,8 @@ pub struct Caller {
     pub is_audited: bool,
     /// Whether it has named HTTP/1.1 in a TLS handshake.
     pub offers_http1: bool,
+    /// Whether its requests are calls of gRPC.
+    pub speaks_grpc: bool,
 }
 
 impl ConnectionSecurity {
@@ -116,6 +123,7 @@ impl ConnectionSecurity {
             tls_for_nodes,
             node_authority: Arc::new(NodeAuthority::read(config)?),
             trusts_all_peers,
+            is_local: config.is_local,
             audits_writes: false,
             refusal_logged_at,
         })
@@ -140,6 +148,11 @@ impl ConnectionSecurity {
             .collect()
     }
 
+    /// Whether `--tls-cert` is valid for a host name.
+    pub fn is_certified_for(&self, name: &str) -> bool {
+        self.node_authority.0.get().is_certified_for(name)
+    }
+
     /// Finds out who has opened a connection, and completes the TLS handshake if there is one. A
     /// returned error is meant for the log, and is not sent to the other side.
     pub async fn accept(
@@ -151,11 +164,14 @@ impl ConnectionSecurity {
     ) -> io::Result<(Stream, Caller)> {
         let mut caller = Caller {
             address,
+            is_on_own_machine: self.is_local
+                || is_own_machine(address.ip(), stream.local_addr()?.ip()),
             has_node_certificate: false,
             may_use_node_routes: self.trusts_all_peers,
             common_name: None,
             is_audited: self.audits_writes,
             offers_http1: false,
+            speaks_grpc: false,
         };
         if self.tls_for_clients.is_none() && self.tls_for_nodes.is_none() {
             return Ok((Stream::Plain(stream), caller));

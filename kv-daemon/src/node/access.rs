@@ -12,7 +12,7 @@ use kv_client::headers::{CLUSTER, FORWARDED};
 use kv_client::internal::top::ClientLoad;
 use kv_client::token::Credentials;
 use kv_service::call::LEADER_WAIT_MAX;
-pub use kv_service::internal::rights::{Access, Exemption, Modes, Refusal, Role};
+pub use kv_service::internal::rights::{Access, Exemption, Modes, Outsider, Refusal, Role};
 use kv_service::internal::rights::{
     Applicant, Entrance, EntryStep, Principal, Proof, Rights, ShownToken, Waits, with_rights,
 };
@@ -43,10 +43,12 @@ pub enum Denied {
     Unready(Unready),
     /// The client is for the audit log.
     Refused(Client, Refusal),
+    /// It could get in only as a user, and rights are off.
+    TurnedAway(Outsider),
 }
 
 impl Sender<'_> {
-    /// A client that may do nothing, for a route that needs no token.
+    /// A client that may do nothing.
     pub fn stranger(&self) -> Client {
         self.client(Principal::Declared(Arc::new(Access::of_stranger())))
     }
@@ -88,6 +90,10 @@ impl KvNode {
                 EntryStep::Refuse(principal, why) => {
                     return Err(Denied::Refused(sender.client(principal), why));
                 }
+                EntryStep::TurnAway(why) => {
+                    self.log_outsider(sender, &why);
+                    return Err(Denied::TurnedAway(why));
+                }
                 EntryStep::Defer(why) => return Err(Denied::Unready(why)),
                 EntryStep::CheckWayIn => {
                     self.check_way_in(sender.headers, may_write).await.map_err(Denied::Unready)?;
@@ -106,6 +112,11 @@ impl KvNode {
                 }
             }
         }
+    }
+
+    /// The client for a route that needs no token.
+    pub fn admit_stranger(&self, sender: Sender<'_>) -> Result<Client, Outsider> {
+        self.check_host(sender).map(|()| sender.stranger())
     }
 
     /// The client for a caller that may send what only nodes send. `None` is one that the flags trust.
@@ -170,6 +181,7 @@ impl KvNode {
             known_as,
             token,
             common_name: sender.caller.and_then(|it| it.common_name.as_deref()),
+            outsider: self.outsider(sender),
         }
     }
 

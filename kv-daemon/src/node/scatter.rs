@@ -1,10 +1,13 @@
 //! Lists and deletes keys across all clusters of the shard map. `kv_service::sharding::scatter` has the
 //! rules, and this file sends the requests.
 
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use carp::{ClusterName, Member};
 use futures_util::future::try_join_all;
 use kv_client::Revision;
@@ -37,6 +40,8 @@ pub struct Scatter<'a> {
     newest_epoch: AtomicU64,
     /// The clusters that a list reads at an earlier revision.
     position: Vec<Revision>,
+    /// The times to live in the pages that were fetched, by key and revision; `None` if they are not wanted.
+    ttls: Option<Mutex<HashMap<(Bytes, u64), u64>>>,
 }
 
 impl<'a> Scatter<'a> {
@@ -48,7 +53,7 @@ impl<'a> Scatter<'a> {
         let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
         node.require_original().map_err(Failure::from_reason)?;
         let (newest_epoch, position) = Default::default();
-        Ok(Scatter { node, raft, deadline, origin, newest_epoch, position })
+        Ok(Scatter { node, raft, deadline, origin, newest_epoch, position, ttls: None })
     }
 
     /// Makes lists read these clusters at a revision.
@@ -67,8 +72,8 @@ impl<'a> Scatter<'a> {
     /// One page of the keys of all clusters, in order.
     pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
         let has_others = self.raft.store.ownership().is_some_and(|it| it.has_other_clusters());
-        if let Some(request) =
-            list_at_owner(&query).filter(|_| has_others && self.position.is_empty())
+        if let Some(request) = list_at_owner(&query)
+            .filter(|_| has_others && self.position.is_empty() && self.ttls.is_none())
             && let Some(page) = page_of_owner(self.serve_at_owner(request).await, level)
         {
             return page;
@@ -76,6 +81,22 @@ impl<'a> Scatter<'a> {
         let permit = self.node.scatter_permits.take(self.origin.client.principal(), 1);
         let _permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
         Ok(self.list_with_slot_digests(query, level, &self.origin).await?.0)
+    }
+
+    /// The same, and the time to live of each item.
+    pub async fn list_with_ttls(
+        mut self,
+        query: ListQuery,
+        level: ReadLevel,
+    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
+        self.ttls = Some(Mutex::default());
+        let page = self.list(query, level).await?;
+        let ttls =
+            self.ttls.unwrap_or_default().into_inner().unwrap_or_else(PoisonError::into_inner);
+        let ttls =
+            page.items.iter().map(|(key, it)| ttls.get(&(key.clone(), it.mod_revision)).copied());
+        let ttls = ttls.collect();
+        Ok((page, ttls))
     }
 
     /// Deletes the keys of a range. Returns their number, and the revision of this cluster, or of the only
@@ -193,35 +214,66 @@ impl<'a> Scatter<'a> {
     ) -> Result<ListResult, Fault> {
         let cluster = remote.as_ref().map(|it| it.id.clone()).or_else(|| self.own_name());
         let revision = self.position.iter().find(|it| it.cluster == cluster).map(|it| it.number);
+        let range = query.range.clone();
         let (request, began_at) = (Request::List { query, revision, level }, Instant::now());
         let Some(member) = remote else {
-            return Ok(page_of(
-                self.node.serve_request(request, self.deadline, origin.clone()).await?,
-            )?);
+            let page =
+                page_of(self.node.serve_request(request, self.deadline, origin.clone()).await?)?;
+            if self.ttls.is_some() {
+                self.keep_ttls(
+                    &page,
+                    self.node.ttls_of(&origin.client, &range, &page, self.deadline).await?,
+                );
+            }
+            return Ok(page);
         };
-        loop {
-            let RemoteAnswer { result, epoch, .. } = self.forward(&member, &request, origin).await;
+        let (page, ttls) = loop {
+            let RemoteAnswer { result, epoch, ttls, .. } =
+                self.forward(&member, &request, origin).await;
             self.newest_epoch.fetch_max(epoch.unwrap_or(0), Ordering::Relaxed);
             match judge_page(&member.id, (result, epoch), (began_at.elapsed(), self.time_left())) {
-                ControlFlow::Break(page) => return Ok(page?),
+                ControlFlow::Break(page) => break (page?, ttls),
                 ControlFlow::Continue(pause) => sleep(pause).await,
             }
+        };
+        if self.ttls.is_some() {
+            let is_too_old = || {
+                Reason::invalid(format!(
+                    "`ttl` needs release 0.8.0 in cluster {}: upgrade it",
+                    member.id
+                ))
+            };
+            self.keep_ttls(
+                &page,
+                ttls.filter(|it| it.len() == page.items.len()).ok_or_else(is_too_old)?,
+            );
         }
+        Ok(page)
+    }
+
+    fn keep_ttls(&self, page: &ListResult, ttls: Vec<Option<u64>>) {
+        let Some(kept) = &self.ttls else { return };
+        let items = page.items.iter().zip(ttls);
+        let expiring =
+            items.filter_map(|((key, it), ttl_ms)| Some(((key.clone(), it.mod_revision), ttl_ms?)));
+        kept.lock().unwrap_or_else(PoisonError::into_inner).extend(expiring);
     }
 
     async fn forward(
         &self,
-        Member { id, urls, .. }: &Member,
+        member: &Member,
         request: &Request,
         origin: &RequestOrigin,
     ) -> RemoteAnswer {
         let (deadline, hops) = (self.deadline, origin.hops.saturating_add(1));
         let request = (origin.client.principal(), request);
-        self.node
-            .sharding
-            .remote_clusters
-            .forward(id, urls, request, deadline, deadline, hops)
-            .await
+        let remote = &self.node.sharding.remote_clusters;
+        match self.ttls {
+            Some(_) => remote.forward_with_ttls(member, request, deadline, hops).await,
+            None => {
+                remote.forward(&member.id, &member.urls, request, deadline, deadline, hops).await
+            }
+        }
     }
 
     fn time_left(&self) -> Duration {

@@ -21,6 +21,8 @@ pub struct Surroundings {
     pub unusable_files: BTreeMap<usize, String>,
     /// For each member whose settings differ: how.
     pub different_settings: Vec<String>,
+    /// When the log has last named a client that was turned away.
+    pub outsider_logged_at: Option<Instant>,
     pub stuck_move: Option<String>,
     /// What the leader has found wrong with the shard map, or with the other clusters.
     pub store_problems: Vec<String>,
@@ -54,7 +56,7 @@ impl KvNode {
     /// The settings that should be the same on all members, by the names that `/config` has for them.
     pub fn settings_in_force(&self) -> Value {
         let (shares, settings, verdict) = (self.current_shares(), &self.settings, self.verdict());
-        json!({
+        let mut in_force = json!({
             "tokens": settings["tokens"], "client_tls": settings["client_tls"],
             "encrypted": settings["encrypted"], "value_bytes_max": settings["value_bytes_max"],
             "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
@@ -62,7 +64,12 @@ impl KvNode {
             "token_gate": self.token_gate(), "cluster": self.cluster().map(|it| it.to_string()),
             "doubts_place": verdict.state.doubts_place(), "has_unchecked_slots": verdict.has_unchecked_slots,
             "asked_as": self.sharding.serving.with(|it| it.lost_map_as().cloned()),
-        })
+        });
+        // Only with these settings does that flag decide whether other machines get in.
+        if self.tls.is_used_by_clients && !self.tls.names_clients && self.tokens.is_none() {
+            in_force["insecure"] = settings["insecure"].clone();
+        }
+        in_force
     }
 
     /// Records how an attempt of a background task has ended. One that keeps failing is a problem of

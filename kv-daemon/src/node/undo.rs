@@ -13,7 +13,7 @@ use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
 use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys, batch_request};
-use kv_service::internal::rights::Principal;
+use kv_service::internal::rights::{Principal, Refusal};
 use kv_service::internal::{Changes, Fault};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
 use kv_service::store::files::Layout;
@@ -85,14 +85,16 @@ impl Undo {
             };
             let overtaken = untouched.take_overtaken(&mut batch, &store.view());
             report.items.extend(overtaken.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
-            let actions = match self.is_dry_run || batch.is_empty() {
-                true => Ok(batch.iter().map(action_of).collect()),
-                false => self.write(&batch).await,
+            let obstacles = match batch.first() {
+                None => continue,
+                Some(first) if self.is_dry_run => Ok(vec![self.probe(first).await; batch.len()]),
+                Some(_) => self.write(&batch).await,
             };
-            match actions {
-                Ok(actions) => {
-                    batch.iter().zip(actions).for_each(|(it, action)| {
-                        self.note(&mut report, it, action);
+            match obstacles {
+                Ok(obstacles) => {
+                    batch.iter().zip(obstacles).for_each(|(it, obstacle)| match obstacle {
+                        Some(obstacle) => report.items.push(left_item(&it.key, obstacle)),
+                        None => self.note(&mut report, it),
                     });
                 }
                 Err(fault) => break fault,
@@ -102,16 +104,14 @@ impl Undo {
         Err(if has_written { failure.with_outcome(Some(Outcome::Unknown)) } else { failure })
     }
 
-    fn note(&self, report: &mut UndoReport, reversal: &Reversal, action: UndoAction) {
-        report.restored += u64::from(action == UndoAction::Restore);
-        report.removed += u64::from(action == UndoAction::Remove);
-        let item = || item_of(&reversal.key, action);
-        let count = match action {
-            UndoAction::Restore => report.restored,
-            UndoAction::Remove => report.removed,
-            _ => return report.items.push(item()),
+    fn note(&self, report: &mut UndoReport, reversal: &Reversal) {
+        let (action, count) = match reversal.before {
+            Some(_) => (UndoAction::Restore, &mut report.restored),
+            None => (UndoAction::Remove, &mut report.removed),
         };
-        report.first_changed.extend((count <= NAMED_KEYS_MAX).then(item));
+        *count += 1;
+        let item = || item_of(&reversal.key, action);
+        report.first_changed.extend((*count <= NAMED_KEYS_MAX).then(item));
         report.expiring.extend(reversal.loses_ttl.then(item));
         report.items.extend(self.is_dry_run.then(item));
     }
@@ -127,8 +127,8 @@ impl Undo {
                 self.ask_owner(&batch).await.unwrap_or_default();
             let (mut obstacles, mut lose_ttl) = (obstacles.into_iter(), lose_ttl.into_iter());
             batch.retain_mut(|it| {
-                (it.checked_at, it.loses_ttl) = (revision, lose_ttl.next() == Some(true));
                 let obstacle = obstacles.next().unwrap_or(Some(Obstacle::Moved));
+                let obstacle = it.hear_owner(revision, obstacle, lose_ttl.next() == Some(true));
                 report.items.extend(obstacle.map(|why| left_item(&it.key, why)));
                 obstacle.is_none()
             });
@@ -150,8 +150,14 @@ impl Undo {
         serde_json::from_slice(&reply.body).ok()
     }
 
-    /// Returns what has become of each key.
-    async fn write(&self, batch: &[Reversal]) -> Result<Vec<UndoAction>, Fault> {
+    /// Why another cluster would refuse the lease of a batch.
+    async fn probe(&self, first: &Reversal) -> Option<Obstacle> {
+        let (request, origin) = (first.lease_probe()?, self.origin.clone());
+        lease_obstacle(&self.node.serve_request(request, self.step_deadline(), origin).await.err()?)
+    }
+
+    /// Returns for each key why it was left alone, if it was.
+    async fn write(&self, batch: &[Reversal]) -> Result<Vec<Option<Obstacle>>, Fault> {
         let raft = self.node.require_serving()?;
         let answer = match batch {
             [only @ Reversal { key, before: Some(record), .. }]
@@ -173,18 +179,16 @@ impl Undo {
         let operations = match answer {
             Ok(Answer::Transaction(result)) => result.operations,
             Ok(_) => return Err(Reason::invalid("the answer is not that of a transaction").into()),
-            Err(Fault::Failure(Failure { reason: Reason::NoLease { .. }, .. })) => {
-                return Ok(vec![UndoAction::LeaseEnded; batch.len()]);
+            Err(fault) => {
+                let obstacle = batch[0].lease().and(lease_obstacle(&fault)).ok_or(fault)?;
+                return Ok(vec![Some(obstacle); batch.len()]);
             }
-            Err(fault) => return Err(fault),
         };
         let successes = operations.iter().filter_map(|result| match result {
             OperationResult::Transaction { succeeded, .. } => Some(*succeeded),
             _ => None,
         });
-        let action =
-            |(it, succeeded)| if succeeded { action_of(it) } else { UndoAction::ChangedSince };
-        Ok(batch.iter().zip(successes).map(action).collect())
+        Ok(successes.map(|succeeded| (!succeeded).then_some(Obstacle::Changed)).collect())
     }
 
     /// Serves `request`, whose value is empty, with the value of `record`, a part at a time.
@@ -210,21 +214,40 @@ impl Undo {
     }
 }
 
+/// What the failure of a write with a lease says about that lease.
+fn lease_obstacle(fault: &Fault) -> Option<Obstacle> {
+    let Fault::Failure(Failure { reason, .. }) = fault else { return None };
+    match (reason, Refusal::of(reason)) {
+        (Reason::NoLease { .. }, _) => Some(Obstacle::LeaseEnded),
+        (_, Some(Refusal::Forbidden(_))) => Some(Obstacle::LeaseDenied),
+        _ => None,
+    }
+}
+
 fn left_item(key: &[u8], obstacle: Obstacle) -> UndoItem {
     let action = match obstacle {
-        Obstacle::Changed | Obstacle::Moved => UndoAction::ChangedSince,
+        Obstacle::Changed | Obstacle::Moved | Obstacle::Expires => UndoAction::ChangedSince,
         Obstacle::LeaseEnded | Obstacle::HadTtl => UndoAction::LeaseEnded,
+        Obstacle::LeaseDenied => UndoAction::Denied,
     };
-    let (has_moved, had_ttl) = (obstacle == Obstacle::Moved, obstacle == Obstacle::HadTtl);
-    UndoItem { has_moved, had_ttl, ..item_of(key, action) }
+    UndoItem {
+        has_moved: obstacle == Obstacle::Moved,
+        had_ttl: obstacle == Obstacle::HadTtl,
+        expires: obstacle == Obstacle::Expires,
+        has_foreign_lease: obstacle == Obstacle::LeaseDenied,
+        ..item_of(key, action)
+    }
 }
 
 fn item_of(key: &[u8], action: UndoAction) -> UndoItem {
-    UndoItem { key: KeyJson::new(key), action, has_moved: false, had_ttl: false }
-}
-
-fn action_of(reversal: &Reversal) -> UndoAction {
-    if reversal.before.is_some() { UndoAction::Restore } else { UndoAction::Remove }
+    UndoItem {
+        key: KeyJson::new(key),
+        action,
+        has_moved: false,
+        had_ttl: false,
+        expires: false,
+        has_foreign_lease: false,
+    }
 }
 
 #[cfg(test)]

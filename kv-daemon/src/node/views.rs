@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kv_service::internal::rights::{Access, Modes, PrefixQuota, Principal, Role};
 use kv_service::internal::{Changes, LeasesOfOwner, View, Viewer, barrier};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, ReadLevel, Reason, Request};
+use kv_service::request::{Failure, ListResult, ReadLevel, Reason, Request};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{SlotLoad, Store};
 
@@ -42,6 +42,23 @@ impl KvNode {
     pub fn local_view_of(&self, client: &Client, range: &KeyRange) -> Result<View, Reason> {
         let (viewer, store) = self.viewer(client)?;
         viewer.view(store, range.clone())
+    }
+
+    /// The time to live of each item in a page of this cluster's keys. It may take as long as a read at the
+    /// page's revision.
+    pub async fn ttls_of(
+        &self,
+        client: &Client,
+        range: &KeyRange,
+        page: &ListResult,
+        deadline: Instant,
+    ) -> Result<Vec<Option<u64>>, Reason> {
+        let mut view = self.local_view_of(client, range)?;
+        // A node that lags has another one answer its reads.
+        if view.revision() < page.revision {
+            view = self.view(client, range, ReadLevel::Linearizable, deadline).await?;
+        }
+        view.ttls_of(page)
     }
 
     /// The acknowledged changes in a range.

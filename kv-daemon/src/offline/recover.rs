@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::node::rights::{random_secret, store_state};
 use crate::sharding::serving::mark_unchecked;
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
+use kv_service::internal::DataOrigin;
 use kv_service::internal::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
@@ -32,9 +33,6 @@ use crate::cluster::discovery;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::legacy;
 
-/// How much a restore or a recovery adds to all revisions, at least.
-pub const REVISION_BUMP: u64 = kv_service::internal::sharding::REVISION_BUMP;
-
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The surviving data directories of a stopped cluster, after they have been read.
@@ -46,7 +44,6 @@ struct StoppedNodes {
     survivors: Survivors,
     directories: Vec<DirectorySummary>,
     merged: Merged,
-    revision_bump: u64,
 }
 
 /// What the directories hold together, and what that lacks.
@@ -90,7 +87,6 @@ pub fn read_stopped_cluster(
         survivors,
         directories,
         merged,
-        revision_bump: 0,
     }))
 }
 
@@ -142,10 +138,6 @@ impl StoppedCluster for StoppedNodes {
 
     fn findings(&self) -> &[String] {
         &self.merged.findings
-    }
-
-    fn set_revision_bump(&mut self, amount: u64) {
-        self.revision_bump = amount;
     }
 
     fn allow_distrusted(&mut self, is_allowed: bool) -> Result<(), String> {
@@ -205,7 +197,7 @@ impl StoppedCluster for StoppedNodes {
         })
     }
 
-    fn create_cluster(&self, new_dir: &Path) -> Result<StartCommands, String> {
+    fn create_cluster(&self, new_dir: &Path, bump: Option<u64>) -> Result<StartCommands, String> {
         // Strip any trailing `/`.
         let new_dir: PathBuf = new_dir.components().collect();
         let name = new_dir.file_name().and_then(|name| name.to_str());
@@ -222,7 +214,7 @@ impl StoppedCluster for StoppedNodes {
             (&self.survivors.nodes[self.merged.newest_node_index].0, &self.merged.log);
         let mut store = self.merged.store.clone();
         legacy::settle_map(&mut store, log.last_entry)?;
-        store.raise_revisions(self.revision_bump.max(REVISION_BUMP));
+        store.renew_revisions(DataOrigin::Recovery, bump, UNIX_EPOCH.elapsed().unwrap_or_default());
         store.move_lease_ids(random_bits());
         renew_rights(&mut store, random_secret());
         kv_cli::internal::remove_if_interrupted(&temp_dir);

@@ -28,7 +28,7 @@ use kv_service::store::level::LEVEL_MAX;
 use raft_core::internal::{DATA_FILES, DATA_FOLDERS, is_volume};
 use raft_core::node::random_bits;
 use raft_core::storage::disk::{Disk, FileDisk};
-use raft_core::storage::meta::{self, DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
+use raft_core::storage::meta::{self, DataDir, LOCK_FILE, Meta};
 
 use super::data_dir::parent_of;
 use super::exit::{Exit, ExitCause, storage_error_exit};
@@ -120,15 +120,18 @@ impl DamagedDir {
         );
     }
 
-    /// Called when no known cluster has the data. Removes the directory of the new node, which
-    /// holds no data yet, and returns the error that describes the damage.
-    pub fn give_up(&self) -> Exit {
+    /// Removes the directory of the new node, which must not belong to a cluster yet.
+    pub fn remove_replacement(&self) {
         let new_path = self.replacement_path();
-        // Errors are ignored: the next start reuses any leftover files.
-        for name in [META_FILE, KEY_FILE, ASKING_FILE, UNCHECKED_FILE, LOCK_FILE] {
-            let _ = fs::remove_file(new_path.join(name));
-        }
+        clear_new_dir(&new_path);
+        let _ = fs::remove_file(new_path.join(LOCK_FILE));
         let _ = fs::remove_dir(new_path);
+    }
+
+    /// Called when no known cluster has the data. Removes the directory of the new node, and returns
+    /// the error that describes the damage.
+    pub fn give_up(&self) -> Exit {
+        self.remove_replacement();
         let message = format!(
             "{}. No cluster has contacted this node: if it belongs to one, start it with --join \
              and the address of another member. Otherwise kv recover saves what is readable",
@@ -160,6 +163,14 @@ impl DamagedDir {
             DataDir::open_up_to_level(disk, Some(&name), random_bits(), LEVEL_MAX)
         });
         opened.map_err(|error| storage_error_exit(&error))
+    }
+}
+
+/// Removes the files of a node that has never belonged to a cluster, except its lock.
+pub fn clear_new_dir(path: &Path) {
+    // Errors are ignored: the next start reuses any leftover files, or names them.
+    for name in SERVER_FILES.iter().chain(DATA_FILES.iter().rev()) {
+        let _ = fs::remove_file(path.join(name));
     }
 }
 

@@ -10,12 +10,14 @@ use raft_core::node as raft;
 use raft_core::storage::LevelMark;
 use raft_core::storage::meta::DataDir;
 
+use super::damaged_dir::clear_new_dir;
 use super::data_dir::{missing_id_advice, other_nodes_hint};
 use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
 use super::node_task::NodeTask;
 use super::restore::{prepare, restore};
 use super::run_blocking;
 use crate::config::Config;
+use crate::node::admin::key_check::KeyCheck;
 use crate::node::tasks::membership;
 use crate::telemetry::log_lines::node_names;
 
@@ -90,10 +92,11 @@ impl NodeTask {
     ) -> Result<BootstrapDecision, ExitCause> {
         let disk = data_dir.disk();
         let (node, dir) = (&*self.node, self.config.data_dir.display());
+        let key_check = KeyCheck::default();
         let was_alone = node.driver().is_alone();
         let has_waited =
             |it: &Driver| !it.is_alone() || it.decision().is_some() || it.has_given_up(node.now());
-        membership::drive_until(node, &self.peer_server, disk, has_waited).await;
+        membership::drive_until(node, &self.peer_server, disk, Some(&key_check), has_waited).await;
         let is_alone = node.driver().is_alone();
         let caller = self.peer_server.contacts().borrow().as_ref().map(|it| it.cluster);
         let advice = missing_id_advice(&self.config, caller);
@@ -113,9 +116,18 @@ impl NodeTask {
             ),
             None => {}
         }
+        let is_over = |it: &Driver| it.decision().is_some() || key_check.refusal().is_some();
         tokio::select! {
-            () = membership::drive_until(node, &self.peer_server, disk, |it| it.decision().is_some()) => {}
+            () = membership::drive_until(node, &self.peer_server, disk, Some(&key_check), is_over) => {}
             Err(exit) = self.offer_backup(data_dir.level_mark().clone()) => return Err(exit),
+        }
+        if let Some(why) = key_check.refusal() {
+            // A start with a key would refuse the files that this one has made.
+            match &self.damaged_dir {
+                Some(damaged) => damaged.remove_replacement(),
+                None => clear_new_dir(&self.config.data_dir),
+            }
+            return Err(Exit::usage(why).into());
         }
         node_names::register(node.hello().known_nodes.iter().map(|it| (it.node_id, &*it.name)));
         let decision = node.driver().decision().cloned().expect("the driver has decided");

@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use carp::{ClusterName, Ownership, ShardMap};
 use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into, verify};
 use kv_service::internal::rights::{QUOTAS_LEVEL, renew_rights, with_rights};
-use kv_service::internal::sharding::REVISION_BUMP;
-use kv_service::internal::{keep_share_of, level_of_backup};
+use kv_service::internal::{DataOrigin, keep_share_of, level_of_backup};
 use kv_service::store::files::Layout;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
@@ -141,8 +140,8 @@ pub fn restore(
             snapshot.remarks.iter().for_each(|remark| log::warn!("--restore {name}: {remark}"));
             let summary = format!("{}, from {name}", snapshot.summary());
             snapshot.load_into(&store, level_for_etcd(flags), spill)?;
-            if let Some(bump) = flags.restore_revision_bump {
-                store.raise_revisions(bump.max(REVISION_BUMP));
+            if flags.restore_revision_bump.is_some() {
+                renew_revisions(&mut store, flags);
             }
             store.move_lease_ids(random_bits());
             renew_rights(&mut store, random_secret());
@@ -174,6 +173,11 @@ pub fn restore(
         .usage_from(FULL_PERCENT)
         .map(|it| format!("{it}, and would refuse writes: raise the quota"));
     Ok(Restored { dir, summary, shortage })
+}
+
+fn renew_revisions(store: &mut SharedStore, flags: &AddedFlags) {
+    let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default();
+    store.renew_revisions(DataOrigin::Backup, flags.restore_revision_bump, unix_time);
 }
 
 fn level_for_etcd(flags: &AddedFlags) -> u32 {
@@ -235,13 +239,7 @@ fn adapt(
     flags: &AddedFlags,
 ) -> Result<(), String> {
     check_name(store.ownership().as_deref(), config, flags)?;
-    // Clients might remember revisions of the old cluster, or of another cluster restored from the
-    // same backup. Start at the Unix time in seconds times 2^20 (about a million), so that a later
-    // restore gets higher revisions than an earlier one.
-    let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let clock_based_offset = (unix_time.as_secs() << 20).saturating_sub(info.revision);
-    let bump = flags.restore_revision_bump.unwrap_or(clock_based_offset);
-    store.raise_revisions(bump.max(REVISION_BUMP));
+    renew_revisions(store, flags);
     store.move_lease_ids(random_bits());
     if flags.restore_alone {
         store.drop_shard_map();

@@ -30,6 +30,7 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
+use crate::node::outsiders::OwnNames;
 use crate::node::tasks::first_clients;
 use crate::node::tasks::{machine, problem_log, slowness};
 use crate::node::ticks::{announce_ticks, next_tick};
@@ -61,6 +62,7 @@ impl Server {
         let tls = NodeTls {
             between_nodes: node_tls.clone(),
             is_used_by_clients: config.security.client_tls.is_some(),
+            names_clients: matches!(config.security.client_tls, Some((_, Some(_)))),
         };
         // Each request to another cluster needs a socket, so these requests are limited too.
         let remote_requests_max =
@@ -107,6 +109,8 @@ impl Server {
             added.add_to(config.to_json()),
         );
         node.tokens = tokens;
+        node.own_names =
+            OwnNames::new(&config, added, node.sharding.initial_map.as_ref(), &security);
         node.surroundings().missing_id_advice = super::data_dir::missing_id_advice(&config, None);
         let node = Arc::new(node);
         node.pools.users.get_or_init(|| Arc::<KvNode>::downgrade(&node));
@@ -147,7 +151,10 @@ impl Server {
             refresh_files(Arc::clone(&shared), Arc::clone(&security)),
         );
         let handlers = Handlers {
-            peers: peer_routes(peer_server.clone()).boxed(),
+            peers: dispatch::other_host_filter(Arc::clone(&api))
+                .or(peer_routes(peer_server.clone()))
+                .unify()
+                .boxed(),
             etcd_json: etcd::gateway::filter(Arc::clone(&shared)),
             clients: dispatch::client_filter(Arc::clone(&api)),
             grpc: etcd::grpc::connection_handler(shared),

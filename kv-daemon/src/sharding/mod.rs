@@ -14,6 +14,7 @@
 
 pub mod acceptance;
 pub mod initial_map;
+pub mod page_ttls;
 pub mod read_details;
 pub mod remote;
 pub mod serving;

@@ -28,6 +28,7 @@ use hyper::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
+use super::page_ttls;
 use super::read_details::ReadDetails;
 use crate::connection::user_header;
 use kv_client::ServerUrl;
@@ -57,6 +58,9 @@ const ACCESS_NAMES: [(ClientAccess, &str); 3] = [
     (ClientAccess::Open, "open"),
     (ClientAccess::OpenByChoice, "open-by-choice"),
 ];
+
+/// 1 if the node that answers encrypts its data, otherwise 0.
+pub static ENCRYPTS_HEADER: HeaderName = HeaderName::from_static("kv-encrypts");
 
 /// Present if the rights of the cluster that answers are on.
 pub static RIGHTS_HEADER: HeaderName = HeaderName::from_static("kv-rights");
@@ -91,6 +95,7 @@ pub struct RemoteAnswer {
     pub level: Option<u64>,
     pub store_id: Option<StoreId>,
     pub access: Option<ClientAccess>,
+    pub encrypts: Option<bool>,
     pub has_rights: bool,
     pub has_own_quotas: bool,
     pub has_unchecked_slots: bool,
@@ -99,6 +104,8 @@ pub struct RemoteAnswer {
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
     pub details: ReadDetails,
+    /// See [`RemoteClusters::forward_with_ttls`].
+    pub ttls: Option<Vec<Option<u64>>>,
     pub written_in: Option<ClusterName>,
 }
 
@@ -111,6 +118,7 @@ impl RemoteAnswer {
             level: None,
             store_id: None,
             access: None,
+            encrypts: None,
             has_rights: false,
             has_own_quotas: false,
             has_unchecked_slots: false,
@@ -118,11 +126,12 @@ impl RemoteAnswer {
             is_from_follower: false,
             has_met_stranger: false,
             details: ReadDetails::default(),
+            ttls: None,
             written_in: None,
         }
     }
 
-    fn of(reply: HttpResponse) -> RemoteAnswer {
+    fn of(mut reply: HttpResponse) -> RemoteAnswer {
         let access =
             ACCESS_NAMES.iter().find(|(_, name)| reply.header(&ACCESS_HEADER) == Some(name));
         RemoteAnswer {
@@ -131,6 +140,7 @@ impl RemoteAnswer {
             level: reply.numeric_header(&LEVEL_HEADER),
             store_id: reply.header(&STORE_ID).and_then(StoreId::parse),
             access: access.map(|(access, _)| *access),
+            encrypts: reply.numeric_header(&ENCRYPTS_HEADER).map(|it| it != 0),
             has_rights: reply.headers.contains_key(&RIGHTS_HEADER),
             has_own_quotas: reply.headers.contains_key(&QUOTAS_HEADER),
             has_unchecked_slots: reply.headers.contains_key(&UNCHECKED_HEADER),
@@ -139,6 +149,7 @@ impl RemoteAnswer {
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
                 && kv_client::problem_from_response(&reply).kind == NOT_IN_MAP,
             details: ReadDetails::of(&reply),
+            ttls: page_ttls::take(&mut reply),
             written_in: reply.header(&WRITTEN_IN).and_then(ClusterName::new),
             result: decode_reply(reply),
         }
@@ -234,6 +245,28 @@ impl RemoteClusters {
         give_up_at: Instant,
         hops: u8,
     ) -> RemoteAnswer {
+        self.send(cluster, urls, self.call_for((user, request), deadline, hops), give_up_at).await
+    }
+
+    /// Forwards a list, and asks for the times to live of its page.
+    pub async fn forward_with_ttls(
+        &self,
+        member: &Member,
+        request: (&Principal, &Request),
+        deadline: Instant,
+        hops: u8,
+    ) -> RemoteAnswer {
+        let mut call = self.call_for(request, deadline, hops);
+        page_ttls::ask(&mut call.headers);
+        self.send(&member.id, &member.urls, call, deadline).await
+    }
+
+    fn call_for(
+        &self,
+        (user, request): (&Principal, &Request),
+        deadline: Instant,
+        hops: u8,
+    ) -> HttpRequest {
         let mut call = HttpRequest::new(Method::POST, ASK_PATH);
         let request =
             self.store.get().map_or(Cow::Borrowed(request), |it| user.enclose(request, it));
@@ -242,6 +275,16 @@ impl RemoteClusters {
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
         call.headers.insert(&TIME_LEFT, HeaderValue::from(time_left_ms));
+        call
+    }
+
+    async fn send(
+        &self,
+        cluster: &ClusterName,
+        urls: &[String],
+        mut call: HttpRequest,
+        give_up_at: Instant,
+    ) -> RemoteAnswer {
         self.add_sender(&mut call.headers, cluster);
         let mut unsent = RemoteAnswer::without_response(ForwardResult::NothingSent);
         for (position, url) in self.urls_in_order(cluster, urls) {

@@ -73,6 +73,15 @@ impl Cluster {
         cluster
     }
 
+    /// Starts one node, and waits until it has this level.
+    pub fn one_at_level(level: u32) -> Cluster {
+        let node = Cluster::start(1, &[&format!("--max-level={level}")]);
+        wait_until("the level has risen", || {
+            node.call(0, &Request::get("/cluster/status")).json()["level"] == level
+        });
+        node
+    }
+
     /// Starts every node that is not running, and waits until all serve requests.
     pub fn start_all(&mut self) {
         self.start_nodes(0..self.nodes.len());

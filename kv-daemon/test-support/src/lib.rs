@@ -24,6 +24,7 @@
 #![allow(missing_docs, reason = "only tests use this crate")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a failed test shows what it prints")]
 
+pub mod backups;
 pub mod budget;
 pub mod certificates;
 pub mod cluster;

@@ -116,7 +116,7 @@ fn a_time_chooses_the_newest_backup_before_it() {
         assert_refused(before(time), "date -Iseconds");
     }
     assert_refused(offline(&dir, "export --backup ."), "needs a time");
-    assert!(before("2999-01-01").stderr.contains("in the future"));
+    assert_refused(before("2999-01-01"), "in the future");
     for line in ["backup list .", "backup verify ."] {
         assert_refused(offline(&dir, line), "backup --list .");
     }
@@ -149,7 +149,7 @@ fn a_time_chooses_the_newest_backup_before_it() {
         "{list:?}"
     );
     fs::rename(dir.path(&names[1]), dir.path("today.backup.gz")).unwrap();
-    assert_refused(before("2999-01-01"), "compressed with gzip");
+    assert_refused(before("now"), "compressed with gzip");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_dry_run_of_an_import_names_each_change_of_a_time_to_live() {
     ["l?lease=7", "p", "t?ttl=1h"].iter().for_each(|it| _ = node.put(&format!("/kv/{it}"), b"1"));
     let before = node.get("/kv").body;
     for (flags, keys, change) in [
-        ("", "lt", "becomes permanent"),
+        ("", "t", "becomes permanent"),
         (" --ttl 1h", "lpt", "expires in 3600s"),
         (" --lease 7", "pt", "expires with lease 7"),
         (" --keep-ttl", "", ""),

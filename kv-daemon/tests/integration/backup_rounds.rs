@@ -3,26 +3,15 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use kv_service::backup::{BackupEncoder, restore};
 
-use crate::support::kv::{kv, kv_at, kv_ok};
+use crate::support::backups::{files, key_count};
+use crate::support::kv::{kv_at, kv_ok};
 use crate::support::one_node::OneNode;
 use crate::support::random::Random;
 use crate::support::sandbox::Sandbox;
-
-fn files(dir: &Path, suffix: &str) -> Vec<String> {
-    let paths = fs::read_dir(dir).into_iter().flatten().map(|it| it.unwrap().path());
-    paths.map(|it| it.display().to_string()).filter(|it| it.ends_with(suffix)).collect()
-}
-
-fn key_count(backup: &str) -> u64 {
-    let output = kv(&["backup", "verify", backup, "--format", "json"]);
-    let files = serde_json::Deserializer::from_str(output.text()).into_iter::<serde_json::Value>();
-    files.map(|file| file.unwrap()["backup"]["keys"].as_u64().unwrap()).sum()
-}
 
 #[test]
 fn a_backup_removes_the_file_of_a_killed_one_but_not_that_of_a_running_one() {

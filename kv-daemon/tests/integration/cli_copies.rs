@@ -31,12 +31,12 @@ fn only_held_locks_are_left_out() {
     for key in ["locks/front-door/0123456789abcdef", ".kv-mirror/mine", "session?lease=7"] {
         source.put(&format!("/kv/{key}"), b"1");
     }
-    let remarks = "; left out 1 lock; 1 key had a lease, and is copied without it";
+    let remarks = "3 keys; left out 1 lock";
     let export = run(&source, &["export"], b"");
-    assert!(export.text().lines().count() == 3 && export.stderr.contains(remarks), "{export:?}");
-    start_mirror(&source, &target, &[]).wait_for_log_text(&format!("3 keys{remarks}"));
-    let all = source.request("GET", "/kv", &["Accept: application/x-ndjson"], b"");
-    assert!(run(&target, &["import", "-"], &all.body).stderr.contains(&format!("3 keys{remarks}")));
+    assert!(export.text().lines().count() == 3 && export.stderr.contains("1 lock"), "{export:?}");
+    start_mirror(&source, &target, &["--include-expiring"]).wait_for_log_text(remarks);
+    let all = source.request("GET", "/kv?ttl", &["Accept: application/x-ndjson"], b"");
+    assert!(run(&target, &["import", "-"], &all.body).stderr.contains(remarks));
 
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(b"locks/back-door\t1\n").unwrap();

@@ -38,7 +38,7 @@ fn a_pasted_undo_goes_to_the_store_of_the_delete() {
     let hint = kv(&["rollback", "--server=[::1]:1", "--ca", &ca, "--token", "secret"]).stderr;
     let echo = format!("printf '%s|' {}", hint.split_once("use ").unwrap().1);
     let words = kv_output(Command::new("sh").args(["-c", &echo]).output().unwrap());
-    assert_eq!(words.text(), format!("kv|-s|http://[::1]:1|--ca|{ca}|undo|REV|"));
+    assert_eq!(words.text(), format!("kv|-s|[::1]:1|--ca|{ca}|undo|REV|"));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use serde_json::json;
 
+use crate::support::cluster::Cluster;
 use crate::support::kv::{kv_at, kv_ok, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
@@ -56,7 +57,7 @@ fn a_deleted_prefix_is_found_read_and_brought_back_without_what_has_changed_sinc
     assert_eq!(run(port, "get app/b --at 4"), "2");
     assert_eq!(kv_at(port, "get app/b --at 5").code, Some(4));
     assert_eq!(run(port, "list app/ --at 2"), "app/a\t1\napp/b\t2\napp/c\t3\n");
-    assert_eq!(run(port, "export app/ --at 4").lines().count(), 5);
+    assert_eq!(run(port, "export app/ --at 4").lines().count(), 4);
 
     let left = "changed-since\tapp/b\nchanged-since\tapp/c\nlease-ended\tapp/ended\n";
     assert_eq!(run(port, "undo 5 --dry-run"), format!("{left}restore\tapp/a\nrestore\tapp/live\n"));
@@ -71,9 +72,6 @@ fn a_deleted_prefix_is_found_read_and_brought_back_without_what_has_changed_sinc
     // A put is taken back too.
     run(port, "undo 6");
     assert_eq!(kv_at(port, "get app/b").code, Some(4));
-    run(port, "put app/a 1 --ttl 1h");
-    run(port, "undo 12");
-    assert!(!run(port, "get app/a --meta").contains("ttl_ms"));
     for (line, why) in
         [("undo 99", "not reached"), ("undo 1", "no key"), ("undo a=5", "one cluster")]
     {
@@ -169,11 +167,6 @@ fn a_key_or_a_prefix_goes_back_to_a_revision() {
     for (keys, note) in [("app/", "use --prefix"), ("--prefix ap", "middle of a name")] {
         assert!(kv_ok(port, &format!("undo --to 2 {keys} --dry-run"), "").stderr.contains(note));
     }
-    let permanent = write(port, "put other 5");
-    run(port, "put other 5 --ttl 1h");
-    assert!(
-        kv_ok(port, &format!("undo --to {permanent} other"), "").stderr.contains("restored 1 key")
-    );
     assert_eq!(
         run(port, "undo --to 2 --prefix app/ --dry-run"),
         "restore\tapp/a\nrestore\tapp/b\nremove\tapp/c\n"
@@ -182,6 +175,45 @@ fn a_key_or_a_prefix_goes_back_to_a_revision() {
     for _ in 0..2 {
         run(port, "undo --to 2 --prefix app/");
         assert_eq!(run(port, "list"), "app/a\t1\napp/b\t2\nother\t5\n");
+    }
+}
+
+#[test]
+fn an_undo_leaves_a_held_lock_alone_and_names_it() {
+    let node = Cluster::one_at_level(11);
+    let port = node.ports()[0];
+    let (good, lease) = (write(port, "put app/a 1"), run(port, "lease grant 1h"));
+    let locked = write(port, &format!("put app/lock mine --lease {}", lease.trim()));
+    for line in ["put app/a 2", "put app/session s --ttl 1h"] {
+        run(port, line);
+    }
+    let (undo, left) = (format!("undo --to {good}"), "expires\tapp/lock\nexpires\tapp/session\n");
+    assert_eq!(
+        run(port, &format!("{undo} app/ --prefix --dry-run")),
+        format!("{left}restore\tapp/a\n")
+    );
+    let undone = kv_at(port, &format!("{undo} app/ --prefix"));
+    assert_eq!((undone.code, undone.text()), (Some(8), left));
+    assert_eq!(kv_at(port, &format!("{undo} app/lock")).text(), "expires\tapp/lock\n");
+    assert_eq!(
+        Caller::nobody(port).expect(200, &format!("POST /undo?rev={locked}")).json()["items"],
+        json!([{ "key": "app/lock", "action": "changed-since", "expires": true }])
+    );
+    assert_eq!(run(port, "list"), "app/a\t1\napp/lock\tmine\napp/session\ts\n");
+}
+
+#[test]
+fn below_level_11_an_undo_takes_a_time_to_live_away_and_says_so() {
+    let node = Cluster::one_at_level(10);
+    let port = node.ports()[0];
+    let permanent = write(port, "put a 1");
+    for goes_back in [false, true] {
+        let expiring = write(port, "put a 1 --ttl 1h");
+        let scope = if goes_back { format!("--to {permanent} a") } else { expiring };
+        assert!(
+            kv_ok(port, &format!("undo {scope}"), "").stderr.contains("loses its time to live")
+        );
+        assert!(!run(port, "get a --meta").contains("ttl_ms"));
     }
 }
 
@@ -236,10 +268,17 @@ fn a_dry_run_promises_nothing_that_needs_the_rights_of_another() {
     for key in ["pay/a", "secret/b"] {
         run(port, &format!("{as_root} put {key} 1 --lease {}", lease.trim()));
     }
-    let undo = format!("{as_team} undo {}", write(port, &format!("{as_team} delete pay/a")));
-    for line in [format!("{undo} --dry-run"), undo] {
-        assert_eq!(kv_at(port, &line).code, Some(7), "{line}");
-    }
+    let own_lease = run(port, &format!("{as_team} lease grant 1h"));
+    run(port, &format!("{as_team} put pay/b 2 --lease {}", own_lease.trim()));
+    run(port, &format!("{as_team} put pay/c 3"));
+    let deleted = write(port, &format!("{as_team} delete pay/ --prefix"));
+    let undo = format!("{as_team} undo {deleted}");
+    let plan = run(port, &format!("{undo} --dry-run"));
+    assert_eq!(plan, "denied\tpay/a\nrestore\tpay/c\nrestore\tpay/b\n");
+    let undone = kv_at(port, &undo);
+    assert_eq!((undone.code, undone.text()), (Some(8), "denied\tpay/a\n"));
+    assert!(undone.stderr.contains("only keys of others"), "{undone:?}");
+    assert_eq!(run(port, &format!("{as_team} list pay/")), "pay/b\t2\npay/c\t3\n");
     let map = run(port, &format!("carp new --member a=http://127.0.0.1:{port}"));
     for (who, is_refused) in [(as_root, false), (as_team, true)] {
         let plan = kv_ok(port, &format!("{who} carp apply - --dry-run"), &map);

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::daemon::Setup;
-use crate::support::kv::{KvOutput, kv, kv_at as run, kv_ok, new_token};
+use crate::support::kv::{KvOutput, kv, kv_at as run, kv_command, kv_ok, kv_output, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 
@@ -67,6 +67,30 @@ fn each_attempt_to_restore_gets_the_steps() {
 }
 
 #[test]
+fn a_word_that_was_meant_as_a_command_does_not_become_a_file() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    let run_in_dir = |line: &str| {
+        let mut command = kv_command(&["-p", &node.port().to_string()]);
+        kv_output(command.args(line.split(' ')).current_dir(dir.root()).output().unwrap())
+    };
+    for (line, advice) in [
+        ("backup list", "backup --list DIR"),
+        ("backup check", "backup verify FILE"),
+        ("backup create", "backup FILE"),
+        ("backup prune --keep 3", "backup DIR --keep N"),
+        ("backup restore", "--restore FILE beside --peers"),
+        ("man put", "put --help"),
+    ] {
+        let (output, word) = (run_in_dir(line), line.split(' ').nth(1).unwrap());
+        assert_refused(&output, advice);
+        assert_refused(&output, &format!("./{word}"));
+        assert!(!dir.path(word).exists(), "{line}");
+    }
+    assert_eq!(run_in_dir("backup ./list").code, Some(0));
+    assert_eq!(run_in_dir("backup verify list").code, Some(0));
+}
+
+#[test]
 fn a_refused_lock_names_the_prefix_that_it_needs() {
     let sandbox = Sandbox::new();
     let file = sandbox.path("tokens").display().to_string();
@@ -88,8 +112,11 @@ fn a_part_of_a_list_does_not_pass_for_the_whole() {
     assert_eq!(kv_ok(port, "-q list --limit 3", "").stderr, "");
 
     kv_ok(port, &format!("import - --lease {lease}"), &lines);
-    assert!(kv_ok(port, &format!("-q lease show {lease}"), "").stderr.contains("1000 of its 1500"));
-    assert!(kv_ok(port, "-q export", "").stderr.contains("1500 keys had a lease"));
+    kv_ok(port, "put k1200-permanent 1", "");
+    let shown = kv_ok(port, &format!("lease show {lease}"), "");
+    let keys = Vec::from_iter((0..1500).map(|number| format!("k{number:04}")));
+    assert_eq!((&shown.json()["keys"], &*shown.stderr), (&keys.into(), ""));
+    assert!(kv_ok(port, "-q export --format csv", "").stderr.contains("left out 1500 keys"));
 }
 
 #[test]

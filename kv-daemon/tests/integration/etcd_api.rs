@@ -166,6 +166,7 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
         "put b 3 --ttl 1h",
         "get a",
         "get none",
+        "list k/",
         "list --all",
         "list k/ --all --reverse --keys",
         "list --start b --limit 2",
@@ -175,8 +176,9 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
     ] {
         let [http_output, grpc_output] =
             [(http_node.port(), "http"), (grpc_port, "grpc")].map(|(port, protocol)| {
-                // Only HTTP tells the sizes of values without sending them.
-                let format = if line.contains("--keys") { "table" } else { "json" };
+                // Only HTTP tells times to live, and the sizes of values without sending them.
+                let format =
+                    if line.starts_with("list") && line != "list k/" { "table" } else { "json" };
                 let line = format!(
                     "-p {port} --protocol {protocol} --format {format} --timeout 1m {line}"
                 );
@@ -192,7 +194,7 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
     let put = kv(&["--timeout", "20s", "-s", &servers, "--protocol", "grpc", "put", "a", "1"]);
     assert_eq!(put.code, Some(0));
     let metrics = grpc_node.get("/metrics");
-    assert_eq!(metrics.metric(r#"kv_etcd_calls_total{method="KV/Range",code="Ok"}"#), 7);
+    assert_eq!(metrics.metric(r#"kv_etcd_calls_total{method="KV/Range",code="Ok"}"#), 9);
     assert!(!metrics.text().contains(r#"route="/kv"#));
 }
 

@@ -2,21 +2,15 @@
 
 use std::fs;
 
+use crate::support::backups::refusal_of;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Exit, Setup};
+use crate::support::daemon::Setup;
 use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv, kv_output};
 use crate::support::sandbox::Sandbox;
 
 const SAMPLE: &[u8] =
     include_bytes!("../../../sim-tests/fuzz/corpora/etcd-snapshot/leases-and-users");
-
-fn refusal_of(setup: &Setup) -> String {
-    let (exit, daemon) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(2), "{}", daemon.stderr());
-    assert!(!setup.data_dir.exists(), "{}", daemon.stderr());
-    daemon.stderr()
-}
 
 #[test]
 fn a_damaged_snapshot_is_refused_with_its_place() {

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::fake_server::{FakeServer, answer};
-use crate::support::kv::{KvOutput, kv_command, kv_output, spawn_kv};
+use crate::support::kv::{KvOutput, kv_at, kv_command, kv_output, kv_with_stdin, spawn_kv};
 use crate::support::sandbox::Sandbox;
 use crate::support::{TIMEOUT, budget, wait_until};
 
@@ -248,4 +248,50 @@ fn a_token_for_https_urls_is_not_sent_to_an_http_url() {
     assert!(requests.iter().all(|it| it.header("authorization").is_empty()), "{requests:?}");
     let watch = format!("{options} watch --prefix a");
     spawn_kv(&Vec::from_iter(watch.split(' '))).wait_for_log_text("the token is not sent");
+}
+
+#[test]
+fn with_a_ca_an_address_without_a_scheme_means_tls() {
+    budget::reserve(1);
+    let (files, plain) = (Certificates::new(), FakeServer::start(|_, _| answer(403, "")));
+    let node = files.start(&tls("of-root"));
+    let (address, other) = (node.setup().address(), plain.url().replace("http://", ""));
+    let options = format!("-s {address} --ca root");
+    for command in ["put a 1", "get a --protocol grpc", "member list"] {
+        let output = files.kv(&format!("{options} {command}"));
+        assert_eq!(output.code, Some(0), "{command}: {output:?}");
+    }
+    let map = files.kv(&format!("{options} carp new --member a=db:1,http://db:2")).json();
+    assert_eq!(map["members"][0]["urls"], serde_json::json!(["https://db:1", "http://db:2"]));
+    let advice = files.kv(&format!("{options} get a/")).stderr;
+    assert!(advice.contains(&format!("kv {options} list")), "{advice}");
+
+    for line in [
+        format!("-s {other} --ca root --token secret get a"),
+        format!("{options} mirror {other} --dest-ca root --dest-token secret"),
+    ] {
+        assert_ne!(files.kv(&format!("--timeout 1s {line}")).code, Some(0), "{line}");
+    }
+    let requests = plain.requests();
+    assert!(requests.iter().all(|it| it.header("authorization").is_empty()), "{requests:?}");
+}
+
+#[test]
+fn a_secret_leaves_the_machine_in_plain_text_only_for_a_url_with_http() {
+    let cases =
+        ["--token secret get a", "--token secret doctor", "user password ada", "auth enable"];
+    for command in cases {
+        let plain = FakeServer::start(|_, _| answer(403, ""));
+        // Only the resolver knows that this name is the own machine.
+        let address = plain.url().replace("http://127.0.0.1", "127.1");
+        let is_contacted = |server: &str, timeout: &str| {
+            let line = format!("-s {server} --timeout {timeout} {command}");
+            kv_with_stdin(&Vec::from_iter(line.split(' ')), b"secret\n");
+            !plain.requests().is_empty()
+        };
+        assert!(!is_contacted(&address, "300ms"), "{command}");
+        assert!(is_contacted(&format!("http://{address}"), "100s"), "{command}");
+    }
+    let refused = kv_at(1, "--token secret carp new --member a=db:1");
+    assert!(refused.code == Some(2) && refused.stderr.contains("https://db:1"), "{refused:?}");
 }

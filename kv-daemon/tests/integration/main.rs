@@ -8,6 +8,7 @@
 #[path = "releases.rs"]
 mod all_releases;
 mod backup;
+mod backup_encrypted;
 mod backup_keys;
 mod backup_replacing;
 mod backup_rounds;
@@ -32,6 +33,7 @@ mod etcd_files;
 mod etcd_limits;
 mod etcd_range_stream;
 mod etcd_watch;
+mod expiring_keys;
 mod handshakes;
 mod http_admin;
 mod http_api_v1;

@@ -3,6 +3,7 @@
 use crate::support::cluster::Cluster;
 use crate::support::http::Request;
 use crate::support::releases::{check_release, data_path};
+use crate::support::wait_until;
 
 #[test]
 fn the_data_of_cf140012_opens_whole() {
@@ -23,7 +24,10 @@ fn a_node_has_the_paths_and_the_settings_that_its_peers_ask_for() {
         let response = cluster.call(0, &Request::new("OPTIONS", &path));
         assert_eq!(response.status, 204, "{path}");
     }
-    let settings = cluster.call(0, &Request::post("/raft/settings", b""));
+    // A new node is healthy before it has recorded that it has no slots to check.
+    let ask = || cluster.call(0, &Request::post("/raft/settings", b""));
+    wait_until("the node has no slots to check", || ask().json()["has_unchecked_slots"] == false);
+    let settings = ask();
     let id = cluster.call(0, &Request::get("/health")).json()["cluster"].to_string();
     let settings = settings.text().replace(&id, r#""00000000000000c1""#);
     let recorded = std::fs::read_to_string(data_path("../wire/recorded.txt")).unwrap();

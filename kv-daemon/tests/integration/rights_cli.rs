@@ -7,6 +7,7 @@ use crate::support::cluster::Cluster;
 use crate::support::fake_server::{FakeServer, Reaction, answer, error_answer, lasting_refusal};
 use crate::support::http::{Connection, Request};
 use crate::support::kv::{KvOutput, kv, kv_with_stdin, new_token};
+use crate::support::rights;
 
 /// Runs `kv` against one server, with one token or none.
 struct Caller {
@@ -185,4 +186,35 @@ fn a_change_is_sent_once_and_reports_how_far_it_got() {
     caller.expect("user add a", 3, "no-rights");
     caller.expect("auth status", 1, "too old");
     caller.expect("list", 7, "forbidden");
+}
+
+#[test]
+fn the_last_administrator_keeps_a_way_in() {
+    let cluster = Cluster::start(1, &[]);
+    let nobody = Caller::of(&cluster);
+    let first = nobody.expect("auth enable --format json", 0, "").json();
+    let root = nobody.with_token(first["token"].as_str().unwrap());
+    let revoke = format!("user revoke-token {}", first["token_id"].as_str().unwrap());
+    root.run("user token root --ttl 1h");
+    root.run("user add ada --role root");
+    for line in [&revoke, "user delete root", "user revoke root root"] {
+        root.expect(line, 1, "lock the administrators out");
+    }
+    let ada = nobody.with_token(&root.run("user token ada"));
+    root.run(&revoke);
+    ada.run("user delete root");
+}
+
+#[test]
+fn the_api_of_etcd_locks_no_administrator_out() {
+    let cluster = Cluster::start(1, &[]);
+    let nobody = rights::Caller::nobody(cluster.ports()[0]);
+    nobody.expect(200, r#"POST /auth/users {"name":"root","roles":["root"]}"#);
+    let refusal = nobody.etcd("auth/enable", json!({})).to_string();
+    assert!(refusal.contains("could log in"), "{refusal}");
+    nobody.set_password("root", "sesame");
+    nobody.expect(200, "POST /v3/auth/enable {}");
+    let removal = json!({ "name": "root", "password": "" });
+    let refusal = nobody.log_in("root", "sesame").etcd("auth/user/changepw", removal).to_string();
+    assert!(refusal.contains("lock the administrators out"), "{refusal}");
 }

@@ -1,9 +1,12 @@
-//! A token or a password that is given in the wrong place is not repeated.
+//! A token or a password that is given in the wrong place is not repeated, and a file that gets one is private.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::kv::{kv, kv_at, kv_ok, new_token};
+use crate::support::kv::{kv, kv_at, kv_command, kv_ok, new_token};
 use crate::support::rights::Caller;
 
 fn start() -> (Cluster, Caller) {
@@ -80,4 +83,29 @@ fn a_failed_login_is_audited_without_what_may_be_a_password() {
         assert!(log.contains(&format!("somebody at 127.0.0.1: log in as {who}: refused")), "{log}");
     }
     assert!(!log.contains("sesame"));
+}
+
+#[test]
+fn a_file_that_gets_a_secret_or_a_backup_becomes_private() {
+    let cluster = Cluster::start(1, &[]);
+    let (port, path) = (cluster.ports()[0], cluster.sandbox.path("output"));
+    kv_ok(port, "put a 1", "");
+    kv_ok(port, "user add ada", "");
+    for (command, mode) in [
+        ("get a", 0o664),
+        ("backup -", 0o600),
+        ("export", 0o600),
+        ("token new web", 0o600),
+        ("user token ada --format json", 0o600),
+        ("auth enable", 0o600),
+    ] {
+        let file = File::create(&path).unwrap();
+        file.set_permissions(Permissions::from_mode(0o664)).unwrap();
+        let line = format!("-p {port} {command}");
+        let mut kv = kv_command(&Vec::from_iter(line.split(' ')));
+        let output = kv.current_dir(cluster.sandbox.root()).stdout(file).output().unwrap();
+        let metadata = fs::metadata(&path).unwrap();
+        assert!(output.status.success() && 0 < metadata.len(), "{command}: {output:?}");
+        assert_eq!(metadata.permissions().mode() & 0o777, mode, "{command}");
+    }
 }

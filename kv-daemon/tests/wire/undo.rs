@@ -20,7 +20,11 @@ fn the_question_and_its_answer_keep_their_json() {
         "lease-ended" => LeaseEnded,
         "moved" => Moved,
         "had-ttl" => HadTtl,
+        "expires" => Expires,
+        "lease-denied" => LeaseDenied,
     );
+    // The node that asks concludes some obstacles itself, and they have no encoding.
+    let obstacles = obstacles.into_iter().filter(|(_, it)| serde_json::to_string(it).is_ok());
     let answer = |obstacle| OwnerAnswer(7, vec![Some(obstacle), None], vec![false, true]);
     let answers = obstacles.map(|(name, it)| (name, answer(it)));
     check("obstacle", answers, to_json, |it| serde_json::from_slice(it).unwrap());

@@ -73,7 +73,9 @@ pub fn check(history: &History) -> Result<Replay, Inconsistency> {
             check_read_is_current(read, entry)?;
             operation_order.push((previous_number, read.id));
         }
-        if matches!(decode_raise(&entry.command), Some(Ok(_))) {
+        if let Some(Ok((level, _))) = decode_raise(&entry.command) {
+            let store = references.store_mut(cluster);
+            store.level = store.level.max(level);
             continue;
         }
         if let Some(Ok(control)) = Control::decode(&entry.command) {

@@ -7,6 +7,7 @@ mod strategies;
 use kv_service as service;
 use kv_service::store::Store;
 use kv_service::store::command::{Refusal, Reply};
+use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
@@ -27,8 +28,11 @@ proptest! {
         commands in prop::collection::vec(any_command(), 1..60),
         queries in prop::collection::vec(any_query(), 1..10),
         kept_revisions in 0..20u64,
+        level in prop::sample::select(&[0, LEVEL_MAX][..]),
     ) {
-        let (mut store, mut model) = (Store::default(), ReferenceStore::default());
+        let mut empty = SharedStore::new();
+        empty.apply(LogPosition::ORIGIN, &encode_raise(level));
+        let (mut store, mut model) = (empty.view(), ReferenceStore { level, ..Default::default() });
         for id in 1..=2 {
             store.apply(&LeaseCommand::Grant { id, ttl_ms: 1000, key: Bytes::new() }.encode());
             model.grant(id, &Bytes::new(), 1000, Time::default());

@@ -19,6 +19,7 @@ Examples:
     kv backup all.backup
     kv backup backups/ --keep 48
     kv backup backups/ --every 1h --keep 48
+    kv backup - | restic backup --stdin
     kv backup --list backups/
     kv backup verify all.backup
     kv serve --restore all.backup --data-dir data/restored"
@@ -33,6 +34,9 @@ pub struct BackupArgs {
     /// Add a backup to the directory, and keep the newest N [with --every: 24]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub keep: Option<u16>,
+    /// Write files although the cluster is encrypted. A backup is not, so without this it only goes to a pipe
+    #[arg(long, env = "KV_BACKUP_PLAIN", value_parser = clap::builder::BoolishValueParser::new())]
+    pub plain: bool,
     /// List the backups in a directory, with their times, revisions and sizes; needs no server
     #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "every", "keep"])]
     pub list: Option<PathBuf>,
@@ -71,6 +75,9 @@ pub struct ExportArgs {
     /// Take the directory's newest backup before this time: '2027-01-01 14:05', ISO 8601, or an age like 26h
     #[arg(long, value_name = "TIME", requires = "backup", conflicts_with = "position", value_parser = crate::backup::time::parse)]
     pub before: Option<jiff::Timestamp>,
+    /// Also export the keys that expire as CSV, which has no times to live. An import makes them permanent
+    #[arg(long, conflicts_with = "backup")]
+    pub include_expiring: bool,
     #[arg(skip)]
     pub is_csv: bool,
 }
@@ -212,6 +219,10 @@ pub struct MirrorArgs {
     /// --prefix, keys outside the prefix are kept
     #[arg(long)]
     pub delete: bool,
+    /// Also copy the keys with a lease or a time to live. Their copies are permanent, and are deleted
+    /// only if the original expires while the mirror runs
+    #[arg(long)]
+    pub include_expiring: bool,
     /// Copy from the cluster with this id, although the destination has keys from another one. The
     /// mirror prints the id when it refuses a source
     #[arg(long, value_name = "ID")]
@@ -387,7 +398,9 @@ pub struct RecoverArgs {
     /// Also use distrusted directories, for what no other one has. Their data may be wrong
     #[arg(long)]
     pub use_distrusted: bool,
-    /// Raise all revisions by this much [default and minimum: 4294967296]
+    /// Raise all revisions by this much, and at least by 4294967296. This keeps them short enough for
+    /// clients in Lua, but fencing numbers go back if an earlier recovery or restore got further
+    /// [default: up to a number of 16 digits that follows the clock]
     #[arg(long, alias = "revision-bump", value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u64).range(..=1 << 52))]
     pub restore_revision_bump: Option<u64>,

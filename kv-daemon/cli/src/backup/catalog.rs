@@ -73,9 +73,6 @@ pub fn list(session: &Session, dir: &Path) -> Result<(), CliError> {
 
 /// This may be a damaged one: whether an older one will do is for the user to say.
 pub fn newest_before(session: &Session, dir: &Path, limit: Timestamp) -> Result<PathBuf, CliError> {
-    if Timestamp::now() < limit {
-        session.print_warning(format!("{} is in the future", time::format(limit)));
-    }
     let entries = scan(dir)?;
     let newest = entries.iter().rfind(|it| it.time < limit);
     let ids = newest.map(Entry::cluster_ids).unwrap_or_default();

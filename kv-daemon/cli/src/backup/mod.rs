@@ -1,8 +1,10 @@
 //! `kv backup`: writes backups and checks them. `source` chooses a node of each cluster, `moment`
 //! begins their backups together, `files` stores and verifies them, and `periodic` repeats that.
 //! `replace` says which older ones may go. `catalog` finds them again, by their `time`.
+//! `encryption` keeps the data of an encrypted cluster out of files.
 
 pub mod catalog;
+mod encryption;
 pub mod files;
 mod moment;
 mod periodic;
@@ -22,6 +24,7 @@ use self::files::{Backup, Download};
 use self::source::Sources;
 use crate::args::{BackupArgs, BackupCommand, Format};
 use crate::exit::{CliError, NO_SERVER};
+use crate::hints;
 use crate::output;
 use crate::session::Session;
 use crate::suggest;
@@ -51,6 +54,7 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     }
     let destination =
         args.file.ok_or_else(|| CliError::usage("specify a file, or - for standard output"))?;
+    hints::check_backup_path(&destination)?;
     if args.every.is_some_and(|every| every < INTERVAL_MIN) {
         return Err(CliError::usage(format!("--every must be at least {INTERVAL_MIN:?}")));
     }
@@ -66,20 +70,23 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
     }
     // Resolve symlinks, so that the backup replaces the link's target and not the link itself.
     let path = fs::canonicalize(&destination).unwrap_or_else(|_| destination.clone());
+    let sources = |is_stored: bool| Sources::new(is_stored && !args.plain);
     if let Some(keep_count) = keep_count {
-        return periodic::run(session, &path, args.every, keep_count.into()).await;
+        return periodic::run(session, sources(true), &path, args.every, keep_count.into()).await;
     }
     if destination.as_os_str() == "-" {
-        return stream(session, output::stdout()).await;
+        output::make_stdout_private()?;
+        return stream(session, sources(encryption::is_stdout_storage()?), output::stdout()).await;
     }
     // A device or a pipe is written directly, because renaming a temporary file would replace it.
-    if metadata.as_ref().is_some_and(|it| !it.is_file()) {
+    if let Some(metadata) = metadata.filter(|it| !it.is_file()) {
         let out = File::options().write(true).open(&destination);
-        return stream(session, out.map_err(|error| CliError::file(&destination, error))?).await;
+        let out = out.map_err(|error| CliError::file(&destination, error))?;
+        return stream(session, sources(encryption::is_storage(&metadata)), out).await;
     }
     path.file_name().ok_or_else(|| CliError::usage("specify a file"))?;
     files::prepare_dir(files::dir_of(&path))?;
-    let downloads = download(session, &mut Sources::default(), files::dir_of(&path)).await?;
+    let downloads = download(session, &mut sources(true), files::dir_of(&path)).await?;
     let backup = replace::store(downloads, &path, |it| replace::part_name(&path, it))?;
     print_summary(session, &path, &backup)
 }
@@ -102,8 +109,12 @@ async fn download(
     files::download(session, moment::begin(session, sources).await?, dir).await
 }
 
-async fn stream(session: &Session, mut out: impl Write) -> Result<(), CliError> {
-    let mut begun = moment::begin(session, &mut Sources::default()).await?;
+async fn stream(
+    session: &Session,
+    mut sources: Sources,
+    mut out: impl Write,
+) -> Result<(), CliError> {
+    let mut begun = moment::begin(session, &mut sources).await?;
     let [backup] = &mut begun[..] else {
         let count = begun.len();
         return Err(CliError::usage(format!(
@@ -139,15 +150,16 @@ fn print_summary(session: &Session, path: &Path, backup: &Backup) -> Result<(), 
     }
     let (path, count) = (path.display(), backup.files.len());
     if 1 < count {
-        let moment = match backup.pause_ms {
-            Some(ms) => format!("they show one moment, for which writes paused {ms} ms"),
-            None => {
-                "they are moments apart, because a cluster has a full disk or needs kv upgrade \
-                     finish"
-                    .to_owned()
-            }
-        };
-        session.print_note(format!("{path}: {count} files hold every slot once; {moment}"));
+        let set = format!("{path}: {count} files hold every slot once");
+        match backup.pause_ms {
+            Some(ms) => session.print_note(format!(
+                "{set}; they show one moment, for which writes paused {ms} ms"
+            )),
+            None => session.print_warning(format!(
+                "{set}; they are moments apart, because a cluster has a full disk or needs kv upgrade \
+                 finish"
+            )),
+        }
     }
     Ok(())
 }

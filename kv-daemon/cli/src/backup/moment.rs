@@ -16,6 +16,7 @@ use kv_service::backup::read_ownership;
 use kv_service::backup::set::{check_pause, check_slots};
 
 use super::ATTEMPTS_MAX;
+use super::encryption::Objection;
 use super::source::{Source, Sources};
 use crate::exit::CliError;
 use crate::session::Session;
@@ -42,9 +43,15 @@ enum Miss {
 pub async fn begin(session: &Session, sources: &mut Sources) -> Result<Vec<BegunBackup>, CliError> {
     let (mut moment_count, mut failure_count) = (0, 0);
     loop {
-        let (found, started_at) = (sources.find(session).await?, Instant::now());
+        let found = sources.find(session).await?;
+        let (checked, started_at) = (sources.check_encryption(&found).await, Instant::now());
         moment_count += 1;
-        match try_moment(&found).await {
+        let attempt = match checked {
+            Ok(()) => try_moment(&found).await,
+            Err(Objection::Unknown(error)) => Err(Miss::Node(error)),
+            Err(objection) => return Err(objection.into()),
+        };
+        match attempt {
             Ok(begun) => return Ok(begun),
             Err(Miss::Moment(why)) if MOMENTS_MAX <= moment_count => {
                 return Err(CliError::other(format!(

@@ -16,7 +16,7 @@ use super::files::{self, Backup, Download};
 use super::moment::BegunBackup;
 use super::source::{Source, Sources};
 use super::{catalog, download, print_summary, replace};
-use crate::exit::CliError;
+use crate::exit::{CliError, USAGE};
 use crate::session::Session;
 
 struct Archive<'a> {
@@ -28,20 +28,21 @@ struct Archive<'a> {
 }
 
 /// Without an interval, returns the result of one round. With one, keeps going after an error,
-/// because the next backup may succeed.
+/// because the next backup may succeed, unless that needs another command line.
 pub async fn run(
     session: &Session,
+    mut sources: Sources,
     dir: &Path,
     interval: Option<Duration>,
     keep_count: usize,
 ) -> Result<(), CliError> {
     let mut archive = Archive { dir, good: Vec::new(), examined: BTreeSet::new() };
-    let mut sources = Sources::default();
     loop {
         let started_at = tokio::time::Instant::now();
         let result = archive.round(session, &mut sources, keep_count).await;
         let result = result.map_err(|error| explain_full_disk(dir, error));
-        let Some(interval) = interval else { return result };
+        let needs_flag = result.as_ref().is_err_and(|it| it.code == USAGE);
+        let Some(interval) = interval.filter(|_| !needs_flag) else { return result };
         result.unwrap_or_else(|error| error.print());
         tokio::time::sleep_until(started_at + interval).await;
     }
@@ -66,8 +67,9 @@ impl Archive<'_> {
         files::create_dir(self.dir)?;
         files::prepare_dir(self.dir)?;
         if let Err(error) = self.add_backup(session, sources).await {
-            for source in &sources.answering_shards {
-                save_partial(session, self.dir, source).await.unwrap_or_else(|it| it.print());
+            for source in sources.answering_shards.iter().filter(|_| error.code != USAGE) {
+                let saved = save_partial(session, self.dir, sources, source).await;
+                saved.unwrap_or_else(|it| it.print());
             }
             return Err(error);
         }
@@ -145,7 +147,13 @@ fn order((path, backup): &(PathBuf, Backup)) -> (Option<(u64, u64)>, PathBuf) {
 }
 
 /// While no set can be taken, each cluster that answers still has one recent backup.
-async fn save_partial(session: &Session, dir: &Path, source: &Source) -> Result<(), CliError> {
+async fn save_partial(
+    session: &Session,
+    dir: &Path,
+    sources: &Sources,
+    source: &Source,
+) -> Result<(), CliError> {
+    sources.check_encryption(std::slice::from_ref(source)).await?;
     let downloads = files::download(session, vec![BegunBackup::alone(source).await?], dir).await?;
     let path = dir.join(dir_name(&source.cluster)).join("partial.backup");
     files::create_dir(files::dir_of(&path))?;

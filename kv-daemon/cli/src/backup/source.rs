@@ -11,6 +11,7 @@ use kv_client::json::status::ClusterStatus;
 use kv_client::{BackupStream, Client, Error, HttpRequest, ServerUrl, problem_from_response};
 use kv_service::store::control::CONTROL_LEVEL;
 
+use super::encryption::{Objection, require_plain};
 use crate::cluster::{get_json, member_url};
 use crate::exit::CliError;
 use crate::session::Session;
@@ -35,6 +36,8 @@ pub struct Source {
     name: Option<String>,
     store_id: Option<String>,
     members: Vec<ServerUrl>,
+    /// The name and the URL of each voter.
+    pub voters: Vec<(String, ServerUrl)>,
 }
 
 impl Source {
@@ -55,6 +58,8 @@ fn relayed(path: &str, cluster: &str) -> String {
 /// What one backup passes on to the next.
 #[derive(Default)]
 pub struct Sources {
+    /// Whether the backup goes into files, and `--plain` is not given.
+    refuses_encrypted: bool,
     last: Vec<Source>,
     /// The clusters of the shard map that have answered the last time, even if others have not.
     pub answering_shards: Vec<Source>,
@@ -62,6 +67,15 @@ pub struct Sources {
 }
 
 impl Sources {
+    pub fn new(refuses_encrypted: bool) -> Sources {
+        Sources { refuses_encrypted, ..Sources::default() }
+    }
+
+    /// Fails if the backups of these clusters may not be written.
+    pub async fn check_encryption(&self, found: &[Source]) -> Result<(), Objection> {
+        if self.refuses_encrypted { require_plain(found).await } else { Ok(()) }
+    }
+
     pub async fn find(&mut self, session: &Session) -> Result<Vec<Source>, CliError> {
         self.answering_shards.clear();
         let given = &session.client.settings().servers;
@@ -177,7 +191,13 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         name: map.header(&CLUSTER).map(str::to_owned),
         store_id: map.header(&STORE_ID).map(str::to_owned),
         members: status.members.iter().filter_map(|member| member_url(member).ok()).collect(),
+        voters: voters_of(&status),
     })
+}
+
+fn voters_of(status: &ClusterStatus) -> Vec<(String, ServerUrl)> {
+    let voters = status.members.iter().filter(|it| it.voter);
+    voters.filter_map(|it| Some((it.id.clone(), member_url(it).ok()?))).collect()
 }
 
 /// Reaches `cluster` through a node of another one, which checks who answers.
@@ -191,6 +211,7 @@ async fn probe_through(relay: &Source, cluster: &str) -> Result<Source, String> 
         cluster_id: status.cluster.clone(),
         name: Some(cluster.to_owned()),
         members: Vec::new(),
+        voters: voters_of(&status),
         ..relay.clone()
     })
 }

@@ -4,12 +4,15 @@
 use jiff::fmt::rfc2822;
 use jiff::fmt::temporal::{Pieces, PiecesOffset};
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp};
+use jiff::{SignedDuration, Span, Timestamp};
 
 const FORMS: &str = "write a time like 2027-01-01T14:05:00+01:00, as `date -Iseconds` prints it, or \
     '2027-01-01 14:05', '2027-01-01 14:05 Europe/Berlin', 'yesterday 14:05', or an age like 3min, 26h or 3months";
 
-/// A time without a zone is in that of this machine.
+/// How far the clock that a time was read from may be ahead of this machine's.
+const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
+
+/// A time in the past. One without a zone is in that of this machine.
 pub fn parse(text: &str) -> Result<Timestamp, String> {
     parse_at(text, Timestamp::now(), local_zone())
 }
@@ -45,7 +48,16 @@ fn parse_at(
         return Ok(now);
     }
     let found = unix_seconds(&text).or_else(|| age(&text, now)).or_else(|| rfc_2822(&text));
-    found.map_or_else(|| iso_8601(&text, now, local), Ok)
+    let time = found.map_or_else(|| iso_8601(&text, now, local.clone()), Ok)?;
+    if CLOCK_SKEW_MAX < time.duration_since(now) {
+        let zone = local.unwrap_or(TimeZone::UTC);
+        let [time, now] = [time, now].map(|it| format_in(it, zone.clone()));
+        return Err(format!(
+            "{time} is in the future, since it is {now} on this machine: correct the day or the zone, \
+             or write an age like 90min, or `now` for the newest backup"
+        ));
+    }
+    Ok(time)
 }
 
 /// Ten digits, as in the names of regular backups. Fewer are a date, or an age without its unit.
@@ -233,6 +245,22 @@ mod tests {
             ("2026-07-01 08:05 -05:00 America/New_York", "only one of them"),
         ] {
             assert!(in_berlin(text).unwrap_err().ends_with(advice), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_time_in_the_future_is_refused_unless_the_clocks_may_differ_by_that_much() {
+        assert_eq!(in_berlin("2026-07-02 12:05").as_deref(), Ok("2026-07-02T10:05:00Z"));
+        for text in [
+            "2026-07-02 12:06",
+            "2026-07-02 11:30 UTC",
+            "2027-07-01",
+            "1882907500",
+            "Fri, 03 Jul 2026 08:05:00 -0400",
+        ] {
+            let error = in_berlin(text).unwrap_err();
+            assert!(error.contains("it is 2026-07-02 12:00:00 +02:00"), "{text}: {error}");
+            assert!(error.contains("`now`"), "{text}: {error}");
         }
     }
 

@@ -161,7 +161,7 @@ impl<'a> Source<'a> {
             self.copy_value(&mut value)?;
             record.value = value.into();
         }
-        if !counts.admit(&key, &record) {
+        if !counts.admit(&key, &record, false) {
             return Ok(());
         }
         write!(out, r#"{{"create_revision":{},"#, record.create_revision)?;

@@ -65,6 +65,28 @@ fn what_needs_attention_is_named() {
 }
 
 #[test]
+fn a_node_that_would_refuse_the_clients_of_etcd_says_how_to_open_it() {
+    for (flags, expected) in [
+        (
+            "https://10.0.0.1:1 --cert-file c",
+            Some("kv auth enable on a node, or add KV_INSECURE=true"),
+        ),
+        ("http://10.0.0.1:1", Some("add certificates, or KV_INSECURE=true")),
+        ("http://10.0.0.1:1,http://10.0.0.2:1", Some("--insecure to send its tokens")),
+        ("https://10.0.0.1:1 --cert-file c --trusted-ca-file ca", None),
+        ("https://127.0.0.1:1 --cert-file c", None),
+    ] {
+        let output = translated(&format!("--listen-client-urls {flags}")).unwrap();
+        let remark = output.lines().find(|it| it.to_lowercase().contains("insecure"));
+        assert_eq!(remark.is_some(), expected.is_some(), "{output}");
+        assert!(
+            remark.zip(expected).is_none_or(|(it, text)| it.starts_with('#') && it.contains(text)),
+            "{output}"
+        );
+    }
+}
+
+#[test]
 fn variables_of_clients_and_of_kubernetes_are_not_settings() {
     for name in ["ETCD_SERVICE_HOST", "ETCD_PORT_2379_TCP", "ETCD_ENDPOINTS", "ETCDCTL_API"] {
         assert_eq!(flag_of_variable(name), None);

@@ -230,8 +230,20 @@ impl Translation {
         let [has_tls, has_peer_tls] = ["TLS_CERT", "PEER_CERT"].map(|it| self.get(it).is_some());
         if has_tls && (clients.iter().any(|it| !it.is_tls) || has_peers && !has_peer_tls) {
             self.note("To do: with KV_TLS_CERT, all clients and all other nodes need TLS");
-        } else if !is_local && !has_tls && !needs_tokens {
-            self.note("To do: add certificates, or KV_INSECURE=true to be as open to the network as etcd was");
+        }
+        match (has_tls, needs_tokens) {
+            _ if is_local => {}
+            (false, false) => self.note(
+                "To do: add certificates, or KV_INSECURE=true to be as open to the network as etcd was",
+            ),
+            (false, true) => self.note(
+                "To do: add certificates, or start the node with --insecure to send its tokens in plain text",
+            ),
+            (true, false) if !knows_clients => self.note(
+                "To do: unless etcd asked for a login, other machines get no keys. Run kv auth enable on a \
+                 node, or add KV_INSECURE=true to be as open to the network as etcd was",
+            ),
+            (true, _) => {}
         }
         Ok(())
     }

@@ -45,6 +45,11 @@ pub struct Item {
 }
 
 impl Item {
+    /// Whether the key had a lease, and would become permanent because the input lacks its time to live.
+    pub fn lacks_ttl(&self) -> bool {
+        self.record.lease != 0 && self.expiry == Expiry::Never
+    }
+
     pub fn into_put(self) -> (Bytes, Put) {
         (self.key, Put { value: self.record.value, expiry: self.expiry })
     }

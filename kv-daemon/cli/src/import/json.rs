@@ -148,8 +148,11 @@ pub fn item(
         None => None,
     };
     let is_ours = get(fields, "revision").is_some() && get(fields, "create_revision").is_some();
-    let lease = get(fields, "lease").and_then(|it| it.trim_matches('"').parse().ok());
-    read.extend((is_ours || lease == Some(0)).then_some("lease"));
+    let lease = get(fields, "lease").and_then(|it| it.trim_matches('"').parse::<u64>().ok());
+    read.extend(lease.map(|_| "lease"));
+    if !is_ours && ttl_ms.is_none() && lease.is_some_and(|it| it != 0) {
+        remarks.doubt(line, "a key with a `lease` is left out, unless you give --ttl or --lease");
+    }
     read.extend((get(fields, "flags") == Some("0")).then_some("flags"));
     doubt_unread(line, fields, read, remarks);
 

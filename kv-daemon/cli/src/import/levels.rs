@@ -3,10 +3,10 @@
 
 use carp::ShardMap;
 use kv_client::Client;
-use kv_client::internal::level_of;
 use kv_service::internal::TTL_GUARD_LEVEL;
 
 use crate::exit::CliError;
+use crate::expiring::cluster_without_ttl_guard;
 use crate::output::escaped;
 
 /// `key` is about to be overwritten or deleted. Every cluster counts, because keys can move.
@@ -15,18 +15,12 @@ pub async fn require_guard(
     map: Option<&ShardMap>,
     key: &[u8],
 ) -> Result<(), CliError> {
-    let clusters =
-        map.map_or(vec![None], |map| Vec::from_iter(map.members().iter().map(|it| Some(&it.id))));
-    for cluster in clusters {
-        if level_of(client, cluster).await? < TTL_GUARD_LEVEL {
-            let name = cluster.map_or("the cluster".to_owned(), |it| format!("cluster {it}"));
-            return Err(CliError::other(format!(
-                "`{}` exists, and {name} is below level {TTL_GUARD_LEVEL}, so it could not spare a key \
-                 that gets a time to live during the import: use --missing, after deleting the keys \
-                 that are wrong, or run kv upgrade finish",
-                escaped(key)
-            )));
-        }
-    }
-    Ok(())
+    let Some(cluster) = cluster_without_ttl_guard(client, map).await? else { return Ok(()) };
+    let name = cluster.map_or("the cluster".to_owned(), |it| format!("cluster {it}"));
+    Err(CliError::other(format!(
+        "`{}` exists, and {name} is below level {TTL_GUARD_LEVEL}, so it could not spare a key that \
+         gets a time to live during the import: use --missing, after deleting the keys that are \
+         wrong, or run kv upgrade finish",
+        escaped(key)
+    )))
 }

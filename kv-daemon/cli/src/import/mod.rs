@@ -38,7 +38,7 @@ use crate::batch::Batch;
 use crate::exit::CliError;
 use crate::output::{count_with_names, count_with_noun, escaped};
 use crate::session::Session;
-use crate::user_keys::{KeyCounts, list_user_keys};
+use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
 use crate::{confirm, terminal};
 
 /// What is said about a file that ends within a record.
@@ -64,7 +64,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
         left_out.iter().for_each(|key| _ = replacement.to_delete.remove(&key[..]));
         confirm_replacement(session, &args, replacement, &marked, &prefix).await?;
     }
-    let mut to_delete = replacement.map_or(BTreeSet::new(), |it| it.to_delete);
+    let mut to_delete =
+        replacement.map_or(BTreeSet::new(), |it| it.to_delete.into_keys().collect());
 
     let spared = match (args.missing, marked.is_from_backup) {
         (true, _) => Spared::All,
@@ -78,7 +79,7 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     let (mut refused, mut taken_count, mut recount) = (None, 0, KeyCounts::default());
     for item in items.map_err(|why| CliError::file(path, why))? {
         let item = item.map_err(|why| writer.with_count(CliError::file(path, why)))?;
-        if recount.admit(&item.key, &item.record) && refused.is_none() {
+        if recount.admit(&item.key, &item.record, item.lacks_ttl()) && refused.is_none() {
             let (key, put) = item.into_put();
             refused = writer.add(key, put).await?;
             taken_count += 1;
@@ -145,7 +146,8 @@ fn check(
     for item in input::items(source, args, prefix, &remarks).map_err(refuse)? {
         let item = item.map_err(refuse)?;
         is_empty = false;
-        if counts.admit(&item.key, &item.record)
+        counts.admit(&item.key, &item.record, item.lacks_ttl());
+        if is_user_key(&item.key, &item.record)
             && let Some(replacement) = &mut replacement
         {
             replacement.on_key(&item.key);

@@ -1,4 +1,4 @@
-//! What the store has now under the keys of an import. Only the read of a single key shows a time to live.
+//! What the store has now under the keys of an import.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_client::{Client, Error, Expiry, ReadLevel};
 use kv_service::internal::room::Size;
+
+use crate::args::ExpiryArgs;
+use crate::expiring::ENDED;
 
 const CONCURRENT_READS: usize = 16;
 
@@ -29,21 +32,33 @@ pub enum Spared {
 pub struct Present {
     pub revision: u64,
     pub lease: u64,
-    /// Whether the key has a lease or a time to live.
-    pub expires: bool,
+    /// Of the key, or of its lease.
+    pub ttl_ms: Option<u64>,
     pub value_bytes: u64,
     pub has_new_value: bool,
 }
 
 impl Present {
+    pub fn expires(&self) -> bool {
+        self.ttl_ms.is_some()
+    }
+
+    /// Whether the key keeps its lease or its time to live when an import with these options writes it.
+    pub fn keeps_expiry(&self, args: &ExpiryArgs) -> bool {
+        args.keep_ttl || (self.lease != 0 && args.expiry() == Expiry::Never)
+    }
+
     pub fn size(&self) -> Size {
-        Size { value_bytes: self.value_bytes as usize, has_ttl: self.expires && self.lease == 0 }
+        Size { value_bytes: self.value_bytes as usize, has_ttl: self.expires() && self.lease == 0 }
     }
 }
 
 impl Spared {
-    pub fn includes(self, present: &Present) -> bool {
-        self == Spared::All || (self == Spared::Expiring && present.expires)
+    /// No import deletes a key that is on a lease.
+    pub fn includes(self, present: &Present, is_delete: bool) -> bool {
+        self == Spared::All
+            || (self == Spared::Expiring && present.expires())
+            || (is_delete && present.lease != 0)
     }
 }
 
@@ -84,7 +99,10 @@ async fn read_one(
     Ok(Some(Present {
         revision: record.mod_revision,
         lease: record.lease,
-        expires: record.lease != 0 || value.time_to_live().is_some(),
+        ttl_ms: value
+            .time_to_live()
+            .map(|it| it.as_millis() as u64)
+            .or(ENDED.filter(|_| record.lease != 0)),
         value_bytes: value.size(),
         has_new_value: uncompared.is_some(),
     }))

@@ -9,7 +9,7 @@ use kv_client::json::insert_bytes;
 use serde_json::{Map, Value};
 
 use super::present::{Present, Put};
-use crate::args::Format;
+use crate::args::{ExpiryArgs, Format};
 use crate::exit::CliError;
 use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
@@ -29,13 +29,12 @@ impl Preview {
     pub fn show(
         &mut self,
         session: &Session,
-        keeps_ttl: bool,
+        args: &ExpiryArgs,
         changes: Vec<Change>,
     ) -> Result<(), CliError> {
         let mut out = output::stdout();
         for (key, put, present) in changes {
-            let expiry =
-                put.as_ref().and_then(|it| new_expiry(it.expiry, keeps_ttl, present.as_ref()));
+            let expiry = put.as_ref().and_then(|it| new_expiry(it.expiry, args, present.as_ref()));
             let value = put.map(|it| it.value);
             let (action, count) = match (&present, &value) {
                 (Some(_), None) => ("delete", &mut self.deleted),
@@ -80,10 +79,10 @@ impl Preview {
 }
 
 /// How a write changes the life of a key. A time to live begins anew, even if it is the same.
-fn new_expiry(expiry: Expiry, keeps_ttl: bool, present: Option<&Present>) -> Option<String> {
+fn new_expiry(expiry: Expiry, args: &ExpiryArgs, present: Option<&Present>) -> Option<String> {
     match (expiry, present) {
-        (_, Some(_)) if keeps_ttl => None,
-        (Expiry::Never, _) => present?.expires.then(|| "becomes permanent".to_owned()),
+        (_, Some(it)) if it.keeps_expiry(args) => None,
+        (Expiry::Never, _) => present?.expires().then(|| "becomes permanent".to_owned()),
         (Expiry::After { ttl_ms }, _) => {
             Some(format!("expires in {:?}", Duration::from_millis(ttl_ms)))
         }

@@ -1,6 +1,6 @@
 //! Decides what `kv import --replace` deletes, and whether it has to ask first.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -9,14 +9,14 @@ use crate::output::{count_with_names, count_with_noun, escaped};
 
 pub struct Replacement {
     pub prefix: Bytes,
-    /// The keys of the store that the input has not had so far.
-    pub to_delete: BTreeSet<Bytes>,
+    /// The keys of the store that the input has not had so far, and whether a lease spares them.
+    pub to_delete: BTreeMap<Bytes, bool>,
     has_key_inside: bool,
     outside_count: u64,
 }
 
 impl Replacement {
-    pub fn new(prefix: Bytes, existing: BTreeSet<Bytes>) -> Replacement {
+    pub fn new(prefix: Bytes, existing: BTreeMap<Bytes, bool>) -> Replacement {
         Replacement { prefix, to_delete: existing, has_key_inside: false, outside_count: 0 }
     }
 
@@ -28,7 +28,9 @@ impl Replacement {
 
     /// What the user has to agree to, once the input is read. `added` comes before each of its keys.
     pub fn danger(&self, marked: &Marked, added: &[u8]) -> Option<String> {
-        if self.to_delete.is_empty() && self.outside_count == 0 {
+        let deleted = || self.to_delete.iter().filter(|(_, has_lease)| !**has_lease);
+        let deleted_count = deleted().count() as u64;
+        if deleted_count == 0 && self.outside_count == 0 {
             return None;
         }
         let prefix = escaped(&self.prefix);
@@ -41,10 +43,9 @@ impl Replacement {
             Some(_) if self.outside_count == 0 => return None,
             _ => format!("the input is not a whole export of `{prefix}` in JSON"),
         };
-        let names = self.to_delete.iter().map(|it| escaped(it));
-        let keys = count_with_names(self.to_delete.len() as u64, names);
+        let keys = count_with_names(deleted_count, deleted().map(|(key, _)| escaped(key)));
         let mut danger = format!("{why}, and --replace would delete {keys}");
-        if marked.is_from_backup && !self.to_delete.is_empty() {
+        if marked.is_from_backup && deleted_count != 0 {
             danger += ", except for any that expire";
         }
         if self.outside_count != 0 {

@@ -79,8 +79,9 @@ impl Rest<'_> {
             Ok(items) => items,
             Err(why) => return Box::new(std::iter::once(Err(why))),
         };
-        let items =
-            items.filter(|it| !it.as_ref().is_ok_and(|it| !is_user_key(&it.key, &it.record)));
+        let items = items.filter(|it| {
+            !it.as_ref().is_ok_and(|it| it.lacks_ttl() || !is_user_key(&it.key, &it.record))
+        });
         let rest = items.skip(self.taken_count).map(|it| it.map(Item::into_put));
         Box::new(refused.chain(rest))
     }

@@ -94,7 +94,7 @@ fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
         ("f --from lines", br#"{"key":"a","value":"1","expireat":5}"#, "a=1", ""),
         ("f", br#"{"key":"a","value":"1","value_b64":"Mg=="}"#, "a=1", "`value_b64` is ignored"),
         ("f", br#"{"key":"a","flags":4,"value":"MQ=="}"#, "a=1", "`flags` is ignored"),
-        ("f", br#"{"key":"YQ==","mod_revision":2,"lease":7}"#, "a=", "`lease` is ignored"),
+        ("f", br#"{"key":"YQ==","mod_revision":2,"lease":7}"#, "a=", "`lease` is left out"),
         ("f", b"Value;Owner;Key\n1;\"x;\ny\";a", "a=1", "only the columns"),
         ("f", b"key,value\na, 1", "a=1", "spaces around"),
         ("f", b"Name\tWert\na\t1", "Name=Wert|a=1", "a header"),

@@ -1,11 +1,11 @@
 //! Writes and deletes the keys of an import in batches, and counts them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use carp::ShardMap;
 use kv_client::internal::set_waiting_for_room;
-use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
+use kv_client::transaction::{Command, Compare, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
 use kv_service::internal::is_permanent;
 use kv_service::internal::room::{Effect, Size};
@@ -26,10 +26,12 @@ const ATTEMPTS_MAX: u32 = 10;
 /// A key that has changed between its read and its write in this many rounds stops the import.
 const ROUNDS_MAX: u32 = 100;
 
-/// What a write assumes about the revision of its key. It fails if that is wrong.
-type Guess = (Relation, u64);
-const IS_MISSING: Guess = (Relation::Equal, 0);
-const EXISTS: Guess = (Relation::Greater, 0);
+/// What a write assumes about its key. It fails if that is wrong.
+type Guess = (RecordField, Relation, u64);
+const IS_MISSING: Guess = (RecordField::ModRevision, Relation::Equal, 0);
+const EXISTS: Guess = (RecordField::ModRevision, Relation::Greater, 0);
+const HAS_LEASE: Guess = (RecordField::Lease, Relation::NotEqual, 0);
+const HAS_NO_LEASE: Guess = (RecordField::Lease, Relation::Equal, 0);
 
 /// The changes of a batch that a quota has refused.
 pub struct Refused {
@@ -133,7 +135,7 @@ impl<'a> Writer<'a> {
         }
         let found = present::read_keys(&self.client, keys()).await?;
         let effects = changes.iter().zip(found).map(|((key, new), present)| match present {
-            Some(it) if self.spared.includes(&it) => {
+            Some(it) if self.spared.includes(&it, new.is_none()) => {
                 Effect { key: key.clone(), old: None, new: None }
             }
             _ => self.effect(key, *new, present.as_ref()),
@@ -172,9 +174,10 @@ impl<'a> Writer<'a> {
                 self.session
                     .print_note(format!("{verb} {}", count_with_noun(count, "existing key")));
             }
-            (_, count) => {
+            (spared, count) => {
+                let or = if spared == Spared::Expiring { " or a time to live" } else { "" };
                 let keys = count_with_names(count, self.first_spared.iter().cloned());
-                self.session.print_warning(format!("{verb} {keys} with a lease or a time to live"));
+                self.session.print_warning(format!("{verb} {keys} with a lease{or}"));
             }
         }
     }
@@ -194,17 +197,27 @@ impl<'a> Writer<'a> {
     async fn write(&mut self, mut unwritten: Changes) -> Result<Option<Refused>, CliError> {
         let (mut guesses, mut attempt, mut round) = (BTreeMap::new(), 1, 0);
         if self.spared != Spared::None {
-            let existing = self.take_existing(&mut unwritten).await?;
+            let existing = self.take_matching(&mut unwritten, EXISTS).await?;
             unwritten.append(&mut self.guess_again(existing, &mut guesses).await?);
         }
         while let Some(key) = unwritten.keys().next() {
-            if self.spared == Spared::Expiring && round == ROUNDS_MAX {
+            if round == ROUNDS_MAX {
                 return Err(CliError::other(format!(
                     "`{}` keeps changing: stop what writes it, and import again",
                     escaped(key)
                 )));
             }
             let (writes, mut failed) = (self.operations(&unwritten, &guesses), Changes::new());
+            let guarded = BTreeSet::from_iter(
+                unwritten
+                    .iter()
+                    .filter(|(key, put)| {
+                        !guesses.contains_key(*key) && self.spares_lease(put.as_ref())
+                    })
+                    .map(|(key, _)| key.clone()),
+            );
+            let has_no_lease =
+                |key: &Bytes| guarded.contains(key).then(|| condition(key, HAS_NO_LEASE));
             let count = |key: Bytes, result| match (result, unwritten.remove(&key).flatten()) {
                 (OperationResult::Transaction { succeeded: false, .. }, value) => {
                     _ = failed.insert(key, value)
@@ -212,8 +225,16 @@ impl<'a> Writer<'a> {
                 (_, Some(_)) => self.written += 1,
                 (_, None) => self.deleted += 1,
             };
-            match batch::execute(&self.client, &mut self.map, writes, count).await {
-                Ok(()) => round += 1,
+            match batch::execute_if(&self.client, &mut self.map, writes, has_no_lease, count).await
+            {
+                Ok(true) => round += 1,
+                Ok(false) => {
+                    self.find_leases(&mut unwritten, &mut guesses).await?;
+                    round += 1;
+                }
+                Err(error @ Error::Denied(_)) if !guarded.is_empty() => {
+                    return Err(self.explain_denial(error, &guarded).await);
+                }
                 Err(Error::OutcomeUnknown(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
                 Err(error) if room::is_refusal(&error) => {
                     unwritten.append(&mut failed);
@@ -228,10 +249,58 @@ impl<'a> Writer<'a> {
         Ok(None)
     }
 
+    /// Below level 11, only a client that may read a key can ask whether it has a lease.
+    async fn explain_denial(&self, error: Error, keys: &BTreeSet<Bytes>) -> CliError {
+        let ranges = keys.iter().map(|it| KeyRange::of_key(it));
+        match require_right_to_write(self.session, "write", ranges).await {
+            Err(refusal) => refusal,
+            Ok(()) => append(
+                error.into(),
+                "an import asks whether a key has a lease, which below level 11 needs the right to \
+                 read it: have that granted, or run `kv upgrade finish`",
+            ),
+        }
+    }
+
+    /// Whether this change needs a condition of its own to leave a key on its lease.
+    fn spares_lease(&self, put: Option<&Put>) -> bool {
+        let has_options = self.expiry.keep_ttl || self.expiry.expiry() != Expiry::Never;
+        self.spared == Spared::None && (put.is_none() || !has_options)
+    }
+
+    /// A key that is on a lease gets its value, and stays on the lease. It is not deleted.
+    async fn find_leases(
+        &mut self,
+        changes: &mut Changes,
+        guesses: &mut BTreeMap<Bytes, Guess>,
+    ) -> Result<(), Error> {
+        for (key, put) in self.take_matching(changes, HAS_LEASE).await? {
+            if put.is_none() {
+                self.count_spared(&key);
+                continue;
+            }
+            if self.spares_lease(put.as_ref()) {
+                guesses.insert(key.clone(), HAS_LEASE);
+            }
+            changes.insert(key, put);
+        }
+        Ok(())
+    }
+
+    fn count_spared(&mut self, key: &[u8]) {
+        self.spared_count += 1;
+        self.first_spared.push(escaped(key));
+        self.first_spared.truncate(NAMED_KEYS_MAX);
+    }
+
     /// Asks without the values, since a quota also counts a write whose condition fails.
-    async fn take_existing(&mut self, changes: &mut Changes) -> Result<Changes, Error> {
+    async fn take_matching(
+        &mut self,
+        changes: &mut Changes,
+        guess: Guess,
+    ) -> Result<Changes, Error> {
         let questions = Vec::from_iter(changes.keys().map(|key| {
-            let compares = vec![compare(key, RecordField::ModRevision, EXISTS.0, EXISTS.1)];
+            let compares = vec![condition(key, guess)];
             (
                 key.clone(),
                 Operation::Transaction(Box::new(Command { compares, ..Command::default() })),
@@ -256,7 +325,7 @@ impl<'a> Writer<'a> {
         let mut unwritten = Changes::new();
         match self.spared {
             Spared::All => self.spared_count += failed.len() as u64,
-            // With `--keep-ttl`, a new key needs another write than an existing one.
+            // The key has lost its lease, or `--keep-ttl` needs another write for a new key than for an existing one.
             Spared::None => {
                 for (key, value) in failed {
                     if guesses.remove(&key).is_none() {
@@ -275,7 +344,11 @@ impl<'a> Writer<'a> {
                     } else {
                         guesses.insert(
                             key.clone(),
-                            (Relation::Equal, present.map_or(0, |it| it.revision)),
+                            (
+                                RecordField::ModRevision,
+                                Relation::Equal,
+                                present.map_or(0, |it| it.revision),
+                            ),
                         );
                         unwritten.insert(key, value);
                     }
@@ -329,7 +402,7 @@ impl<'a> Writer<'a> {
             batch::rehearse(&session.client, &mut self.map, puts).await?;
         }
         let preview = self.preview.as_mut().expect("this is a dry run");
-        preview.show(session, self.expiry.keep_ttl, changes).map(|()| None)
+        preview.show(session, self.expiry, changes).map(|()| None)
     }
 
     fn effect(
@@ -339,8 +412,8 @@ impl<'a> Writer<'a> {
         present: Option<&Present>,
     ) -> Effect {
         let old = present.map(Present::size);
-        let has_ttl = |expiry| match old {
-            Some(old) if self.expiry.keep_ttl => old.has_ttl,
+        let has_ttl = |expiry| match present {
+            Some(it) if it.keeps_expiry(self.expiry) => it.size().has_ttl,
             _ => matches!(expiry, Expiry::After { .. }),
         };
         Effect {
@@ -357,10 +430,8 @@ impl<'a> Writer<'a> {
     ) -> Result<Vec<Change>, Error> {
         let (found, mut kept) = (present::read(&self.client, &changes, level).await?, Vec::new());
         for ((key, value), present) in changes.into_iter().zip(found) {
-            if present.as_ref().is_some_and(|it| self.spared.includes(it)) {
-                self.spared_count += 1;
-                self.first_spared.push(escaped(&key));
-                self.first_spared.truncate(NAMED_KEYS_MAX);
+            if present.as_ref().is_some_and(|it| self.spared.includes(it, value.is_none())) {
+                self.count_spared(&key);
             } else {
                 kept.push((key, value, present));
             }
@@ -386,9 +457,9 @@ impl<'a> Writer<'a> {
     }
 
     fn operation(&self, key: &Bytes, put: Option<Put>, guess: Option<Guess>) -> Operation {
-        let (keeps, is_new) = (self.expiry.keep_ttl, guess == Some(IS_MISSING));
-        let mut compares =
-            Vec::from_iter(guess.map(|it| compare(key, RecordField::ModRevision, it.0, it.1)));
+        let keeps = self.expiry.keep_ttl || guess == Some(HAS_LEASE);
+        let is_new = guess == Some(IS_MISSING);
+        let mut compares = Vec::from_iter(guess.map(|it| condition(key, it)));
         if self.spared == Spared::Expiring && !is_new {
             compares.extend(is_permanent(key));
         }
@@ -400,6 +471,10 @@ impl<'a> Writer<'a> {
             put => write_if(compares, key.clone(), put.map(|it| it.value)),
         }
     }
+}
+
+fn condition(key: &Bytes, (field, relation, number): Guess) -> Compare {
+    compare(key, field, relation, number)
 }
 
 pub fn append(CliError { code, message }: CliError, remark: &str) -> CliError {

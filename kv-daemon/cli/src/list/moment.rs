@@ -5,7 +5,7 @@
 
 use carp::ClusterName;
 use kv_client::internal::history::{self, clusters_of, current_position};
-use kv_client::internal::next_page_with_sizes;
+use kv_client::internal::{PageDetails, next_page_with_details};
 use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, ReadLevel, Revision};
 
 use crate::session::Session;
@@ -76,21 +76,21 @@ impl<'a> Moment<'a> {
         &mut self,
         listing: &mut Listing,
         limit: u32,
-    ) -> Result<(ListPage, Vec<u64>), Error> {
-        let mut result = next_page_with_sizes(listing, limit).await;
+    ) -> Result<(ListPage, PageDetails), Error> {
+        let mut result = next_page_with_details(listing, limit).await;
         let has_moved = matches!(result, Err(Error::InvalidRequest(_))) && self.has_moved().await;
         if has_moved {
             self.pinned.clear();
             let unused = self.session.client.list(ListOptions::default());
             *listing = std::mem::replace(listing, unused).at(self.given);
-            result = next_page_with_sizes(listing, limit).await;
+            result = next_page_with_details(listing, limit).await;
         }
-        let (page, sizes) = result?;
+        let (page, details) = result?;
         let had_revision = std::mem::replace(&mut self.had_revision, page.revision.is_some());
         if has_moved || (had_revision && page.revision.is_none()) {
             self.session.print_warning(MOVED);
         }
-        Ok((page, sizes))
+        Ok((page, details))
     }
 
     /// Tells a move from a history that has become too short.

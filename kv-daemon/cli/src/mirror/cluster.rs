@@ -7,21 +7,28 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use kv_client::internal::{oldest_revision, set_waiting_for_room};
-use kv_client::json::status::ClusterStatus;
-use kv_client::transaction::{Command, Operation, OperationResult, TransactionResult};
-use kv_client::{
-    Client, Error, Event, EventId, KeyRange, Protocol, Record, Settings, WatchOptions, Watcher,
+use kv_client::internal::{
+    PageDetails, next_page_with_details, oldest_revision, set_waiting_for_room, with_ttls,
 };
+use kv_client::json::status::ClusterStatus;
+use kv_client::transaction::{Command, Compare, Operation, OperationResult, TransactionResult};
+use kv_client::{
+    Client, Error, Event, EventId, Item, KeyRange, ListOptions, Listing, Protocol, Record,
+    Settings, WatchOptions,
+};
+use kv_service::internal::is_permanent;
 use kv_service::internal::room::{Effect, Size};
 use serde_json::Value;
 
 use super::{RETRY_PAUSE, Stop};
+use crate::batch::{BATCH_KEYS_MAX, write_if};
 use crate::cluster::get_json;
 use crate::exit::CliError;
+use crate::expiring::{self, Events, ReadAt, ttls_of};
 use crate::import::present;
 use crate::room::{self, Room};
 use crate::suggest;
+use crate::user_keys::is_user_key;
 
 /// A key, and the length of its new value unless it is deleted.
 pub type NewSize = (Bytes, Option<usize>);
@@ -37,8 +44,10 @@ pub(super) trait Cluster {
     /// Where the history begins. `key` is any key that the token may read.
     async fn oldest_revision(&self, key: &[u8]) -> Result<u64, Stop>;
     async fn watch(&self, prefix: &[u8], from: EventId) -> Self::Watch;
-    /// Loses no event if it is cancelled.
+    /// Loses no event if it is cancelled. A put of a key that [is left out](Cluster::left_out) comes as a delete.
     async fn next_event(&self, watch: &mut Self::Watch) -> Result<Event, Stop>;
+    /// Those keys of a page that the mirror takes for missing, because they expire.
+    async fn left_out(&self, page: &[(Bytes, Record)]) -> Result<BTreeSet<Bytes>, Stop>;
     async fn sleep(&self, duration: Duration);
     /// For changes that are made in this order: the later ones that have to make room before each. All are named
     /// by their indexes. `None` if the result does not fit.
@@ -55,10 +64,29 @@ pub async fn read(cluster: &impl Cluster, key: Bytes) -> Result<(Option<Record>,
     }
 }
 
+/// Puts a value, or deletes the key if there is none, provided that the conditions hold. No mirror writes a key
+/// that expires, so such a key belongs to a client of the target, and is not deleted.
+pub fn copy_if(compares: Vec<Compare>, key: Bytes, value: Option<Bytes>) -> Operation {
+    if value.is_some() {
+        return write_if(compares, key, value);
+    }
+    let then = vec![write_if(is_permanent(&key).into(), key, None)];
+    Operation::Transaction(Box::new(Command { compares, then, otherwise: Vec::new() }))
+}
+
+pub struct Listed {
+    pub item: Item,
+    pub value_bytes: u64,
+    /// Whether the mirror takes the key for missing, because it expires.
+    pub is_left_out: bool,
+}
+
 /// A real cluster.
 pub struct Remote {
     pub client: Client,
     pub is_sharded: bool,
+    /// Whether keys that expire count like all others.
+    pub includes_expiring: bool,
     id: String,
     is_target: bool,
 }
@@ -71,7 +99,13 @@ impl Remote {
         let map = client.shard_map().await;
         let map =
             map.map_err(|it| if is_target { with_target_hint(&client, it) } else { it.into() })?;
-        let mut remote = Remote { client, is_sharded: map.is_some(), id: String::new(), is_target };
+        let mut remote = Remote {
+            client,
+            is_sharded: map.is_some(),
+            includes_expiring: false,
+            id: String::new(),
+            is_target,
+        };
         remote.id = remote.fetch_id().await?;
         Ok(remote)
     }
@@ -127,6 +161,29 @@ impl Remote {
                 result => return result,
             }
         }
+    }
+
+    pub fn list(&self, options: ListOptions) -> Listing {
+        with_ttls(self.client.list(options))
+    }
+
+    /// The next keys of such a list, and whether more follow.
+    pub async fn next_page(&self, listing: &mut Listing) -> Result<(Vec<Listed>, bool), Stop> {
+        let (page, PageDetails { sizes, ttls }) = self
+            .retry(async || next_page_with_details(listing, BATCH_KEYS_MAX as u32).await)
+            .await?;
+        let ttls = self
+            .retry(async || ttls_of(&self.client, &page.items, ttls.clone(), ReadAt::Present).await)
+            .await?;
+        let items =
+            page.items.into_iter().zip(sizes).zip(ttls).map(|((item, value_bytes), ttl_ms)| {
+                Listed { item, value_bytes, is_left_out: self.leaves_out(ttl_ms) }
+            });
+        Ok((items.collect(), page.has_more))
+    }
+
+    fn leaves_out(&self, ttl_ms: Option<u64>) -> bool {
+        ttl_ms.is_some() && !self.includes_expiring
     }
 
     /// What an error means for the mirror. Prints it if it can pass.
@@ -200,7 +257,7 @@ impl Remote {
 }
 
 impl Cluster for Remote {
-    type Watch = Watcher;
+    type Watch = Events;
 
     fn id(&self) -> &str {
         &self.id
@@ -219,19 +276,45 @@ impl Cluster for Remote {
         oldest_revision(&self.client, key).await.map_err(|error| self.stop(error))
     }
 
-    async fn watch(&self, prefix: &[u8], from: EventId) -> Watcher {
+    async fn watch(&self, prefix: &[u8], from: EventId) -> Events {
         let range = KeyRange::with_prefix(prefix);
-        self.client.watch(WatchOptions { range, from: Some(from), with_previous: false }).await
+        expiring::watch(
+            &self.client,
+            WatchOptions { range, from: Some(from), with_previous: false },
+        )
+        .await
     }
 
-    async fn next_event(&self, watch: &mut Watcher) -> Result<Event, Stop> {
+    async fn next_event(&self, watch: &mut Events) -> Result<Event, Stop> {
         loop {
             match watch.next().await.ok_or(Stop::Gap)? {
                 // The watch keeps trying.
                 Err(error @ Error::Unavailable(_)) => drop(self.stop(error)),
-                result => return result.map_err(|error| self.stop(error)),
+                Err(error) => return Err(self.stop(error)),
+                Ok((mut event, ttl_ms)) => {
+                    event
+                        .record
+                        .take_if(|it| self.leaves_out(ttl_ms) && is_user_key(&event.key, it));
+                    return Ok(event);
+                }
             }
         }
+    }
+
+    async fn left_out(&self, page: &[(Bytes, Record)]) -> Result<BTreeSet<Bytes>, Stop> {
+        let (Some((first, _)), Some((last, _))) = (page.first(), page.last()) else {
+            return Ok(BTreeSet::new());
+        };
+        let (start, end) = (first.clone(), KeyRange::of_key(last).end);
+        let mut listing =
+            self.list(ListOptions { start, end, keys_only: true, ..Default::default() });
+        let (mut keys, mut has_more) = (BTreeSet::new(), true);
+        while has_more {
+            let items;
+            (items, has_more) = self.next_page(&mut listing).await?;
+            keys.extend(items.into_iter().filter(|it| it.is_left_out).map(|it| it.item.key));
+        }
+        Ok(keys)
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use kv_client::Error;
 use kv_client::transaction::{Command, RecordField, Relation};
 use sha2::{Digest, Sha256};
@@ -113,7 +114,7 @@ pub async fn refuse_ring(ends: &Pair<'_, Remote>, revision: u64) -> Result<Infal
     let mut watch = source.watch(&mark_key(prefix, "probe-"), after(revision)).await;
     send(&own_path).await;
     while let Some(event) = watch.next().await {
-        let record = event.ok().and_then(|event| event.record);
+        let record = event.ok().and_then(|(event, _)| event.record);
         let Some(mut path) = record.and_then(|it| mark::decode::<Vec<String>>(&it.value)) else {
             continue;
         };

@@ -110,11 +110,15 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
         former_source: None,
         source_revision: Cell::new(0),
     };
+    mirror.source.includes_expiring = args.include_expiring;
+    mirror.target.includes_expiring = args.include_expiring;
     mirror.check_clusters()?;
     if !args.yes {
         mirror.confirm_prefix().await?;
     }
-    session.print_note("copies have no time to live: they expire only while the mirror runs");
+    if !args.include_expiring {
+        session.print_note("keys with a lease or a time to live are not mirrored");
+    }
     quota::note_uncopied(session, &mirror.prefix).await;
     loop {
         let Err(stop) = mirror.run().await;

@@ -3,26 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use carp::ShardMap;
-use kv_client::internal::{next_page_with_sizes, with_sizes};
+use kv_client::internal::{level_of, with_sizes};
 use kv_client::transaction::{Operation, OperationResult, RecordField, Relation};
-use kv_client::{Client, Error, Event, EventId, Item, ListOptions};
+use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing};
+use kv_service::internal::EXPIRY_EVENT_LEVEL;
 use kv_service::internal::room::{Effect, Size};
 
 use super::admission::Admitted;
-use super::cluster::{Cluster, Remote};
+use super::cluster::{Cluster, Listed, Remote, copy_if, read};
 use super::mark::{after, has_mark_name};
 use super::merge::Hints;
 use super::pair::Pair;
 use super::{BATCH_PAUSE, RETRY_PAUSE, Stop};
-use crate::batch::{self, BATCH_KEYS_MAX, Batch, compare, write_if};
+use crate::batch::{self, Batch, compare};
 use crate::lock_key::lease_in_name;
 use crate::output::count_with_noun;
 use crate::session::Session;
 use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
+
+/// The pause between two pages of the sweep for changed expiries.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The new value of each key, or `None` to delete it.
 type Values = BTreeMap<Bytes, Option<Bytes>>;
@@ -36,6 +40,8 @@ pub struct OneWay {
     pub copied_keys: BTreeSet<Bytes>,
     pub target_map: Option<ShardMap>,
     pub unrecorded: Option<Admitted>,
+    /// Whether the source has been at a level where an expiry changes without an event.
+    pub sweeps: bool,
 }
 
 impl OneWay {
@@ -50,6 +56,8 @@ impl OneWay {
     ) -> Result<Infallible, Stop> {
         let Pair { source, prefix, .. } = *ends;
         hints.has_unmarked_copies = true;
+        let level = source.retry(async || level_of(&source.client, None).await).await?;
+        self.sweeps |= level < EXPIRY_EVENT_LEVEL && !source.includes_expiring;
         self.record_source(ends).await?;
         if self.unrecorded.is_some() {
             session.print_warning(
@@ -65,9 +73,20 @@ impl OneWay {
         let mut next = *hints.next.get_or_insert(after(revision));
         let mut watch = source.watch(prefix, next).await;
         let (mut batch, other_key, mut has_partner) = (Batch::default(), ends.other_key(), false);
+        let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
+        let (mut sweep, mut sweep_at) = (source.list(options), Instant::now() + SWEEP_INTERVAL);
         while !has_partner {
             self.record_source(ends).await?;
-            let mut event = source.next_event(&mut watch).await?;
+            if self.sweeps && sweep_at <= Instant::now() {
+                self.sweep_page(ends, &mut sweep, next).await?;
+                sweep_at = Instant::now() + SWEEP_INTERVAL;
+            }
+            let Ok(event) =
+                tokio::time::timeout(SWEEP_INTERVAL, source.next_event(&mut watch)).await
+            else {
+                continue;
+            };
+            let mut event = event?;
             loop {
                 let Event { id, key, record, .. } = event;
                 next = EventId { number: id.number + 1, ..id };
@@ -99,6 +118,38 @@ impl OneWay {
         Err(Stop::Restart)
     }
 
+    /// Goes round all keys, to find those that have got or lost an expiry without an event. `next` is the
+    /// first event that the mirror has not copied.
+    async fn sweep_page(
+        &mut self,
+        ends: &Pair<'_, Remote>,
+        sweep: &mut Listing,
+        next: EventId,
+    ) -> Result<(), Stop> {
+        let (source, mut batch) = (ends.source, Batch::default());
+        for Listed { item: Item { key, record }, is_left_out, .. } in
+            source.next_page(sweep).await?.0
+        {
+            let is_due = record.mod_revision <= next.revision
+                && is_user_key(&key, &record)
+                && !has_mark_name(&key);
+            match (is_due, is_left_out, self.copied_keys.contains(&key)) {
+                (true, true, true) => batch.add(key, 0, None),
+                (true, false, false) => {
+                    let now = read(source, key.clone()).await?.0;
+                    if let Some(now) = now.filter(|it| it.mod_revision == record.mod_revision) {
+                        batch.add(key, now.value.len(), Some(now.value));
+                    }
+                }
+                _ => {}
+            }
+            if batch.is_full() {
+                self.write(ends, &mut batch).await?;
+            }
+        }
+        self.write(ends, &mut batch).await
+    }
+
     /// Runs only between batches, so that the record takes none of the room that was made for one.
     async fn record_source(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
         if let Some(admitted) = &self.unrecorded
@@ -112,22 +163,25 @@ impl OneWay {
     async fn copy_all(&mut self, session: &Session, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
         let Pair { source, target, prefix, .. } = *ends;
         if self.adopts_keys {
+            let keys = target.retry(async || list_user_keys(&target.client, prefix).await).await?;
             self.copied_keys =
-                target.retry(async || list_user_keys(&target.client, prefix).await).await?;
+                keys.into_iter().filter(|(_, has_lease)| !has_lease).map(|it| it.0).collect();
             self.adopts_keys = false;
         }
         let mut to_delete = self.copied_keys.clone();
         let options = ListOptions { prefix: prefix.clone(), ..Default::default() };
-        let mut listing = source.client.list(options);
+        let mut listing = source.list(options);
         let (mut batch, mut counts, mut has_more) = (Batch::default(), KeyCounts::default(), true);
         while has_more {
-            let page =
-                source.retry(async || listing.next_page(BATCH_KEYS_MAX as u32).await).await?;
-            has_more = page.has_more;
-            for Item { key, record } in page.items {
-                if counts.admit(&key, &record) {
+            let items;
+            (items, has_more) = source.next_page(&mut listing).await?;
+            for Listed { item: Item { key, record }, is_left_out, .. } in items {
+                let is_copied = counts.admit(&key, &record, is_left_out);
+                // A key that expires may have a copy from the time when it did not.
+                if is_user_key(&key, &record) {
                     to_delete.remove(&key);
-                    batch.add(key, record.value.len(), Some(record.value));
+                    let value = is_copied.then_some(record.value);
+                    batch.add(key, value.as_ref().map_or(0, Bytes::len), value);
                 }
                 if batch.is_full() {
                     self.write(ends, &mut batch).await?;
@@ -190,8 +244,7 @@ impl OneWay {
     /// Copies what the source has now, which includes the deletes that the mirror has not come to yet.
     async fn copy_in_order(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
         let Pair { source, target, prefix, .. } = *ends;
-        let new = source.retry(async || list_sizes(&source.client, prefix).await).await?;
-        let old = target.retry(async || list_sizes(&target.client, prefix).await).await?;
+        let (new, old) = (list_sizes(source, prefix).await?, list_sizes(target, prefix).await?);
         source.check_id().await?;
         let gone =
             self.copied_keys.iter().filter(|it| !new.contains_key(*it) && !has_mark_name(it));
@@ -237,24 +290,21 @@ impl OneWay {
     }
 }
 
-/// Leaves out locks, and whatever has the name of a mark.
-async fn list_sizes(client: &Client, prefix: &Bytes) -> Result<BTreeMap<Bytes, Size>, Error> {
+/// Leaves out what is not copied, and whatever has the name of a mark.
+async fn list_sizes(cluster: &Remote, prefix: &Bytes) -> Result<BTreeMap<Bytes, Size>, Stop> {
     let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
-    let (mut listing, mut sizes) = (with_sizes(client.list(options)), BTreeMap::new());
-    loop {
-        let (page, lengths) = next_page_with_sizes(&mut listing, BATCH_KEYS_MAX as u32).await?;
-        if lengths.len() != page.items.len() {
-            return Err(Error::InvalidAnswer("a list lacks its sizes".to_owned()));
-        }
-        for (Item { key, record }, length) in page.items.into_iter().zip(lengths) {
-            if is_user_key(&key, &record) && !has_mark_name(&key) {
-                sizes.insert(key, Size { value_bytes: length as usize, has_ttl: false });
+    let (mut listing, mut sizes, mut has_more) =
+        (with_sizes(cluster.list(options)), BTreeMap::new(), true);
+    while has_more {
+        let items;
+        (items, has_more) = cluster.next_page(&mut listing).await?;
+        for Listed { item: Item { key, record }, value_bytes, is_left_out } in items {
+            if !is_left_out && is_user_key(&key, &record) && !has_mark_name(&key) {
+                sizes.insert(key, Size { value_bytes: value_bytes as usize, has_ttl: false });
             }
         }
-        if !page.has_more {
-            return Ok(sizes);
-        }
     }
+    Ok(sizes)
 }
 
 /// Writes the values that differ, and removes those that are done. Each write names the revision
@@ -277,7 +327,7 @@ async fn write_differences(
         }
         let revision = record.map_or(0, |it| it.mod_revision);
         let is_unchanged = compare(&key, RecordField::ModRevision, Relation::Equal, revision);
-        writes.push((key.clone(), write_if(vec![is_unchanged], key, value)));
+        writes.push((key.clone(), copy_if(vec![is_unchanged], key, value)));
     };
     batch::execute(client, map, reads, on_read).await?;
     let on_written = |key: Bytes, result| {

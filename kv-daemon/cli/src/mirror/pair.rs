@@ -5,7 +5,7 @@
 //! again from the stored mark, and a write that arrives late has no effect.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
@@ -17,20 +17,22 @@ use kv_client::transaction::{Command, Compare, ListQuery, Operation, OperationRe
 use kv_client::{EventId, KeyRange, Record};
 
 use super::changes::{SourceChanges, TargetChanges, Verdict};
-use super::cluster::{Cluster, read};
+use super::cluster::{Cluster, copy_if, read};
 use super::mark::{self, Mark, Undecided, after, mark_key};
 use super::merge::{self, Decision, Hints};
 use super::{BATCH_PAUSE, RETRY_PAUSE, Stop};
-use crate::batch::{BATCH_KEYS_MAX, Batch, compare, write_if};
+use crate::batch::{BATCH_KEYS_MAX, Batch, compare};
 use crate::lock_key::lease_in_name;
 use crate::output::{count_with_noun, escaped};
-use crate::user_keys::KeyCounts;
+use crate::user_keys::{KeyCounts, is_user_key};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After this many polls, the user is told what the mirror waits for.
 const SILENT_POLLS: u64 = 20;
 /// The memory for changes that wait for later ones to make room.
 const WAITING_BYTES_MAX: usize = 256 << 20;
+/// While changes keep coming, a batch that does not fit is tried again after this many pauses.
+const READ_AHEAD_PAUSES_MAX: u32 = 10;
 
 /// The two ends of a mirror.
 pub struct Pair<'a, C> {
@@ -135,16 +137,12 @@ impl<C: Cluster> Pair<'_, C> {
         while !writer.mark.is_merged {
             let next_key = sources.peek().await?.into_iter().chain(targets.peek().await?).min();
             if let Some(key) = &next_key {
-                let (source, target) = (sources.take(key), targets.take(key));
+                let ((source, _), (target, revision)) = (sources.take(key), targets.take(key));
                 let decision =
                     merge::decide(&own, other, self.is_primary(), source.as_ref(), target.as_ref());
                 if decision != Decision::Skip {
                     let bytes = source.as_ref().map_or(0, |it| it.value.len());
-                    batch.add(
-                        key.clone(),
-                        bytes,
-                        (decision, source, target.map(|it| it.mod_revision)),
-                    );
+                    batch.add(key.clone(), bytes, (decision, source, target.is_some(), revision));
                 }
                 if !batch.is_full() {
                     continue;
@@ -154,19 +152,21 @@ impl<C: Cluster> Pair<'_, C> {
             if let Some(bytes) = &mut waiting_bytes {
                 *bytes += batch.bytes();
             }
-            for (key, (decision, source, revision)) in batch.take() {
+            for (key, (decision, source, is_in_target, revision)) in batch.take() {
                 if writer.changes.contains(&key) {
                     continue;
                 }
                 if decision == Decision::Copy {
-                    let is_unchanged = compare(&key, ModRevision, Equal, revision.unwrap_or(0));
+                    let is_unchanged = compare(&key, ModRevision, Equal, revision);
                     writes.push(Write::new(vec![is_unchanged], key, source.map(|it| it.value)));
                     count += 1;
                     continue;
                 }
-                (self.warn)(describe_undecided(&key, source.is_some(), revision.is_some()));
+                (self.warn)(describe_undecided(&key, source.is_some(), is_in_target));
                 source.inspect(|it| undecided.source.add(it.mod_revision));
-                revision.inspect(|it| undecided.target.add(*it));
+                if is_in_target {
+                    undecided.target.add(revision);
+                }
                 undecided_count += 1;
             }
             let is_last = next_key.is_none();
@@ -241,12 +241,19 @@ impl<C: Cluster> Pair<'_, C> {
         watch: &mut C::Watch,
         changes: &mut SourceChanges,
     ) -> Result<(), Stop> {
-        let (bytes, mut pause) = (changes.batch.bytes(), pin!(self.source.sleep(RETRY_PAUSE)));
-        while changes.batch.bytes() < WAITING_BYTES_MAX && !changes.has_round_ended {
-            tokio::select! {
-                biased;
-                event = self.source.next_event(watch) => changes.push(event?),
-                () = &mut pause => break,
+        let bytes = changes.batch.bytes();
+        // Each attempt to fit reads all keys of the batch, so wait for the end of a burst of changes.
+        for _ in 0..READ_AHEAD_PAUSES_MAX {
+            let (before, mut pause) = (changes.batch.bytes(), pin!(self.source.sleep(RETRY_PAUSE)));
+            while changes.batch.bytes() < WAITING_BYTES_MAX && !changes.has_round_ended {
+                tokio::select! {
+                    biased;
+                    event = self.source.next_event(watch) => changes.push(event?),
+                    () = &mut pause => break,
+                }
+            }
+            if changes.batch.bytes() == before {
+                break;
             }
         }
         if bytes < changes.batch.bytes() { Ok(()) } else { Err(Stop::Full) }
@@ -327,12 +334,7 @@ struct Write {
 impl Write {
     fn new(compares: Vec<Compare>, key: Bytes, value: Option<Bytes>) -> Write {
         let value_bytes = value.as_ref().map(Bytes::len);
-        Write {
-            operation: write_if(compares, key.clone(), value),
-            key,
-            value_bytes,
-            position: None,
-        }
+        Write { operation: copy_if(compares, key.clone(), value), key, value_bytes, position: None }
     }
 }
 
@@ -430,6 +432,8 @@ struct Records<'a, C> {
     has_mark: Compare,
     next_page: Option<ListQuery>,
     items: VecDeque<(Bytes, Record)>,
+    /// Those of the items that count as missing.
+    left_out: BTreeSet<Bytes>,
     counts: KeyCounts,
 }
 
@@ -441,6 +445,7 @@ impl<'a, C: Cluster> Records<'a, C> {
             has_mark: compare(mark_key, CreateRevision, Equal, mark.created),
             next_page: Some(ListQuery { range, limit, ..ListQuery::default() }),
             items: VecDeque::new(),
+            left_out: BTreeSet::new(),
             counts: KeyCounts::default(),
         }
     }
@@ -454,14 +459,21 @@ impl<'a, C: Cluster> Records<'a, C> {
                 return Err(Stop::Restart);
             };
             self.next_page = page.next.map(|last| ListQuery { after: Some(last), ..query });
+            self.left_out = self.cluster.left_out(&page.items).await?;
             self.items = page.items.into();
-            self.items.retain(|(key, record)| self.counts.admit(key, record));
+            self.items.retain(|(key, record)| {
+                self.counts.admit(key, record, self.left_out.contains(key));
+                is_user_key(key, record)
+            });
         }
         Ok(self.items.front().map(|(key, _)| key.clone()))
     }
 
-    fn take(&mut self, key: &Bytes) -> Option<Record> {
-        self.items.front().filter(|(first, _)| first == key)?;
-        self.items.pop_front().map(|(_, record)| record)
+    /// The record of a key unless it counts as missing, and its revision, which is 0 if it is missing.
+    fn take(&mut self, key: &Bytes) -> (Option<Record>, u64) {
+        let is_first = self.items.front().is_some_and(|(first, _)| first == key);
+        let record = is_first.then(|| self.items.pop_front()).flatten().map(|(_, record)| record);
+        let revision = record.as_ref().map_or(0, |it| it.mod_revision);
+        (record.filter(|_| !self.left_out.contains(key)), revision)
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a pair of mirrors between two real stores, in random interleavings with clients and faults.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -9,17 +9,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::transaction::{Command, ListQuery, Operation, TransactionResult};
-use kv_client::{Event, EventId, KeyRange};
+use kv_client::{Event, EventId, Expiry, KeyRange, Record};
 use kv_service::store::Store;
 use kv_service::store::command::Reply;
+use kv_service::store::level::{LEVEL_MAX, encode_raise};
+use kv_service::store::shared::SharedStore;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::LogPosition;
 
 use super::cluster::{Cluster, NewSize};
 use super::merge::Hints;
 use super::pair::Pair;
 use super::{Stop, is_mark};
-use crate::batch::write_if;
+use crate::batch::{put_operations, write_if};
 
 const KEY_COUNT: usize = 4;
 type Contents = BTreeMap<Bytes, Bytes>;
@@ -53,10 +57,15 @@ impl FakeCluster {
         self.refusal_count.replace(self.refusal_count.get().saturating_sub(1)) != 0
     }
 
+    fn expires(&self, key: &[u8]) -> bool {
+        self.store.borrow().lease_of(key).is_some()
+    }
+
+    /// Without the keys that expire.
     fn contents(&self) -> Contents {
         let page = self.store.borrow().list(&ListQuery { limit: 100, ..ListQuery::default() });
         let items = page.items.into_iter().map(|(key, record)| (key, record.value));
-        items.filter(|(key, value)| !is_mark(key, value)).collect()
+        items.filter(|(key, value)| !is_mark(key, value) && !self.expires(key)).collect()
     }
 }
 
@@ -107,11 +116,19 @@ impl Cluster for FakeCluster {
                 let changes = self.store.borrow().changes(&KeyRange::default(), *position, 1, 0);
                 let (mut events, next) = changes.map_err(|_| Stop::Gap)?;
                 *position = next;
-                if let Some(event) = events.pop() {
+                if let Some(mut event) = events.pop() {
+                    event.record.take_if(|it| {
+                        self.store.borrow().ttl_ms_of(&event.key, it, next).is_some()
+                    });
                     return Ok(event);
                 }
             }
         }
+    }
+
+    async fn left_out(&self, page: &[(Bytes, Record)]) -> Result<BTreeSet<Bytes>, Stop> {
+        pause().await;
+        Ok(page.iter().map(|it| it.0.clone()).filter(|key| self.expires(key)).collect())
     }
 
     async fn sleep(&self, _: Duration) {
@@ -131,6 +148,8 @@ impl Cluster for FakeCluster {
 enum Action {
     /// One transaction, which puts (true) or deletes each of these keys.
     Write(BTreeMap<usize, bool>),
+    /// Whether a put with a time to live takes the place of each delete from now on.
+    Expire(bool),
     Run {
         steps: usize,
     },
@@ -157,6 +176,7 @@ fn actions(faults: &'static [Action]) -> impl Strategy<Value = Vec<(usize, Actio
         30 => writes.prop_map(Action::Write),
         3 => Just(Action::Restart),
         3 => Just(Action::DelayWrite),
+        5 => any::<bool>().prop_map(Action::Expire),
         8 => (1..4u32).prop_map(Action::Refuse),
         3 => Just(Action::DeliverLateWrite),
         12 => prop::bool::weighted(0.2).prop_map(Action::Lag),
@@ -174,6 +194,7 @@ struct World {
     expected: Contents,
     counter: u64,
     undecided_count: usize,
+    expires: bool,
 }
 
 fn key_name(key: usize) -> Bytes {
@@ -193,7 +214,11 @@ async fn run_mirror(source: Rc<FakeCluster>, target: Rc<FakeCluster>) {
 
 impl World {
     fn paired() -> World {
-        let cluster = |id: &str| Rc::new(FakeCluster { id: id.into(), ..Default::default() });
+        let mut empty = SharedStore::new();
+        empty.apply(LogPosition::ORIGIN, &encode_raise(LEVEL_MAX));
+        let cluster = |id: &str| {
+            Rc::new(FakeCluster { id: id.into(), store: empty.view().into(), ..Default::default() })
+        };
         let mut world = World {
             clusters: ["a", "b"].map(cluster),
             mirrors: [None, None],
@@ -201,6 +226,7 @@ impl World {
             expected: Contents::new(),
             counter: 0,
             undecided_count: 0,
+            expires: false,
         };
         world.settle();
         world
@@ -215,9 +241,16 @@ impl World {
                     let value = is_put.then(|| Bytes::from(self.counter.to_string()));
                     self.expected.remove(&key_name(key));
                     self.expected.extend(value.clone().map(|value| (key_name(key), value)));
-                    write_if(Vec::new(), key_name(key), value)
+                    match value {
+                        None if self.expires => put_operations(
+                            &key_name(key),
+                            "session".into(),
+                            Some(Expiry::After { ttl_ms: 1000 }),
+                        ),
+                        value => vec![write_if(Vec::new(), key_name(key), value)],
+                    }
                 };
-                let then = writes.into_iter().map(write).collect();
+                let then = writes.into_iter().flat_map(write).collect();
                 cluster.apply(&Command { then, ..Command::default() });
             }
             Action::Run { steps } => {
@@ -227,6 +260,7 @@ impl World {
                     let _ = mirror.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 }
             }
+            Action::Expire(expires) => self.expires = expires,
             Action::Restart => self.mirrors[side] = None,
             Action::Refuse(count) => cluster.refusal_count.set(count),
             Action::DelayWrite => cluster.delays_write.set(true),
@@ -341,6 +375,22 @@ fn a_delete_right_after_a_restore_is_not_undone() {
     }
 }
 
+#[test]
+fn each_cluster_keeps_its_own_expiring_key_of_a_name() {
+    let mut world = World::paired();
+    world.act(0, Action::Write([(0, true)].into()));
+    world.settle();
+    world.act(0, Action::Expire(true));
+    for then in [Action::Restart, Action::Compact] {
+        for side in 0..2 {
+            world.act(side, Action::Write([(0, false)].into()));
+            world.act(side, then.clone());
+            assert_eq!(world.settle(), Contents::new());
+        }
+        assert!(world.clusters.iter().all(|it| it.expires(&key_name(0))));
+    }
+}
+
 /// How many of its cases a long random test tries.
 fn case_count(all: u32) -> u32 {
     if std::env::var_os("ALL_CASES").is_some() { all } else { all / 8 }
@@ -415,7 +465,8 @@ proptest! {
             world.act(side, then);
         }
         prop_assert_eq!(&world.settle(), &world.expected);
-        let key_count = world.clusters[1 - side].store.borrow().key_count();
+        let store = world.clusters[1 - side].store.borrow();
+        let key_count = store.key_count() - store.lease_count();
         prop_assert_eq!(key_count, world.expected.len() as u64 + 1, "the old mark is left");
     }
 }

@@ -1,8 +1,8 @@
 //! The pages of `kv list`. A client that asks for all keys, but may read only some, gets those.
 
 use kv_client::internal::rights::{AuthStatus, read};
-use kv_client::internal::with_sizes;
-use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Revision};
+use kv_client::internal::{PageDetails, with_sizes, with_ttls};
+use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Protocol, Revision};
 
 use super::{describe, range_of};
 use crate::args::Format;
@@ -33,9 +33,9 @@ impl<'a> ReadableListing<'a> {
         ReadableListing { session, options, moment, current, remaining, has_begun }
     }
 
-    /// Some of the `wanted` keys. Also returns the size of each value, if the format shows it.
-    pub async fn next_page(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
-        let (mut page, sizes) = match std::mem::replace(&mut self.has_begun, true) {
+    /// Some of the `wanted` keys. Also returns their details, if the format shows them.
+    pub async fn next_page(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
+        let (mut page, details) = match std::mem::replace(&mut self.has_begun, true) {
             true => self.read(wanted).await?,
             false => self.first_page(wanted).await?,
         };
@@ -49,10 +49,10 @@ impl<'a> ReadableListing<'a> {
             page.has_more = !self.moment.read(&mut probe, 1).await?.0.items.is_empty();
             self.current = begin(self.session, options, &self.moment.position());
         }
-        Ok((page, sizes))
+        Ok((page, details))
     }
 
-    async fn first_page(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
+    async fn first_page(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
         let ListOptions { prefix, start, end, .. } = &self.options;
         let may_narrow = [prefix, start, end].iter().all(|it| it.is_empty());
         let first = match self.read(wanted).await {
@@ -61,7 +61,7 @@ impl<'a> ReadableListing<'a> {
                 self.narrow().await.ok_or(Error::Denied(problem))?;
                 self.moment.pin().await?;
                 let empty = ListPage { items: Vec::new(), has_more: false, revision: None };
-                return Ok((empty, Vec::new()));
+                return Ok((empty, PageDetails::default()));
             }
             result => result?,
         };
@@ -72,7 +72,7 @@ impl<'a> ReadableListing<'a> {
         Ok(first)
     }
 
-    async fn read(&mut self, wanted: u64) -> Result<(ListPage, Vec<u64>), Error> {
+    async fn read(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
         self.moment.read(&mut self.current, wanted.min(PAGE_KEYS_MAX) as u32).await
     }
 
@@ -99,5 +99,11 @@ pub async fn readable_ranges(session: &Session) -> Option<Vec<KeyRange>> {
 
 fn begin(session: &Session, options: ListOptions, position: &[Revision]) -> Listing {
     let listing = session.client.list(options).at(position);
-    if session.format == Format::Json { with_sizes(listing) } else { listing }
+    let listing = if session.format == Format::Json { with_sizes(listing) } else { listing };
+    if shows_ttls(session) { with_ttls(listing) } else { listing }
+}
+
+/// Over gRPC, a key that expires has only its lease.
+pub fn shows_ttls(session: &Session) -> bool {
+    session.format == Format::Json && session.client.settings().protocol == Protocol::Http
 }

@@ -22,6 +22,7 @@ use crate::session::Session;
 pub async fn run(session: &Session, command: AuthCommand) -> Result<(), CliError> {
     match command {
         AuthCommand::Enable => {
+            output::make_stdout_private()?;
             let changed = change(session, Method::POST, "/auth/enable", None).await;
             let changed = changed.map_err(|mut error| {
                 if error.code == OUTCOME_UNKNOWN {
@@ -39,7 +40,11 @@ pub async fn run(session: &Session, command: AuthCommand) -> Result<(), CliError
         }
         AuthCommand::Disable => {
             let changed = change(session, Method::POST, "/auth/disable", None).await?;
-            report(session, &changed, "rights are off: only nodes with --auth-file ask for a token")
+            report(
+                session,
+                &changed,
+                "rights are off: a node without --auth-file, --tls-client-ca or --insecure serves only its own machine",
+            )
         }
         AuthCommand::Status => {
             let AuthStatus { enabled, version, .. } = read(session, "/auth").await?;
@@ -68,7 +73,9 @@ async fn whoami(session: &Session) -> Result<(), CliError> {
     if status.from_file {
         session.print_note("this token is from --auth-file, and belongs to no user of the store");
     } else if !status.enabled {
-        session.print_note("rights are off, so every client may do everything; see kv auth enable");
+        session.print_note(
+            "rights are off, so every client that gets in may do everything; see kv auth enable",
+        );
     }
     Ok(())
 }

@@ -82,6 +82,7 @@ async fn add_token(session: &Session, user: &str, ttl: Option<Duration>) -> Resu
     if ttl.is_some_and(|it| it.as_secs() == 0) {
         return Err(CliError::usage("--ttl must be at least 1s; omit it for a token without end"));
     }
+    output::make_stdout_private()?;
     let body = json!({ "user": user, "ttl": ttl.map(|it| format!("{}s", it.as_secs())) });
     let changed = change(session, Method::POST, "/auth/tokens", Some(body)).await?;
     let ends_at = ttl.map(|it| (UNIX_EPOCH.elapsed().unwrap_or_default() + it).as_secs());

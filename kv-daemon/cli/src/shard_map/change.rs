@@ -26,7 +26,7 @@ pub async fn change_members(
     command: ChangeCommand,
     options: &ChangeOptions,
 ) -> Result<(), CliError> {
-    let change = super::parse_change(command)?;
+    let change = super::parse_change(session, command)?;
     let (plan, after) = plan_with_map(&session.client, &change).await?;
     let preview = Preview::fetch(session, plan, after.as_ref()).await;
     let make_change =

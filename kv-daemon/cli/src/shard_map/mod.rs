@@ -63,7 +63,7 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
         CarpCommand::Stats(args) => stats::stats(session, &args).await,
         CarpCommand::Check => check::check(session).await,
         CarpCommand::Distribution(args) => distribution(session, &args),
-        CarpCommand::New(args) => new::new(args),
+        CarpCommand::New(args) => new::new(session, args),
         CarpCommand::Draft(command) => draft::run(session, command),
     }
 }
@@ -119,11 +119,14 @@ pub fn server_urls(member: &Member) -> Vec<ServerUrl> {
 }
 
 /// Converts command line arguments to a change of the map's members.
-fn parse_change(command: ChangeCommand) -> Result<Change, CliError> {
+fn parse_change(session: &Session, command: ChangeCommand) -> Result<Change, CliError> {
     Ok(match command {
-        ChangeCommand::Add(new_member) => {
-            Change::Add(build_member(&new_member.name, &new_member.urls, new_member.weight)?)
-        }
+        ChangeCommand::Add(new_member) => Change::Add(build_member(
+            session,
+            &new_member.name,
+            &new_member.urls,
+            new_member.weight,
+        )?),
         ChangeCommand::Drain(member) => Change::Drain(parse_cluster_name(&member.name)?),
         ChangeCommand::Remove(member) => Change::Remove(parse_cluster_name(&member.name)?),
         ChangeCommand::Weight(member) => {
@@ -144,10 +147,28 @@ fn parse_cluster_name(name: &str) -> Result<ClusterName, CliError> {
     })
 }
 
+/// Clients send their tokens to the URLs in a map, so `http://` is not guessed for those.
+fn url_for_map(session: &Session, url: &ServerUrl) -> Result<String, CliError> {
+    let settings = session.client.settings();
+    let url = url.clone().with_tls_by_default(settings.tls.is_some());
+    if settings.token.is_some() && !url.has_scheme() && !url.is_loopback() {
+        let address = url.authority();
+        return Err(CliError::usage(format!(
+            "write https://{address}, or http://{address} if tokens may travel there in plain text"
+        )));
+    }
+    Ok(url.to_string())
+}
+
 /// Builds a member from command line arguments.
-fn build_member(name: &str, urls: &[ServerUrl], weight: u32) -> Result<Member, CliError> {
-    let mut member =
-        Member::new(parse_cluster_name(name)?, urls.iter().map(ServerUrl::to_string).collect());
+fn build_member(
+    session: &Session,
+    name: &str,
+    urls: &[ServerUrl],
+    weight: u32,
+) -> Result<Member, CliError> {
+    let urls = urls.iter().map(|it| url_for_map(session, it)).collect::<Result<_, _>>()?;
+    let mut member = Member::new(parse_cluster_name(name)?, urls);
     member.weight = weight;
     member.validate().map_err(|error| CliError::usage(error.to_string()))?;
     Ok(member)

@@ -10,12 +10,14 @@ use super::ring::place_on_ring;
 use crate::args::NewArgs;
 use crate::exit::CliError;
 use crate::output;
+use crate::session::Session;
 
-pub fn new(args: NewArgs) -> Result<(), CliError> {
+pub fn new(session: &Session, args: NewArgs) -> Result<(), CliError> {
     let mut members = Vec::new();
     for spec in &args.members {
         let weight_spec = args.weights.iter().find(|weight| weight.name == spec.name);
         members.push(super::build_member(
+            session,
             &spec.name,
             &spec.urls,
             weight_spec.map_or(1, |it| it.weight),

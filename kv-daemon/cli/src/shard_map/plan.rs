@@ -14,7 +14,8 @@ use crate::session::Session;
 
 pub async fn plan(session: &Session, args: PlanArgs) -> Result<(), CliError> {
     let current_map = super::load_map(session, args.map.as_deref()).await?;
-    let plan = current_map.plan(super::parse_change(args.change)?).map_err(super::plan_error)?;
+    let plan =
+        current_map.plan(super::parse_change(session, args.change)?).map_err(super::plan_error)?;
     let mut changed_map = current_map.clone();
     changed_map.start_plan(&plan).map_err(super::plan_error)?;
     let planned_change = PlannedChange::between(Some(&current_map), &changed_map);

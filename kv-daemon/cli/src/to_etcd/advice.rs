@@ -76,6 +76,9 @@ impl Advice {
         let Advice { etcdctl, quota_bytes } = self;
         match status {
             _ if *status == Status::TIMED_OUT => " (allow more with --timeout)".to_owned(),
+            _ if *status == Status::TOO_LARGE => {
+                " (give this command the --max-request-bytes that etcd has)".to_owned()
+            }
             _ if *status == Status::NO_SPACE => format!(
                 " (raise its quota-backend-bytes by {quota_bytes}, and run `{etcdctl} alarm disarm`)"
             ),

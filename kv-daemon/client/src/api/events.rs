@@ -44,6 +44,8 @@ struct PutEvent {
     version: u64,
     /// The id of the key's lease; absent if it has none.
     lease: Option<u64>,
+    /// With `ttl`: the time to live of the key or of its lease, or 0 if that has ended; absent for a permanent key.
+    ttl_ms: Option<u64>,
     /// With `prev`: the record that was replaced, or null.
     previous: Option<ReceivedItem>,
 }

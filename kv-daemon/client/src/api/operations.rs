@@ -419,6 +419,7 @@ pub const GET_TOP: Operation =
 
 pub const GET_CONFIG: Operation =
     Operation::new("GET", "get_config", "Show the settings of the node")
+        .with(&[OF_CLUSTER])
         .returns(&[(200, json::<NodeConfig>())]);
 
 pub const GET_METRICS: Operation =

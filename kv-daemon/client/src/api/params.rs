@@ -115,6 +115,7 @@ pub const LIST: &[Param] = &[
     query("keys", FLAG, "return only the keys, without values"),
     query("count", FLAG, "return only the number of keys"),
     query("sizes", FLAG, "like `keys`, with the size of each value"),
+    query("ttl", FLAG, "include the time to live of each key that expires"),
     query("scatter", FLAG, "list the keys of all clusters"),
     query("position", TEXT, "with `scatter`: read these clusters at a revision, as in `a=12,b=7`"),
 ];
@@ -153,6 +154,7 @@ pub const CHANGES: &[Param] = &[
     query("key", KEY, "only this key"),
     query("from", NUMBER, "start at this revision, inclusive"),
     query("prev", FLAG, "include the previous record with each change"),
+    query("ttl", FLAG, "include the time to live of each key that expires"),
     header("Last-Event-ID", TEXT, "continue after this event"),
     response_header("KV-Cut-Off", NUMBER, "1 if the node has no leader; ask another node"),
 ];

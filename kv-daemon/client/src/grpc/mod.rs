@@ -79,7 +79,11 @@ impl Client {
         // write to such a server, the client could not know whether the write takes effect.
         if let Err(error) = ping_pong.ping(Ping::opaque()).await {
             let refusal = task.refusal(&error).await;
-            let why = "the server does not speak gRPC, or requires TLS (an https:// URL)";
+            // A server that refuses a client may have closed the connection before its reason is read.
+            let why = match server.uses_tls() {
+                true => "the server requires a certificate (--cert), or does not speak gRPC",
+                false => "the server does not speak gRPC, or requires TLS (an https:// URL)",
+            };
             return Err(refusal.unwrap_or_else(|| format!("{why}: {error}")));
         }
         let mut metadata = HeaderMap::from_iter([

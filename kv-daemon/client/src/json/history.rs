@@ -69,7 +69,7 @@ pub struct UndoReport {
     /// The first five keys that are restored, and the first five that are removed.
     #[serde(default)]
     pub first_changed: Vec<UndoItem>,
-    /// The keys with a lease or a time to live that are removed, or restored as permanent ones.
+    /// Below level 11: the keys with a lease or a time to live that are removed, or restored as permanent ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub expiring: Vec<UndoItem>,
     /// Those of the revisions that had changed no key in the range.
@@ -94,6 +94,12 @@ pub struct UndoItem {
     /// With `lease-ended`: the key had a time to live of its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_ttl: bool,
+    /// With `changed-since`: the key has a lease or a time to live now, as a held lock has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expires: bool,
+    /// With `denied`: the key had a lease that now holds only keys which the caller may not write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_foreign_lease: bool,
 }
 
 /// The last three say why a key is left alone.

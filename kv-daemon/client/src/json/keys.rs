@@ -8,6 +8,7 @@ use kv_service::store::folders::FolderPage;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::ttl::WithTtl;
 use super::{ItemJson, ValueEncoding, decode_bytes, encode_cursor};
 
 /// A key as text, or in base64 if it is not UTF-8.
@@ -109,9 +110,13 @@ impl FolderPageJson {
         revision: u64,
         with_value: bool,
         encoding: ValueEncoding,
+        ttl_ms_of: impl Fn(&[u8]) -> Option<u64>,
     ) -> Self {
         let items = page.items.iter().map(|(key, record)| match record {
-            Some(record) => json!(ItemJson { key: Some(key), record, with_value, encoding }),
+            Some(record) => json!(WithTtl {
+                fields: ItemJson { key: Some(key), record, with_value, encoding },
+                ttl_ms: ttl_ms_of(key),
+            }),
             None => json!(KeyJson::new(key)),
         });
         let next = page.next.as_deref().map(encode_cursor);

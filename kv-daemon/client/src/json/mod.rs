@@ -23,6 +23,7 @@ pub mod status;
 pub(crate) mod top;
 pub mod transaction;
 pub mod transaction_result;
+pub(crate) mod ttl;
 #[doc(hidden)]
 pub mod upgrade;
 
@@ -160,19 +161,27 @@ fn serialize_bytes_entry<M: SerializeMap>(
     }
 }
 
-impl<'a> Serialize for PageJson<'a> {
+impl Serialize for PageJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.serialize_with(&[], serializer)
+    }
+}
+
+impl<'a> PageJson<'a> {
+    fn serialize_with<S: Serializer>(
+        &self,
+        ttls: &[Option<u64>],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         let ListResult { shape, items, next, count, revision, .. } = self.list_result;
         if *shape != ListShape::Count {
             let with_value = *shape == ListShape::Items;
-            let item = |(key, record): &'a (Bytes, Record)| ItemJson {
-                key: Some(key),
-                record,
-                with_value,
-                encoding: self.encoding,
+            let item = |(index, (key, record)): (usize, &'a (Bytes, Record))| ttl::WithTtl {
+                fields: ItemJson { key: Some(key), record, with_value, encoding: self.encoding },
+                ttl_ms: ttls.get(index).copied().flatten(),
             };
-            map.serialize_entry("items", &items.iter().map(item).collect::<Vec<_>>())?;
+            map.serialize_entry("items", &Vec::from_iter(items.iter().enumerate().map(item)))?;
             map.serialize_entry("next", &next.as_deref().map(encode_cursor))?;
         }
         map.serialize_entry("count", count)?;
@@ -228,6 +237,8 @@ pub(crate) struct ReceivedItem {
     lease: u64,
     /// With `sizes`: the size of the value.
     pub bytes: Option<u64>,
+    /// With `ttl`: the time to live of the key or of its lease, or 0 if that has ended; absent for a permanent key.
+    pub ttl_ms: Option<u64>,
 }
 
 /// Reads the key and the value of an [`ItemJson`]; other fields are ignored. The error says what is

@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
-use super::{EndReason, SILENCE_MAX};
+use super::cluster::{EndReason, SILENCE_MAX};
 use crate::error::{Error, Problem};
 
 /// The size limit for one event: the largest value and the one before it, in JSON, where a byte

@@ -28,9 +28,13 @@ pub fn transfer_lead(step: &mut Step<'_>) -> Result {
 
 /// It may fail while other steps run, but what it reports as done is whole.
 pub fn back_up(step: &mut Step<'_>) -> Result {
-    match step.site.try_kv_in_store("mkdir -p disks/backups && kv backup disks/backups/hourly") {
-        Ok(_) => step.site.run("kv backup verify disks/backups/hourly"),
-        Err(_) => Ok(()),
+    let file = "disks/backups/hourly";
+    match step.site.try_kv_in_store(&format!("mkdir -p disks/backups && kv backup {file}")) {
+        Ok(_) => step.site.run(&format!("kv backup verify {file}")),
+        // After a restore, a recovery or the removal of a cluster, the old files are in the way.
+        Err(_) => step.site.run(&format!(
+            "[[ ! -e {file}.new ]] || {{ kv backup verify {file}.new && rm {file}*; }}"
+        )),
     }
 }
 

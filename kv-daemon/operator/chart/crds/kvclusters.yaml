@@ -49,6 +49,10 @@ spec:
                     maximum: 10000.0
                     minimum: 1.0
                     type: integer
+                  plain:
+                    default: false
+                    description: Allows backups with encryptionSecret. They are not encrypted.
+                    type: boolean
                   podAnnotations:
                     additionalProperties:
                       type: string

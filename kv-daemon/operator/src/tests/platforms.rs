@@ -21,6 +21,16 @@ fn templates(fields: Value) -> [Value; 2] {
 }
 
 #[test]
+fn only_the_field_plain_allows_readable_backups() {
+    for plain in [false, true] {
+        let backups = json!({"schedule": "* * * * *", "claim": "b", "keep": 1, "plain": plain});
+        let [_, job] = templates(json!({"encryptionSecret": "disk", "backups": backups}));
+        let variables = job["spec"]["containers"][0]["env"].as_array().unwrap();
+        assert_eq!(variables.contains(&json!({"name": "KV_BACKUP_PLAIN", "value": "true"})), plain);
+    }
+}
+
+#[test]
 fn the_platform_can_choose_the_user_and_the_restrictions_stay() {
     for template in templates(json!({})) {
         assert_eq!(template["spec"]["securityContext"]["fsGroup"], 65532);

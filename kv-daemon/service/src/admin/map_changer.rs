@@ -73,6 +73,8 @@ pub struct Requester {
     pub is_copy: bool,
     /// Whom it serves.
     pub access: ClientAccess,
+    /// Whether it encrypts its data.
+    pub encrypts: bool,
     /// Whether its clients use TLS.
     pub clients_use_tls: bool,
     /// How long it waits for other nodes.
@@ -546,13 +548,15 @@ impl MapChanger {
 
     /// Before a cluster without tokens comes in, slow members get the time to say that they have some.
     fn await_access(&mut self, now: Time, incoming: Option<ClientAccess>) -> Progress {
-        let own = &self.requester.cluster;
-        let others =
-            Vec::from_iter(self.current.members().iter().filter(|it| it.id != *own).cloned());
         match incoming {
-            Some(ClientAccess::Open) => self.patient_survey(now, &others),
+            Some(ClientAccess::Open) => self.patient_survey(now, &self.other_members()),
             _ => Ok(()),
         }
+    }
+
+    fn other_members(&self) -> Vec<Member> {
+        let others = self.current.members().iter().filter(|it| it.id != self.requester.cluster);
+        others.cloned().collect()
     }
 
     fn check_new_member(&mut self, now: Time, member: &Member) -> Progress {
@@ -576,6 +580,15 @@ impl MapChanger {
         }
         rights_check.map_err(refuse)?;
         check_quotas(&self.current, &member.id, finding.has_own_quotas).map_err(refuse)?;
+        if self.requester.encrypts && finding.encrypts == Some(false) {
+            let others = self.other_members();
+            self.patient_survey(now, &others)?;
+            if others.iter().all(|it| self.attempt.findings[&it.id].encrypts != Some(false)) {
+                let why = "this store encrypts its data, and that cluster has no key; start its nodes with \
+                           --encryption-key-file and empty data directories";
+                return Err(refuse(why.to_owned()));
+            }
+        }
         self.await_access(now, finding.access)?;
         let members = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         let members = members.chain([(&self.requester.cluster, Some(self.requester.access))]);

@@ -107,6 +107,7 @@ impl Admission<'_> {
                 self.check_readiness(call, now)?;
                 self.check_level(call)?;
                 let needs_guard = self.check_rights(call)?;
+                self.check_lockout(call)?;
                 self.check_lease_ids(call, now)?;
                 self.check_claims(call, now)?;
                 self.check_memory(call)?;

@@ -4,10 +4,13 @@
 //! - What the node lacks is decided by [`Readiness::verdict`], as it is for the probes.
 //! - A client gives up after a refusal. So one that newer rights may let in is told to wait instead.
 //! - Nodes and the tokens of the file do not depend on the rights, and never wait for them.
+//! - An [`Outsider`] gets in only as a user, and is out again as soon as rights are turned off.
+
+use std::fmt;
 
 use super::readiness::{Purpose, Readiness, Unready};
 use crate::admin::token_gate::TokenGate;
-use crate::rights::{Principal, Proof, Refusal, Rights, Role, Secret};
+use crate::rights::{Access, Principal, Proof, Refusal, Rights, Role, Secret};
 use crate::store::shared::SharedStore;
 use crate::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
 
@@ -31,13 +34,15 @@ pub struct Entrance {
 pub enum Exemption {
     /// It is not.
     None,
-    /// It shows the nodes and clusters, which an operator needs to know while one waits for the others.
+    /// It shows the nodes, which an operator needs to know while a cluster waits for the others.
     ShowsLayout,
+    /// The same for the clusters. Unlike the status, that is not shown to an [`Outsider`].
+    ShowsMap,
     /// It tells what the node waits for.
     TellsWhy,
 }
 
-/// What a client shows. Each field goes before the next.
+/// What a client shows. Each of the first three fields goes before the next.
 #[derive(Default)]
 pub struct Applicant<'a> {
     /// Who it is by the word of another node, or by the file of tokens.
@@ -46,6 +51,18 @@ pub struct Applicant<'a> {
     pub token: Option<ShownToken>,
     /// The name in its certificate.
     pub common_name: Option<&'a str>,
+    /// Why the node is not open to it while rights are off.
+    pub outsider: Option<Outsider>,
+}
+
+/// A client that a node serves only while rights are on, because nothing in the node's settings checks clients, and
+/// nobody has opened it. `Display` gives sentences for that client. This never travels between nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outsider {
+    /// It has connected from another machine. It may still see the status.
+    OtherMachine,
+    /// It asks for a host that is not the node's, as a web page does whose name has come to resolve to the node.
+    OtherHost(String),
 }
 
 /// A token or a login in a request.
@@ -72,13 +89,15 @@ pub struct Waits {
     pub has_awaited_rights: bool,
 }
 
-/// What the node does next. The first three are final.
+/// What the node does next. The first four are final.
 #[derive(Debug, PartialEq, Eq)]
 pub enum EntryStep {
     /// Let the client in.
     Admit(Principal),
     /// Refuse it. The principal is for the audit log.
     Refuse(Principal, Refusal),
+    /// Refuse it, because rights are off.
+    TurnAway(Outsider),
     /// Tell it to wait, or to ask another node.
     Defer(Unready),
     /// Turn it away if it may have come through a URL of the shard map.
@@ -113,6 +132,12 @@ impl Entrance {
             None => &self.readiness,
         };
         let Some(store) = store else {
+            // The store may have that name, among its members or in its shard map.
+            if let (Some(Outsider::OtherHost(_)), Some(why)) =
+                (&who.outsider, &readiness.lacks_store)
+            {
+                return EntryStep::Defer(Unready::Store(why.clone()));
+            }
             return self.decide(
                 &Rights::default(),
                 readiness.verdict(None, Purpose::Entry),
@@ -159,7 +184,9 @@ impl Entrance {
             }
             (Err(why), Exemption::None) => return EntryStep::Defer(why),
             (Err(why @ Unready::RightsOfStore), _) => why,
-            (Err(why), Exemption::ShowsLayout) if !is_on => return EntryStep::Defer(why),
+            (Err(why), Exemption::ShowsLayout | Exemption::ShowsMap) if !is_on => {
+                return EntryStep::Defer(why);
+            }
             _ if is_current => return by_copy,
             _ => Unready::RightsOfCluster,
         };
@@ -176,7 +203,16 @@ impl Entrance {
 
     /// Admits or refuses, as if these rights were the newest.
     fn check(&self, rights: &Rights, who: &Applicant<'_>) -> EntryStep {
-        let principal = match self.identify(rights, who) {
+        let is_status = matches!(self.exemption, Exemption::ShowsLayout | Exemption::TellsWhy);
+        let identified = match who.outsider.as_ref().filter(|_| !rights.is_enabled()) {
+            None => self.identify(rights, who),
+            // An anonymous client would get the reports for administrators.
+            Some(Outsider::OtherMachine) if is_status => {
+                Ok(Principal::Declared(Access::of_stranger().into()))
+            }
+            Some(outsider) => return EntryStep::TurnAway(outsider.clone()),
+        };
+        let principal = match identified {
             Ok(principal) => principal,
             Err(refusal) => return EntryStep::Refuse(Principal::Anonymous, refusal),
         };
@@ -189,7 +225,8 @@ impl Entrance {
 
     fn identify(&self, rights: &Rights, who: &Applicant<'_>) -> Result<Principal, Refusal> {
         let (has_file, is_on) = (self.readiness.has_token_file, rights.is_enabled());
-        let needs_rights = has_file || self.readiness.token_gate != TokenGate::Open;
+        let needs_rights =
+            has_file || self.readiness.token_gate != TokenGate::Open || who.outsider.is_some();
         let (name, proof) = match (&who.known_as, &who.token, who.common_name) {
             (Some(principal), ..) => return Ok(principal.clone()),
             (_, Some(token), _) if has_file || is_on => {
@@ -200,6 +237,24 @@ impl Entrance {
             _ => return Ok(Principal::Anonymous),
         };
         Ok(Principal::user(name, proof, needs_rights))
+    }
+}
+
+impl fmt::Display for Outsider {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Outsider::OtherMachine => f.write_str(
+                "Rights are off, so this node serves only its own machine. Run `kv auth enable` on a node, with \
+                 that node's https:// address in -s and with --ca, and then send a token. For clients that have \
+                 only certificates, start the nodes with --tls-client-ca; to let everybody in, with --insecure.",
+            ),
+            Outsider::OtherHost(host) => write!(
+                f,
+                "Rights are off, and `{host}` is not a name of this node, so a foreign web page may have sent \
+                 this request. Use the node's IP address or the name in its --advertise, also in the Host header \
+                 of a proxy. For any name, run `kv auth enable` on a node, or start the nodes with --insecure."
+            ),
+        }
     }
 }
 

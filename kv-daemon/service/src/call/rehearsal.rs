@@ -9,12 +9,34 @@ use super::room::{Effect, Limit, Size, order};
 use crate::quota::report::parts_of_quota;
 use crate::quota::{Meter, written_bytes_max};
 use crate::request::Reason;
-use crate::rights::{Principal, Refusal};
+use crate::rights::{Access, Principal, Refusal};
 use crate::store::Store;
 use crate::store::prefix_usage::charge;
-use crate::store::undo::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Reversal, UndoPlan, batch_request};
+use crate::store::undo::{
+    BATCH_BYTES_MAX, BATCH_KEYS_MAX, Obstacle, Reversal, UndoPlan, batch_request,
+};
 
 impl UndoPlan {
+    /// Leaves the keys alone that the user may not attach to their lease. That right depends on the keys that
+    /// the lease has by then, which an earlier batch can change.
+    pub(super) fn leave_denied_leases(&mut self, store: &Store, access: &Access) {
+        if !store.rights().is_enabled || self.batches.iter().all(|it| it[0].lease().is_none()) {
+            return;
+        }
+        let mut store = store.clone();
+        self.batches.retain(|batch| {
+            if batch[0].departure().is_some() {
+                return true;
+            }
+            if batch[0].lease().is_some_and(|id| store.check_attachment(access, id).is_err()) {
+                self.left.extend(batch.iter().map(|it| (it.key.clone(), Obstacle::LeaseDenied)));
+                return false;
+            }
+            batch.iter().for_each(|it| it.rehearse_on(&mut store));
+            true
+        });
+    }
+
     /// If a quota would stop the plan, gives it an [`order`] in which nothing does, or else puts its deletes last.
     pub fn make_room(&mut self, store: &Store, who: &Principal, quota: &Meter, bytes_max: u64) {
         let refusal = |plan: &UndoPlan| plan.first_refusal(store, who, quota, bytes_max);
@@ -32,7 +54,7 @@ impl UndoPlan {
         let mut arrange = |batches: Vec<Vec<usize>>| {
             self.batches.clear();
             for batch in batches {
-                let lease_of = |it: &usize| here[*it].before.as_ref().map_or(0, |it| it.lease);
+                let lease_of = |it: &usize| here[*it].lease();
                 for group in batch.chunk_by(|a, b| lease_of(a) == lease_of(b)) {
                     self.add_batches(group.iter().map(|it| here[*it].clone()).collect());
                 }
@@ -120,14 +142,9 @@ fn check_prefixes(store: &Store, puts: &[(&[u8], usize)]) -> Result<(), Reason> 
 }
 
 fn check_lease(store: &Store, who: &Principal, batch: &[Reversal]) -> Result<(), Reason> {
-    let ids = batch.iter().filter_map(|it| Some(it.before.as_ref()?.lease));
-    let ids = Vec::from_iter(ids.filter(|id| *id != 0));
-    let Some(id) = ids.first() else { return Ok(()) };
-    if !store.leases.have_room_for(store.owner_for(who)) {
+    let ids = Vec::from_iter(batch.iter().filter_map(Reversal::lease));
+    if !ids.is_empty() && !store.leases.have_room_for(store.owner_for(who)) {
         return Err(Reason::Quota);
-    }
-    if let Some(access) = store.rights().access_of(who)?.filter(|_| store.rights().is_enabled) {
-        store.check_attachment(access, *id)?;
     }
     Ok(store.leases.check_attachable(&ids)?)
 }

@@ -14,6 +14,7 @@ use super::admission::{Admission, Checked, Halt};
 use crate::request::{LeaseAction, Request};
 use crate::rights::{Access, Principal, Refusal, RightsCommand};
 use crate::store::Store;
+use crate::store::level::LOCKOUT_LEVEL;
 use crate::store::shared::SharedStore;
 
 /// Sets who has sent the request of a new call.
@@ -112,6 +113,22 @@ impl Admission<'_> {
                 _ => store.rights().is_enabled || user.is_limited_revoker(request),
             })
         })
+    }
+
+    /// Below the level from which `apply` refuses it, the leader keeps a change out of the log that would lock the
+    /// administrators out. It cannot see other changes that are on their way.
+    pub(super) fn check_lockout(&self, call: &Call) -> Checked {
+        let Request::Transaction { command, .. } = &call.request else { return Ok(()) };
+        let Some(Ok(RightsCommand::Change(changes))) = RightsCommand::decode(command) else {
+            return Ok(());
+        };
+        let (rights, level) = self.store.with_store(|it| (it.rights().clone(), it.level()));
+        match (level < LOCKOUT_LEVEL).then(|| rights.after(changes)) {
+            Some(Ok(next)) => {
+                rights.check_way_in(&next, &call.user).map_err(|it| call.refuse_write(it))
+            }
+            Some(Err(_)) | None => Ok(()),
+        }
     }
 }
 

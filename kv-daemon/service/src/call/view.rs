@@ -13,7 +13,7 @@ use super::readiness::{Purpose, Readiness};
 use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::quota::Meter;
-use crate::request::{ListQuery, ListResult, ReadLevel, Reason, Request};
+use crate::request::{EventId, ListQuery, ListResult, ReadLevel, Reason, Record, Request};
 use crate::rights::{Access, Modes, Principal, Refusal, Role};
 use crate::store::Store;
 use crate::store::folders::{FolderPage, size_of_range};
@@ -166,6 +166,31 @@ impl View {
             .list_folder(&ListQuery { range: self.cut(&query.range), ..query.clone() }, separator)
     }
 
+    /// The time to live of a key, or of its lease.
+    pub fn present_ttl_ms(&self, key: &[u8]) -> Option<u64> {
+        self.store.lease_of(key).map(|(_, ttl_ms)| ttl_ms).filter(|_| self.range.contains(key))
+    }
+
+    /// See [`Store::ttl_ms_of`].
+    pub fn ttl_ms_of(&self, key: &[u8], record: &Record, next: EventId) -> Option<u64> {
+        self.store.ttl_ms_of(key, record, next).filter(|_| self.range.contains(key))
+    }
+
+    /// The time to live of each item of a page, whose revision this view has reached.
+    /// Fails if the view cannot know, because a key has left or the history has been compacted since.
+    pub fn ttls_of(&self, page: &ListResult) -> Result<Vec<Option<u64>>, Reason> {
+        let (next, oldest) =
+            (EventId { revision: page.revision + 1, number: 0 }, self.store.oldest_revision());
+        if next.revision < oldest {
+            return Err(Reason::Compacted { oldest });
+        }
+        let ttl_of = |(key, record): &(Bytes, Record)| match self.ownership() {
+            Some(ownership) if !ownership.serves(key) => Err(Reason::Moving),
+            _ => Ok(self.ttl_ms_of(key, record, next)),
+        };
+        page.items.iter().map(ttl_of).collect()
+    }
+
     /// The number of keys in a range, and the size of these keys and their values. The first call visits all
     /// keys of the store.
     pub fn size_of(&self, range: &KeyRange) -> (u64, u64) {
@@ -239,7 +264,7 @@ impl Changes {
     /// Plans to take back what revisions have done to the keys that the user may read and write.
     pub fn plan_undo(&self, scope: &UndoScope) -> Result<(UndoPlan, Withheld), Reason> {
         let mut withheld = Withheld::default();
-        let plan = UndoPlan::new(&self.view.store, scope, &self.view.range, |key| {
+        let mut plan = UndoPlan::new(&self.view.store, scope, &self.view.range, |key| {
             match (self.allows(key, Modes::READ), self.allows(key, Modes::WRITE)) {
                 (false, _) => withheld.has_hidden = true,
                 (true, false) => withheld.denied.push(Bytes::copy_from_slice(key)),
@@ -247,6 +272,9 @@ impl Changes {
             }
             false
         })?;
+        if let Some(access) = &self.access {
+            plan.leave_denied_leases(&self.view.store, access);
+        }
         Ok((plan, withheld))
     }
 

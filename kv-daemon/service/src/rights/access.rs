@@ -10,7 +10,8 @@ use super::{Refusal, RightsCommand, Secret};
 use crate::key_range::KeyRange;
 use crate::request::{Condition, LeaseAction, LeaseInfo, Request};
 use crate::store::codec;
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField};
+use crate::store::level::{LEASE_QUESTION_LEVEL, LEVEL_MAX};
 
 /// What a client may do at all. Each includes those before it. A user of the store is an `Admin` with the role
 /// `root`, and otherwise has `Write`, within its grants.
@@ -228,7 +229,8 @@ impl Access {
             Request::Transaction { command, .. } if !RightsCommand::is_kind_of(command) => {
                 let command = Command::decode_within_upload(command);
                 let malformed = || Refusal::Invalid("The transaction is malformed.".to_owned());
-                self.check_command(&command.ok_or_else(malformed)?)
+                // A write is decided again at its place in the log, by the level that the store has there.
+                self.check_command(&command.ok_or_else(malformed)?, LEVEL_MAX)
             }
             Request::Lease { action: LeaseAction::Show { .. }, .. } => Ok(()),
             Request::Lease { action: LeaseAction::List { .. }, .. }
@@ -248,12 +250,20 @@ impl Access {
     }
 
     /// Decides a transaction by both of its branches.
-    pub fn check_command(&self, command: &Command) -> Result<(), Refusal> {
+    pub fn check_command(&self, command: &Command, level: u32) -> Result<(), Refusal> {
         let check = |keys: &KeyOrRange, modes| match keys {
             KeyOrRange::One(key) => self.check_key(key, modes),
             KeyOrRange::Range(range) => self.check_range(range, modes),
         };
-        command.compares.iter().try_for_each(|it| check(&it.keys, Modes::READ))?;
+        for Compare { keys, predicate } in &command.compares {
+            // A put takes a key off its lease, so a writer has to be able to ask first.
+            let asks_for_lease = matches!(predicate, Predicate::Number(RecordField::Lease, _, 0))
+                && matches!(keys, KeyOrRange::One(_))
+                && LEASE_QUESTION_LEVEL <= level;
+            if !asks_for_lease || check(keys, Modes::WRITE).is_err() {
+                check(keys, Modes::READ)?;
+            }
+        }
         command.then.iter().chain(&command.otherwise).try_for_each(|operation| match operation {
             Operation::Put { key, .. }
             | Operation::PutKeepingExpiry { key, .. }
@@ -262,7 +272,7 @@ impl Access {
             Operation::Get(key) => self.check_key(key, Modes::READ),
             Operation::List(query) => self.check_range(&query.range, Modes::READ),
             Operation::Query(query) => self.check_range(&query.range, Modes::READ),
-            Operation::Transaction(inner) => self.check_command(inner),
+            Operation::Transaction(inner) => self.check_command(inner, level),
         })
     }
 }

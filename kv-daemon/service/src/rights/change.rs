@@ -6,7 +6,9 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Modes, ROOT, Refusal, Rights, Secret, Token, TokenId, User, describe_range};
+use super::{
+    Modes, Principal, Proof, ROOT, Refusal, Rights, Secret, Token, TokenId, User, describe_range,
+};
 use crate::key_range::KeyRange;
 use crate::request::KEY_BYTES_MAX;
 use crate::store::codec;
@@ -98,6 +100,34 @@ impl Rights {
             }
         }
         Ok(Rights { bytes: encoded.len() as u64, ..next })
+    }
+
+    /// Refuses to go on to `next` if the administrators would be locked out sooner. That needs no clock: a token
+    /// that ends can replace only one that ends no later.
+    pub(crate) fn check_way_in(&self, next: &Rights, asker: &Principal) -> Result<(), Refusal> {
+        let are_on = self.is_enabled && next.is_enabled;
+        if are_on && next.locked_out_at(asker) < self.locked_out_at(asker) {
+            let why = "This would lock the administrators out, now or when their other tokens end. First give a \
+                       user with the role `root` a password, or a token without end (kv user token NAME).";
+            return Err(Refusal::NotPossible(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// When the last way in of an administrator ends, in seconds since 1970: 0 if there is none, and `u64::MAX` if
+    /// one has no end. The store knows of a certificate or a file of tokens only because `asker` has used it.
+    pub fn locked_out_at(&self, asker: &Principal) -> u64 {
+        let is_root = |name: &String| self.users.get(name).is_some_and(User::is_root);
+        let has_own_way = match asker {
+            Principal::Trusted | Principal::Declared(_) => true,
+            Principal::User(claim) => claim.proof == Proof::Certificate && is_root(&claim.name),
+            Principal::Anonymous => false,
+        };
+        if has_own_way || self.users.values().any(|it| it.is_root() && it.password_hash.is_some()) {
+            return u64::MAX;
+        }
+        let tokens = self.tokens.values().filter(|it| is_root(&it.user));
+        tokens.map(|it| it.ends_at.unwrap_or(u64::MAX)).max().unwrap_or(0)
     }
 
     fn apply(&mut self, change: Change) -> Result<(), Refusal> {

@@ -42,7 +42,7 @@ pub struct Claim {
     pub name: String,
     /// What the client has shown.
     pub proof: Proof,
-    /// Whether that node stays closed when rights are turned off, because it has `--auth-file`.
+    /// Whether that node stays closed to this client when rights are turned off, as one with `--auth-file` does.
     pub needs_rights: bool,
 }
 

@@ -75,6 +75,8 @@ pub struct Finding {
     pub level: u64,
     /// `None` for a program that does not tell.
     pub access: Option<ClientAccess>,
+    /// Whether the node that has answered encrypts its data. `None` for a program that does not tell.
+    pub encrypts: Option<bool>,
     /// Whether its rights are on, which `access` does not consider.
     pub has_rights: bool,
     /// Whether it has quotas for prefixes, and no map yet.
@@ -125,6 +127,7 @@ impl Finding {
             store_id: None,
             level: 0,
             access: None,
+            encrypts: None,
             has_rights: false,
             has_own_quotas: false,
             has_unchecked_slots: false,

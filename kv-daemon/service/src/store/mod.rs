@@ -65,6 +65,7 @@ pub(crate) mod snapshot;
 mod space;
 pub(crate) mod store_id;
 mod transaction;
+mod ttls;
 pub(crate) mod undo;
 
 use std::sync::Arc;

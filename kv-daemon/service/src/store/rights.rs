@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{Command, Reply};
 use super::entry::Entry;
 use super::files::FileCommand;
-use super::level::ADMINISTRATION_LEVEL;
+use super::level::{ADMINISTRATION_LEVEL, LOCKOUT_LEVEL};
 use super::owners::user_of;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
@@ -20,9 +20,9 @@ use crate::rights::{
     Access, Change, Principal, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, Role, Secret,
 };
 
-/// How much a restore or a recovery adds to all revisions, at least. The old cluster might have had
-/// later writes, but far fewer than this number. So the new cluster never reuses a revision that a
-/// client saw in the old cluster.
+/// The least bump that an operator can choose for a restore or a recovery. The old cluster might have had
+/// later writes, but far fewer than this number. With or without a bump, the new cluster begins above this
+/// revision, by which mirrors and older levels recognize it.
 pub const REVISION_BUMP: u64 = 1 << 32;
 
 /// A cluster that begins to order changes may not know the last ones of the cluster before it. It skips this
@@ -188,14 +188,14 @@ impl Store {
     }
 
     fn check_transaction(&self, access: &Access, command: &Command) -> Result<(), Refusal> {
-        access.check_command(command)?;
+        access.check_command(command, self.level)?;
         let mut lease_ids = command.lease_ids();
         lease_ids.sort_unstable();
         lease_ids.dedup();
         lease_ids.into_iter().try_for_each(|id| self.check_attachment(access, id))
     }
 
-    pub(super) fn apply_rights(&mut self, command: RightsCommand) -> Reply {
+    pub(super) fn apply_rights(&mut self, command: RightsCommand, asker: &Principal) -> Reply {
         let before = Arc::clone(self.rights());
         let report = match command {
             RightsCommand::Change(_)
@@ -203,7 +203,7 @@ impl Store {
             {
                 return Reply::WrongCluster(WrongCluster::Elsewhere);
             }
-            RightsCommand::Change(changes) => match self.change_rights(changes) {
+            RightsCommand::Change(changes) => match self.change_rights(changes, asker) {
                 Ok(report) => report,
                 Err(refusal) => return refusal.into(),
             },
@@ -225,11 +225,18 @@ impl Store {
         Reply::Transaction(report.into_result(self.revision))
     }
 
-    fn change_rights(&mut self, changes: Vec<Change>) -> Result<Report, Refusal> {
+    fn change_rights(
+        &mut self,
+        changes: Vec<Change>,
+        asker: &Principal,
+    ) -> Result<Report, Refusal> {
         if self.rights.is_awaited && self.has_other_clusters() {
             return Err(Refusal::Awaited);
         }
         let (old, mut next) = (self.rights().version, self.rights().after(changes)?);
+        if LOCKOUT_LEVEL <= self.level {
+            self.rights().check_way_in(&next, asker)?;
+        }
         next.version =
             old.saturating_add(if self.rights.is_ordering || old == 0 { 1 } else { VERSION_JUMP });
         self.rights =

@@ -365,7 +365,8 @@ impl SharedStore {
             Entry::Rights(command) => {
                 // Copying the rights takes too long for the lock.
                 let mut next_store = self.view();
-                let reply = next_store.apply_rights(command);
+                let reply =
+                    next_store.apply_rights(command, guard.unwrap_or(&Principal::Anonymous));
                 self.replace(next_store);
                 return Ok(reply);
             }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::files::{Applied, Prepared, Ranking, Value};
 use super::history::Change;
-use super::level::{QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
+use super::level::{EXPIRY_EVENT_LEVEL, QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
 use super::query::{Query, SortBy};
 use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
@@ -12,7 +12,9 @@ use super::records::RangeAt;
 use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
 use crate::key_range::KeyRange;
 use crate::reference::REFERENCE_BIT;
-use crate::request::{EventId, ListResult, ListShape, OperationResult, Record, TransactionResult};
+use crate::request::{
+    EventId, Expiry, ListResult, ListShape, OperationResult, Record, TransactionResult,
+};
 use crate::store::command::{
     Command, Compare, HAS_NO_TTL, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
 };
@@ -261,17 +263,7 @@ impl Execution<'_> {
                     store.put(&key, value, 0, had_ttl, self.revision)
                 })
             }
-            Operation::PutKeepingExpiry { key, value } => {
-                let old = self.store.map.get(key.as_ref()).ok_or(Refusal::KeyNotFound)?;
-                let value = value.map_or_else(
-                    || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
-                    |it| self.new_value(it),
-                );
-                let (lease, had_ttl) = (old.lease, self.store.leases.has_ttl(&key));
-                self.store.with_export_tracking(&key, |store| {
-                    store.put(&key, value, lease, had_ttl, self.revision)
-                })
-            }
+            Operation::PutKeepingExpiry { key, value } => self.put_keeping_expiry(&key, value)?,
             Operation::Query(query) => {
                 self.count_query_visits(&query)?;
                 let ranking = &self.prepared.ranking;
@@ -301,11 +293,15 @@ impl Execution<'_> {
                 }
                 self.checked_list_result(self.store.list(&query))?
             }
-            Operation::Expire { key, expiry } => OperationResult::ExpirySet {
-                found: self.store.with_export_tracking(&key, |store| {
+            Operation::Expire { key, expiry } => {
+                if self.needs_event(&key, expiry) {
+                    self.put_keeping_expiry(&key, None)?;
+                }
+                let found = self.store.with_export_tracking(&key, |store| {
                     store.set_expiry(&key, expiry, self.revision)
-                }),
-            },
+                });
+                OperationResult::ExpirySet { found }
+            }
             Operation::Transaction(inner) => {
                 // Push a placeholder, because the result of the nested transaction comes before
                 // the results of its operations.
@@ -321,6 +317,31 @@ impl Execution<'_> {
         };
         self.results.push(result);
         Ok(())
+    }
+
+    /// Without a value, the key is written again with the one that it has.
+    fn put_keeping_expiry(
+        &mut self,
+        key: &Bytes,
+        value: Option<Bytes>,
+    ) -> Result<OperationResult, Refusal> {
+        let old = self.store.map.get(key.as_ref()).ok_or(Refusal::KeyNotFound)?;
+        let value = value.map_or_else(
+            || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
+            |it| self.new_value(it),
+        );
+        let (lease, had_ttl) = (old.lease, self.store.leases.has_ttl(key));
+        Ok(self.store.with_export_tracking(key, |store| {
+            store.put(key, value, lease, had_ttl, self.revision)
+        }))
+    }
+
+    /// Whether the key begins or ceases to expire, and the transaction has made no event for it. To
+    /// extend a time to live needs none.
+    fn needs_event(&self, key: &[u8], expiry: Expiry) -> bool {
+        EXPIRY_EVENT_LEVEL <= self.store.level
+            && self.store.map.get(key).is_some_and(|it| it.mod_revision != self.revision)
+            && self.store.leases.of_key(key).is_none() != (expiry == Expiry::Never)
     }
 
     fn new_value(&self, value: Bytes) -> NewValue {

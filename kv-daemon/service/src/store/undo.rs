@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Store;
 use super::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
 use super::history::Change;
+use super::level::UNDO_SPARING_LEVEL;
 use super::record::{Key, StoredRecord};
 use super::records::RangeAt;
 use crate::key_range::KeyRange;
@@ -34,13 +35,15 @@ pub struct Reversal {
     pub key: Bytes,
     /// The record to put back, which may be a reference. Without one, the key is deleted.
     pub before: Option<Record>,
-    /// Whether the key has a lease or a time to live, and is removed or becomes permanent. Of a key that has
-    /// departed, only its owner [knows that](DepartedKey::loses_ttl).
+    /// Below level 11: whether the key has a lease or a time to live, and is removed or becomes permanent. Of a
+    /// key that has departed, only its owner [knows that](DepartedKey::loses_ttl).
     pub loses_ttl: bool,
+    /// Whether the key is left alone if it expires.
+    spares_expiring: bool,
     /// The `mod_revision` that the key must still have; 0 if it must not exist.
     expected_revision: u64,
     /// The last revision of its owner at which the key was seen unchanged.
-    pub checked_at: u64,
+    checked_at: u64,
     /// The revision at which its slot has left this cluster, if it has.
     left_at: Option<u64>,
 }
@@ -79,6 +82,12 @@ pub enum Obstacle {
     Moved,
     /// It had a time to live of its own, and nobody knows how much of that was left.
     HadTtl,
+    /// It has a lease or a time to live now, so it may be a lock that somebody holds. No node sends this.
+    #[serde(skip)]
+    Expires,
+    /// The user may not attach it to the lease that it had. No node sends this.
+    #[serde(skip)]
+    LeaseDenied,
 }
 
 /// What it takes to undo revisions.
@@ -109,6 +118,7 @@ impl UndoPlan {
     ) -> Result<UndoPlan, Reason> {
         let (mut plan, mut groups) = (UndoPlan::default(), BTreeMap::<_, Vec<_>>::new());
         plan.planned_at = store.revision;
+        let spares_expiring = UNDO_SPARING_LEVEL <= store.level;
         let traces = match scope {
             UndoScope::Revisions(revisions) => plan.trace_revisions(store, revisions, range)?,
             UndoScope::After(revision) => trace_after(store, *revision, range)?,
@@ -120,7 +130,8 @@ impl UndoPlan {
             let (is_here, boundary) = (store.serves(bytes), store.boundary_of(bytes));
             // A revision may have added only a time to live, which the same value takes away.
             let is_named = matches!(scope, UndoScope::Revisions(_)) && !has_other_change;
-            let has_ttl = lease == 0 && store.leases.of_key(bytes).is_some();
+            let expires = store.leases.of_key(bytes).is_some();
+            let has_ttl = lease == 0 && expires;
             let is_rewritten = before.is_some() && (is_named || has_ttl || had_ttl);
             if is_here && !is_rewritten && content(store.map.get(key)) == content(before) {
                 plan.unchanged_count += 1;
@@ -130,6 +141,8 @@ impl UndoPlan {
                 plan.left.push((key.to_bytes(), Obstacle::Moved));
             } else if before.is_none() && expected_revision == 0 {
                 plan.unchanged_count += 1;
+            } else if is_here && expires && spares_expiring {
+                plan.left.push((key.to_bytes(), Obstacle::Expires));
             } else if is_here && has_ended(store, lease) {
                 plan.left.push((key.to_bytes(), Obstacle::LeaseEnded));
             } else if had_ttl {
@@ -142,6 +155,7 @@ impl UndoPlan {
                     key: key.to_bytes(),
                     before: before.map(StoredRecord::to_record),
                     loses_ttl: is_here && has_ttl,
+                    spares_expiring,
                     expected_revision,
                     checked_at: store.revision,
                     left_at: (!is_here).then_some(boundary.left_at),
@@ -300,9 +314,11 @@ fn has_ended(store: &Store, lease: u64) -> bool {
 }
 
 impl DepartedKey {
-    /// [`Reversal::loses_ttl`], by a current store of the new owner.
+    /// [`Reversal::loses_ttl`], by a current store of the new owner. From level 11 on, it also holds for a key
+    /// that would get a lease back.
     pub fn loses_ttl(&self, store: &Store) -> bool {
-        self.lease == 0 && store.leases.of_key(&self.key).is_some()
+        (self.lease == 0 || UNDO_SPARING_LEVEL <= store.level)
+            && store.leases.of_key(&self.key).is_some()
     }
 
     /// What a current store of the new owner knows against taking this key back.
@@ -321,6 +337,11 @@ impl DepartedKey {
 }
 
 impl Reversal {
+    /// The lease that the key gets back.
+    pub fn lease(&self) -> Option<u64> {
+        self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0)
+    }
+
     fn is_deleted_here(&self) -> bool {
         self.expected_revision == 0 && self.left_at.is_none()
     }
@@ -345,13 +366,33 @@ impl Reversal {
 
     /// What to ask the key's owner, if that is another cluster by now.
     pub fn departure(&self) -> Option<DepartedKey> {
-        let lease = self.before.as_ref().map_or(0, |it| it.lease);
         Some(DepartedKey {
             left_at: self.left_at?,
             key: self.key.to_vec(),
-            lease,
+            lease: self.lease().unwrap_or(0),
             asks_for_ttl: true,
         })
+    }
+
+    /// Takes note of what the new owner of the key knows at its `revision`, and says why the key is left alone.
+    pub fn hear_owner(
+        &mut self,
+        revision: u64,
+        obstacle: Option<Obstacle>,
+        loses_ttl: bool,
+    ) -> Option<Obstacle> {
+        (self.checked_at, self.loses_ttl) = (revision, loses_ttl && self.lease().is_none());
+        obstacle.or((loses_ttl && self.spares_expiring).then_some(Obstacle::Expires))
+    }
+
+    /// For a key that has departed and gets a lease back: a request that changes nothing, and that the owner
+    /// refuses if the user may not attach keys to that lease.
+    pub fn lease_probe(&self) -> Option<Request> {
+        let expiry = Expiry::WithLease { id: self.left_at.and(self.lease())? };
+        let never = Predicate::Number(RecordField::Version, Relation::Less, 0);
+        let compares = vec![Compare { keys: KeyOrRange::One(self.key.clone()), predicate: never }];
+        let then = vec![Operation::Expire { key: self.key.clone(), expiry }];
+        Some(Command { compares, then, otherwise: vec![] }.into_request())
     }
 
     /// The transaction for this key, with the value of `before`. It succeeds unless the key has changed.

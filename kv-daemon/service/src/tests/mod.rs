@@ -20,6 +20,7 @@ mod lock;
 mod map_sync;
 mod moves;
 mod old_revisions;
+mod outsiders;
 mod owners;
 mod ownership;
 mod pins;
@@ -39,6 +40,7 @@ mod space;
 mod store;
 mod strategies;
 mod teams;
+mod ttls;
 mod undo;
 mod watch;
 

@@ -30,6 +30,7 @@ const RECORDINGS: &[&str] = &[
     include_str!("recorded_logs/level-8.txt"),
     include_str!("recorded_logs/level-9.txt"),
     include_str!("recorded_logs/level-10.txt"),
+    include_str!("recorded_logs/level-11.txt"),
 ];
 
 fn recording_of(level: u32) -> &'static str {

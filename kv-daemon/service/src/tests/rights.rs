@@ -119,8 +119,30 @@ fn write_does_not_include_read() {
     assert!(matches!(result, Err(Refusal::Forbidden(_))), "{result:?}");
     let hidden = Command { otherwise: vec![Operation::Get(key)], ..Command::default() };
     let then = vec![Operation::Transaction(Box::new(hidden))];
-    let result = access.check_command(&Command { then, ..Command::default() });
+    let result = access.check_command(&Command { then, ..Command::default() }, RIGHTS_LEVEL);
     assert!(matches!(result, Err(Refusal::Forbidden(_))), "{result:?}");
+}
+
+#[test]
+fn from_level_11_a_writer_may_ask_whether_its_key_has_a_lease() {
+    use crate::store::command::{Compare, Predicate, RecordField, Relation};
+    for (level, key, field, number, is_allowed) in [
+        (11, "pay/a", RecordField::Lease, 0, true),
+        (11, "shared/a", RecordField::Lease, 0, true),
+        (10, "pay/a", RecordField::Lease, 0, false),
+        (11, "pay/a", RecordField::Lease, 7, false),
+        (11, "pay/a", RecordField::Version, 0, false),
+        (11, "other", RecordField::Lease, 0, false),
+    ] {
+        let mut store = store();
+        store.apply(position_at(3), &encode_raise(level));
+        let predicate = Predicate::Number(field, Relation::Equal, number);
+        let compares = vec![Compare { keys: KeyOrRange::One(bytes(key)), predicate }];
+        let then = vec![Operation::Put { key: bytes("pay/a"), value: bytes("v") }];
+        let command = Command { compares, then, otherwise: vec![] }.encode();
+        let refusal = refusal_of(&mut store, &pay().guard(&[&command]));
+        assert_eq!(refusal.is_none(), is_allowed, "{key} at level {level}: {refusal:?}");
+    }
 }
 
 #[test]
@@ -135,6 +157,69 @@ fn the_last_root_stays_while_rights_are_on() {
     let off = rights.after([Change::Disable, demote]).unwrap();
     for change in [Change::Enable(SECRET), Change::EnsureRoot] {
         assert_eq!(off.after([change]), Err(Refusal::NoRoot { has_root_user: true }));
+    }
+}
+
+fn token_of(user: &str, number: u8, ends_at: Option<u64>) -> Change {
+    let token = Token { user: user.into(), digest: [number; 32], ends_at };
+    Change::AddToken { token, unix_time: 0 }
+}
+
+fn revocation(number: u8) -> Change {
+    Change::RevokeToken(TokenId::of(&[number; 32]))
+}
+
+fn root_with_token(number: u8) -> Principal {
+    Principal::user(ROOT, Proof::Token { id: TokenId::of(&[number; 32]), ends_at: None }, false)
+}
+
+#[test]
+fn the_administrators_keep_a_way_in() {
+    let root = || ROOT.to_owned();
+    let password =
+        |hash: Option<&str>| Change::SetPassword { user: root(), hash: hash.map(Into::into) };
+    let promotion = |user: &str| Change::GrantRole { user: user.into(), role: root() };
+    let (lasting, until) = (|it| token_of(ROOT, it, None), |it, end| token_of(ROOT, it, Some(end)));
+    let with_ada = || vec![lasting(1), Change::AddUser("ada".into()), promotion("ada")];
+    let demotion = || Change::RevokeRole { user: root(), role: root() };
+    let (by_token, by_certificate) =
+        (&root_with_token(1), &Principal::user(ROOT, Proof::Certificate, false));
+    for (setup, asker, changes, is_allowed) in [
+        (vec![lasting(1)], by_token, vec![revocation(1)], false),
+        (vec![lasting(1), lasting(2)], by_token, vec![revocation(1)], true),
+        (vec![lasting(1), password(Some("a"))], by_token, vec![revocation(1)], true),
+        (vec![lasting(1), promotion("pay")], by_token, vec![revocation(1)], true),
+        (vec![lasting(1)], by_token, vec![revocation(1), lasting(2)], true),
+        (vec![lasting(1)], by_token, vec![revocation(1), Change::Disable], true),
+        (vec![lasting(1), until(2, 500)], by_token, vec![revocation(1)], false),
+        (vec![until(1, 400), until(2, 500)], by_token, vec![revocation(1)], true),
+        (vec![until(1, 400), until(2, 300)], by_token, vec![revocation(1)], false),
+        (vec![until(1, 400), password(Some("a"))], by_token, vec![password(None)], false),
+        (vec![until(1, 400), password(Some("a"))], by_token, vec![password(Some("b"))], true),
+        (with_ada(), by_token, vec![Change::DeleteUser(root())], false),
+        (with_ada(), by_token, vec![demotion()], false),
+        (with_ada(), by_certificate, vec![demotion()], false),
+        (vec![lasting(1)], by_certificate, vec![revocation(1)], true),
+        (vec![lasting(1)], &Principal::Trusted, vec![revocation(1)], true),
+    ] {
+        let rights = rights().after(setup.clone()).unwrap();
+        let result = rights.check_way_in(&rights.after(changes.clone()).unwrap(), asker);
+        assert_eq!(result.is_ok(), is_allowed, "{changes:?} by {asker:?} after {setup:?}");
+    }
+}
+
+#[test]
+fn from_level_11_on_the_second_of_two_revocations_is_refused_in_the_log() {
+    for (level, is_refused) in [(10, false), (11, true)] {
+        let mut store = store();
+        store.apply(position_at(3), &encode_raise(level));
+        let mut apply = |who: Principal, changes| {
+            refusal_of(&mut store, &who.guard(&[&RightsCommand::Change(changes).encode()]))
+        };
+        let tokens = vec![token_of(ROOT, 1, None), token_of(ROOT, 2, None)];
+        assert_eq!(apply(Principal::Trusted, tokens), None);
+        assert_eq!(apply(root_with_token(1), vec![revocation(1)]), None);
+        assert_eq!(apply(root_with_token(2), vec![revocation(2)]).is_some(), is_refused);
     }
 }
 

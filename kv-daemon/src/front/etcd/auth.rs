@@ -107,7 +107,18 @@ pub async fn status(
     Ok(AuthRevisionResponse { header: context.response_header(), enabled, auth_revision })
 }
 
+/// Unlike `POST /auth/enable`, this makes no token, so an administrator needs a way in already.
 pub async fn enable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
+    let node = &context.shared.node;
+    if node.tokens.is_none() && !node.tls.names_clients && node.catch_up(true).await {
+        let rights = node.rights();
+        let has_root = rights.users().values().any(|it| it.is_root());
+        if has_root && rights.locked_out_at(context.client.principal()) <= unix_time() {
+            let why = "No user with the role `root` could log in: give one a password first, or use kv auth \
+                       enable, which makes a token.";
+            return Err(status_from_refusal(Refusal::NotPossible(why.to_owned())));
+        }
+    }
     apply(&context, vec![Change::Enable(random_secret())]).await
 }
 

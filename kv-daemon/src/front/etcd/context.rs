@@ -20,7 +20,7 @@ use crate::connection::tls::Caller;
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
 use crate::lifecycle::Stage;
-use crate::node::access::{Denied, Exemption, Modes, Role, Sender};
+use crate::node::access::{Denied, Exemption, Modes, Outsider, Role, Sender};
 use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
@@ -389,13 +389,19 @@ impl Context {
 
 /// A client that is refused is returned too, for the audit log.
 async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, Result<(), Status>) {
-    let Some(role) = method.required_role else { return (sender.stranger(), Ok(())) };
+    let turn_away = |why: Outsider| {
+        (sender.stranger(), Err(Status::new(Code::PermissionDenied, why.to_string())))
+    };
+    let Some(role) = method.required_role else {
+        return node.admit_stranger(sender).map_or_else(turn_away, |client| (client, Ok(())));
+    };
     if let Some(client) = node.admit_at_once(sender, role) {
         return (client, Ok(()));
     }
     match Box::pin(node.admit(sender, role, Exemption::None, method.may_write())).await {
         Ok(client) => (client, Ok(())),
         Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
+        Err(Denied::TurnedAway(why)) => turn_away(why),
         Err(Denied::Unready(why)) => {
             (sender.stranger(), Err(Status::new(Code::Unavailable, why.to_string())))
         }

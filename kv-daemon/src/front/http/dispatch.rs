@@ -82,6 +82,24 @@ pub fn client_filter(
         )
 }
 
+/// Goes before the filter for the requests of other nodes, and answers only those that ask for another host.
+pub fn other_host_filter(
+    api: Arc<HttpApi>,
+) -> impl Filter<Extract = (Response,), Error = Rejection> + Clone + Send + Sync + 'static {
+    warp::ext::optional::<Caller>().and(warp::header::headers_cloned()).and_then(
+        move |caller: Option<Caller>, headers: HeaderMap| {
+            let node = &api.shared.node;
+            let sender = Sender { caller: caller.as_ref(), authorization: None, headers: &headers };
+            std::future::ready(match node.check_host(sender) {
+                Ok(()) => Err(warp::reject()),
+                Err(why) => {
+                    Ok(HttpError::from(why).into_response(&ProblemContext::of(node), false))
+                }
+            })
+        },
+    )
+}
+
 async fn handle_request<'a>(
     api: &'a Arc<HttpApi>,
     method: &'a Method,
@@ -113,11 +131,8 @@ async fn handle_request<'a>(
                 None => Box::pin(admit(api, (method, route), (sender, role), &mut client)).await,
             }
         }
-        Some((_, Permission::Node)) => api.shared.node.admit_peer(sender.caller).ok_or_else(|| {
-            let (title, detail) = ONLY_FOR_NODES_ERROR;
-            Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail)
-        }),
-        _ => Ok(sender.stranger()),
+        Some((_, Permission::Node)) => admit_peer(api, sender),
+        _ => api.shared.node.admit_stranger(sender).map_err(HttpError::from),
     };
     let admitted = admitted.inspect(|it| client = Some(it.clone()));
     let was_open = admitted.as_ref().is_ok_and(|it| matches!(it.principal(), Principal::Anonymous));
@@ -369,12 +384,21 @@ async fn admit(
             *refused = Some(client);
             refusal.into()
         }
+        Denied::TurnedAway(why) => why.into(),
         Denied::Unready(why) => {
             let mut problem = HttpError::from(why);
             problem.outcome =
                 (!matches!(*method, Method::GET | Method::HEAD)).then_some(Outcome::NotApplied);
             problem
         }
+    })
+}
+
+fn admit_peer(api: &HttpApi, sender: Sender<'_>) -> Result<Client, HttpError> {
+    api.shared.node.check_host(sender)?;
+    api.shared.node.admit_peer(sender.caller).ok_or_else(|| {
+        let (title, detail) = ONLY_FOR_NODES_ERROR;
+        Problem::new(StatusCode::FORBIDDEN, "only-for-nodes", title, detail)
     })
 }
 

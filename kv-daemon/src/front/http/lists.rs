@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use carp::{ClusterName, Ownership};
@@ -28,17 +29,17 @@ use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::Revision;
 use kv_client::headers::{CLUSTER, REVISION};
-use kv_client::internal::{format_position, parse_position};
+use kv_client::internal::{PageWithTtls, WithTtl, format_position, parse_position};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{ItemJson, PageJson, decode_cursor};
-use kv_service::internal::{View, deleted_count_and_revision};
+use kv_service::internal::{Fault, View, deleted_count_and_revision, page_of};
 use kv_service::key_range::KeyRange;
 use kv_service::params::Params;
 use kv_service::request::{
-    Answer, Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
-    Reason, Request,
+    Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Reason,
+    Request,
 };
 use kv_service::store::command::{Command, KeyOrRange, Operation, routing_key};
 use kv_service::store::pins::Pinned;
@@ -60,6 +61,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let position = take_position(&mut context, wants_all_clusters)?;
     let separator = take_separator(&mut context)?;
     let wants_sizes = context.params.take_flag("sizes")?;
+    let wants_ttls = context.params.take_flag("ttl")?;
     let limit = context.params.take_number("limit")?;
     let wants_ndjson = accepts(context.headers, "application/x-ndjson", "application/json");
     let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
@@ -83,55 +85,83 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
             ));
         }
         return match (separator, wants_ndjson) {
-            (None, _) => Box::pin(stream_ndjson(context, query, limit, level)).await,
+            (None, _) => Box::pin(stream_ndjson(context, query, limit, level, wants_ttls)).await,
             (Some(separator), false) => {
-                Box::pin(list_folder(context, query, separator, level)).await
+                Box::pin(list_folder(context, query, separator, level, wants_ttls)).await
             }
             (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
         };
     }
     let owned = OwnedBefore::now(context.node);
     let local_range = (!wants_all_clusters).then(|| query.range.clone());
-    let listed = if wants_all_clusters {
+    let (listed, ttls) = if wants_all_clusters {
         let origin = RequestOrigin { takes_references: wants_sizes, ..origin };
         let scatter = Scatter::new(context.node, context.deadline, origin).await?;
-        scatter.at(position)?.list(query, level).await?
+        match wants_ttls {
+            true => scatter.at(position)?.list_with_ttls(query, level).await?,
+            false => (scatter.at(position)?.list(query, level).await?, Vec::new()),
+        }
     } else {
+        let ttl_range = wants_ttls.then(|| query.range.clone());
         let request = Request::List { query, revision, level };
         let origin = RequestOrigin { takes_references: true, ..origin };
-        let answer = match revision {
-            None => context.node.serve_request(request, context.deadline, origin).await?,
+        match revision {
+            None => own_page(context.node, request, ttl_range, context.deadline, origin).await?,
             Some(_) => {
                 // It may be slow, and a request with a body is still on its connection's thread.
                 let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
-                let serving = async move { node.serve_request(request, deadline, origin).await };
+                let serving =
+                    async move { own_page(&node, request, ttl_range, deadline, origin).await };
                 context.api.shared.run_on_list_thread(serving).await?
             }
-        };
-        let Answer::Listed(listed) = answer else { return Err(internal_error()) };
-        listed
+        }
     };
     let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
     let (cluster, revision) = (ownership.as_deref().map(Ownership::cluster), listed.revision);
     let partial = local_range.map(|it| owned.after_read(context.node, &it)).unwrap_or_default();
     let mut response = if wants_sizes {
-        let page = page_with_sizes(listed, cluster);
+        let page = page_with_sizes(listed, &ttls, cluster);
         context.json_with_values(&partial.mark_body(page), LargeValues::default())?
     } else {
         let (listed, large_values) = context.load(listed).await?;
         let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
-        context.json_with_values(&partial.mark_body(page), large_values)?
+        context.json_with_values(
+            &partial.mark_body(PageWithTtls { page, ttls: &ttls }),
+            large_values,
+        )?
     };
     add_freshness_headers(context.node, response.headers_mut(), level, revision);
     Ok(partial.mark(response))
 }
 
+/// A page of this cluster's keys. With the range of the request as `ttl_range`, also their times to live.
+async fn own_page(
+    node: &KvNode,
+    request: Request,
+    ttl_range: Option<KeyRange>,
+    deadline: Instant,
+    origin: RequestOrigin,
+) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
+    let ttl_reader = ttl_range.map(|range| (origin.client.clone(), range));
+    let page = page_of(node.serve_request(request, deadline, origin).await?)?;
+    let ttls = match ttl_reader {
+        Some((client, range)) => node.ttls_of(&client, &range, &page, deadline).await?,
+        None => Vec::new(),
+    };
+    Ok((page, ttls))
+}
+
 /// The page without its values, none of which has to be read from a file.
-fn page_with_sizes(mut listed: ListResult, cluster: Option<&ClusterName>) -> Value {
+fn page_with_sizes(
+    mut listed: ListResult,
+    ttls: &[Option<u64>],
+    cluster: Option<&ClusterName>,
+) -> Value {
     let sizes = Vec::from_iter(listed.items.iter().map(|(_, record)| record.value_length()));
     listed.items.iter_mut().for_each(|(_, record)| drop(record.take_reference()));
     let list_result = &ListResult { shape: ListShape::Keys, ..listed };
-    let mut page = json!(PageJson { list_result, cluster, encoding: ValueEncoding::Text });
+    let page = PageJson { list_result, cluster, encoding: ValueEncoding::Text };
+    let mut page = json!(PageWithTtls { page, ttls });
     for (index, bytes) in sizes.into_iter().enumerate() {
         page["items"][index]["bytes"] = bytes.into();
     }
@@ -145,12 +175,15 @@ async fn list_folder(
     query: ListQuery,
     separator: u8,
     level: ReadLevel,
+    wants_ttls: bool,
 ) -> Result<Response, HttpError> {
     let store = context.view(&query.range, level).await?;
     let partial = Partial::of_view(&store, &query.range);
     let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
     let with_value = query.shape == ListShape::Items;
-    let mut body = FolderPageJson::new(&page, store.revision(), with_value, context.encoding);
+    let ttl_ms_of = |key: &[u8]| wants_ttls.then(|| store.present_ttl_ms(key)).flatten();
+    let mut body =
+        FolderPageJson::new(&page, store.revision(), with_value, context.encoding, ttl_ms_of);
     body.cluster = ownership_if_sharded(context.node).map(|it| it.cluster().clone());
     let mut response = context.json_with_values(&partial.mark_body(body), large_values)?;
     add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
@@ -164,6 +197,7 @@ async fn stream_ndjson(
     query: ListQuery,
     limit: Option<u64>,
     level: ReadLevel,
+    wants_ttls: bool,
 ) -> Result<Response, HttpError> {
     // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
     // keeps deleted values in memory until the last line is sent.
@@ -175,8 +209,16 @@ async fn stream_ndjson(
     let view = store.without_history().pin(context.require_serving()?.pins(), |view| view);
     let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
     let client = context.client.clone();
-    let lines =
-        Lines { shared, client, view, query, lines_left, encoding, chunk: Pieces::default() };
+    let lines = Lines {
+        shared,
+        client,
+        view,
+        query,
+        lines_left,
+        encoding,
+        wants_ttls,
+        chunk: Pieces::default(),
+    };
     let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
         tokio::task::yield_now().await;
         io::Result::Ok(lines.next_piece().await?.map(|piece| (piece, (lines, permit))))
@@ -201,6 +243,7 @@ struct Lines {
     query: ListQuery,
     lines_left: u64,
     encoding: ValueEncoding,
+    wants_ttls: bool,
     /// The rest of the lines that are being sent.
     chunk: Pieces,
 }
@@ -220,11 +263,14 @@ impl Lines {
     /// Waits until there is memory for the next lines, and encodes them.
     async fn next_chunk(&mut self) -> io::Result<Pieces> {
         self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
-        let mut page = self
-            .view
-            .with(|view| view.clone())
-            .ok_or_else(|| cancelled("a list"))?
-            .list(&self.query);
+        let view = self.view.with(|view| view.clone()).ok_or_else(|| cancelled("a list"))?;
+        let mut page = view.list(&self.query);
+        let ttls = Vec::from_iter(
+            page.items
+                .iter()
+                .map(|it| self.wants_ttls.then(|| view.present_ttl_ms(&it.0)).flatten()),
+        );
+        drop(view);
         // Load only the values that this chunk can take.
         let (item_count, mut value_bytes) = (page.items.len(), 0);
         page.items.retain(|(_, record)| {
@@ -236,8 +282,11 @@ impl Lines {
         let (page, large_values) = loaded.map_err(|fault| unreadable("a list", &fault))?;
         let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
         let (mut items, mut bytes) = (Vec::new(), 0);
-        for (key, record) in &page.items {
-            let item = ItemJson { key: Some(key), record, with_value, encoding };
+        for ((key, record), ttl_ms) in page.items.iter().zip(ttls) {
+            let item = WithTtl {
+                fields: ItemJson { key: Some(key), record, with_value, encoding },
+                ttl_ms,
+            };
             bytes += json_length(&item) + 1;
             items.push(item);
             self.query.after = Some(key.clone());

@@ -56,11 +56,13 @@ async fn answer(stream: TcpStream, address: SocketAddr, api: Arc<HttpApi>) {
             request.headers_mut().remove(&user_header::USER);
             request.extensions_mut().insert(Caller {
                 address,
+                is_on_own_machine: false,
                 has_node_certificate: true,
                 may_use_node_routes: false,
                 common_name: None,
                 is_audited: false,
                 offers_http1: false,
+                speaks_grpc: false,
             });
             return handlers.call(request).left_future();
         }

@@ -12,7 +12,7 @@ use warp::http::{HeaderValue, StatusCode};
 
 use crate::connection::body::BodyError;
 use crate::node::KvNode;
-use crate::node::access::Refusal as RightsRefusal;
+use crate::node::access::{Outsider, Refusal as RightsRefusal};
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
@@ -584,6 +584,12 @@ impl From<RightsRefusal> for Box<Problem> {
             }
         };
         Problem::new(status, kind, title, refusal.to_string())
+    }
+}
+
+impl From<Outsider> for Box<Problem> {
+    fn from(outsider: Outsider) -> Box<Problem> {
+        Problem::new(StatusCode::FORBIDDEN, "denied", "this node is closed", outsider.to_string())
     }
 }
 

@@ -277,7 +277,7 @@ pub static ROUTES: &[Route] = &[
             (api::PUT_MAP, |it| Box::pin(change::put(it))),
         ],
     )
-    .exempt("GET", Exemption::ShowsLayout),
+    .exempt("GET", Exemption::ShowsMap),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
@@ -329,7 +329,7 @@ pub static ROUTES: &[Route] = &[
             (api::MOVE_TAG, |it| Box::pin(moves::move_tag(it))),
         ],
     )
-    .exempt("GET", Exemption::ShowsLayout),
+    .exempt("GET", Exemption::ShowsMap),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",

@@ -27,7 +27,9 @@ use crate::lifecycle::Stage;
 use crate::node::access::Modes;
 use crate::node::watches::WatchDriver;
 use crate::node::{KvNode, RunningRaft};
+use crate::spawn;
 use kv_client::headers::{CUT_OFF, REVISION, position_after_event};
+use kv_client::internal::WithTtl;
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
@@ -55,6 +57,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let range = take_key_or_range(&mut context)?;
     let from_revision = context.params.take_number("from")?;
     let with_previous = context.params.take_flag("prev")?;
+    let wants_ttls = context.params.take_flag("ttl")?;
     context.refuse_unknown_params_and_conditions()?;
     context.require_range(range.clone(), Modes::READ).await?;
     let raft = context.require_serving()?;
@@ -110,7 +113,9 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
         api: Arc::clone(context.api),
         driver,
         unsent: unsent.into_iter(),
+        unsent_ttls: Default::default(),
         with_previous,
+        wants_ttls,
         encoding: context.encoding,
         event_memory: None,
     };
@@ -194,7 +199,10 @@ struct EventStream {
     driver: WatchDriver,
     /// Events that were read and not sent yet.
     unsent: std::vec::IntoIter<Event>,
+    /// Their times to live, once they are looked up.
+    unsent_ttls: std::vec::IntoIter<Option<u64>>,
     with_previous: bool,
+    wants_ttls: bool,
     encoding: ValueEncoding,
     /// The memory that is reserved for the most recent event, out of the node's budget for
     /// responses.
@@ -209,20 +217,23 @@ impl EventStream {
         self.event_memory = None;
         self.driver.subscription.on_sent(self.api.shared.node.raft()?.now());
         loop {
+            if self.wants_ttls && self.unsent_ttls.len() != self.unsent.len() {
+                self.unsent_ttls = self.look_up_ttls().await?.into_iter();
+            }
             if let Some(event) = self.unsent.next() {
                 // A slow reader may have lost its right since the event was read.
                 if self.driver.is_refused() {
                     return None;
                 }
-                let id = event.id;
-                match self.load_and_encode(event).await {
+                let (id, ttl_ms) = (event.id, self.unsent_ttls.next().flatten());
+                match self.load_and_encode(event, ttl_ms).await {
                     Ok(encoded) => return Some((encoded, Some(self))),
                     Err(fault) if fault.is_busy() => {}
                     // The client resumes at this event, perhaps on another node.
                     Err(_) => return None,
                 }
                 // Hold no values while waiting for memory: read them again afterwards.
-                self.unsent = Default::default();
+                (self.unsent, self.unsent_ttls) = Default::default();
                 self.driver.retry_from(id).await;
             }
             let raft = self.api.shared.node.raft()?;
@@ -246,16 +257,32 @@ impl EventStream {
         }
     }
 
+    /// For a key that has changed again, this searches the history, which can be slow.
+    async fn look_up_ttls(&self) -> Option<Vec<Option<u64>>> {
+        let range = self.driver.subscription.watch().range();
+        let view = self.api.shared.node.local_view_of(self.driver.client(), range).ok()?;
+        let ttl_of = move |Event { id, key, record, .. }| {
+            view.ttl_ms_of(&key, &record?, EventId { number: id.number + 1, ..id })
+        };
+        let events = self.unsent.clone();
+        spawn::blocking(move || events.map(ttl_of).collect()).await.ok()
+    }
+
     /// Converts a change to a server-sent event. `Busy` if there is no memory for it now.
-    async fn load_and_encode(&mut self, event: Event) -> Result<sse::Event, Fault> {
+    async fn load_and_encode(
+        &mut self,
+        event: Event,
+        ttl_ms: Option<u64>,
+    ) -> Result<sse::Event, Fault> {
         // Loading and measuring are slow, so first see whether it can succeed.
         let (shared, bytes) = (&self.api.shared, Batching::Events.event_bytes(&event) as u64);
         let user = self.driver.client().principal();
         shared.response_budget.reserve(user, bytes).map_err(|_| Reason::Busy)?;
         let event = shared.node.raft().ok_or(Reason::Restoring)?.reader.load(event).await?;
         let kind = if event.record.is_some() { "put" } else { "delete" };
-        let data =
+        let fields =
             EventJson { event: &event, with_previous: self.with_previous, encoding: self.encoding };
+        let data = WithTtl { fields, ttl_ms };
         // In JSON, a byte takes up to six.
         if SMALL_BODY_BYTES < 6 * bytes {
             let memory = shared.response_budget.reserve(user, json_length(&data) as u64);

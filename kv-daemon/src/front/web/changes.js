@@ -9,8 +9,9 @@ import { mayReadAll, mayWrite, mayWriteSome } from "./rights.js";
 const [PAGE_REVISIONS, REFRESH_MS, NAMED_KEYS_MAX, ACTIONS_MAX] = [10, 2000, 200, 100];
 const REASONS = { "changed-since": "changed since", "lease-ended": "its lease has ended",
   denied: "not yours to write" };
-const MOVED = "it has moved, and its changes since are not known";
-const whyLeft = it => (it.has_moved ? MOVED : it.had_ttl ? "it had a time to live" : REASONS[it.action]);
+const DETAILS = { has_moved: "it has moved, and its changes since are not known", had_ttl: "it had a time to live",
+  expires: "it expires, and may be a held lock", has_foreign_lease: "its lease now holds only keys of others" };
+const whyLeft = it => DETAILS[Object.keys(DETAILS).find(flag => it[flag])] ?? REASONS[it.action];
 const when = seconds => new Date(1000 * seconds).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
 const content = el("div");

@@ -8,8 +8,10 @@ use kv_client::json::members::{JoinRequest, Joining};
 use kv_service::admin::join::{check_nothing_to_lose, choose_target};
 use kv_service::admin::members::parse_address;
 use kv_service::admin::{AdminError, Refusal, to_sentence};
+use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::membership::MEMBERS_MAX;
 
+use super::key_check::KeyCheck;
 use crate::cluster::discovery::fetch_hello;
 use crate::node::access::Role;
 use crate::node::client::Client;
@@ -39,8 +41,14 @@ pub async fn begin(
     let tls = node.tls.between_nodes.as_deref();
     let deadlines = node.deadlines_until(deadline);
     let hellos = join_all(members.iter().map(|it| fetch_hello(&it.address, tls, deadlines))).await;
-    let (cluster, members) =
-        choose_target(&node.me, members.into_iter().zip(hellos)).map_err(refuse)?;
+    let answers = Vec::from_iter(members.into_iter().zip(hellos));
+    let (cluster, members) = choose_target(&node.me, answers.iter().cloned()).map_err(refuse)?;
+    let key_check = KeyCheck::default();
+    for (member, hello) in &answers {
+        if let Ok(hello @ Hello { state: NodeState::Formed { .. }, .. }) = hello {
+            key_check.check(node, &member.address, hello).await.map_err(refuse)?;
+        }
+    }
     node.check_role(client, Role::Admin).map_err(super::not_applied)?;
     let not_now = || refuse("this node is stopping, or its program cannot restart it".to_owned());
     let orders = node.join_orders.get().ok_or_else(not_now)?;

@@ -69,8 +69,15 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
     }
     let map = newest_map_of(map, reports.iter().flatten());
     let deadlines = node.deadlines();
-    let requester =
-        Requester { cluster: cluster.clone(), user, is_copy, access, clients_use_tls, deadlines };
+    let requester = Requester {
+        cluster: cluster.clone(),
+        user,
+        is_copy,
+        access,
+        encrypts: node.encrypts(),
+        clients_use_tls,
+        deadlines,
+    };
     let times = (raft.handle.now(), raft.handle.time_of(deadline));
     let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
     drop(store);

@@ -6,6 +6,7 @@ pub mod blocking_leases;
 pub mod digest;
 mod forward;
 pub mod join;
+pub mod key_check;
 pub(super) mod map_change;
 pub(super) mod map_steps;
 pub mod members;

@@ -1,7 +1,8 @@
-//! Asks another node for the settings that should be the same everywhere.
+//! Asks another node for the settings that should be the same everywhere, or for its status.
 
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode};
+use kv_client::json::status::ClusterReport;
 use kv_service::internal::rights::Principal;
 use serde_json::Value;
 
@@ -32,4 +33,19 @@ pub async fn fetch_settings(node: &KvNode, address: &str, needs_tokens: bool) ->
             .map(|it| serde_json::json!({ "tokens": it }));
     }
     serde_json::from_slice(&answer.body).ok().filter(|it: &Value| it["tokens"].is_boolean())
+}
+
+pub async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterReport> {
+    let (tls, path) = (node.tls.between_nodes.as_deref(), "/cluster/status");
+    let (body, headers) = (Bytes::new(), HeaderMap::new());
+    let response = send_as(
+        &Principal::Trusted,
+        address,
+        tls,
+        (Method::GET, path),
+        body,
+        headers,
+        node.deadlines_for_client().brief,
+    );
+    serde_json::from_slice(&response.await.ok()?.body).ok()
 }

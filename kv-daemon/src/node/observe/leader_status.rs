@@ -4,13 +4,10 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use kv_client::json::status::{ClusterReport, ClusterStatus};
-use kv_service::internal::rights::Principal;
 use tokio::sync::Mutex;
-use warp::http::{HeaderMap, Method};
 
-use crate::cluster::discovery;
+use crate::node::admin::settings::fetch_status;
 use crate::node::{KvNode, RunningRaft};
 
 /// How long an answer is cached. This limits the rate of requests to the leader.
@@ -33,6 +30,7 @@ impl LeaderStatusCache {
         let (_, of_leader) = match &mut *cached {
             Some(fresh) if fresh.0.elapsed() < CACHE_DURATION => fresh,
             stale => {
+                // The node asks for itself, since all streams share the answer. It has a leader, so it learns of new rights.
                 let leader_status = fetch_status(node, &leader.address).await.unwrap_or_default();
                 stale.insert((Instant::now(), leader_status))
             }
@@ -50,20 +48,4 @@ impl LeaderStatusCache {
             report.leader_priorities = of_leader.leader_priorities.clone();
         }
     }
-}
-
-/// The node asks for itself, since all streams share the answer. It has a leader, so it learns of new rights.
-async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterReport> {
-    let (tls, path) = (node.tls.between_nodes.as_deref(), "/cluster/status");
-    let (body, headers) = (Bytes::new(), HeaderMap::new());
-    let response = discovery::send_as(
-        &Principal::Trusted,
-        address,
-        tls,
-        (Method::GET, path),
-        body,
-        headers,
-        node.deadlines_for_client().brief,
-    );
-    serde_json::from_slice(&response.await.ok()?.body).ok()
 }

@@ -12,19 +12,22 @@ use raft_core::transport::names;
 
 use crate::cluster::discovery::{announce_address, fetch_hello, request_admission};
 use crate::cluster::transport::PeerServer;
+use crate::node::admin::key_check::KeyCheck;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 
 /// Drives a running node until it stops.
 pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, disk: Arc<dyn Disk>) {
-    drive_until(&node, &peer_server, &disk, |_| node.is_stopping()).await;
+    drive_until(&node, &peer_server, &disk, None, |_| node.is_stopping()).await;
 }
 
-/// Drives the node until `is_done`. Requests that are in flight then are dropped.
+/// Drives the node until `is_done`. Requests that are in flight then are dropped. A node that
+/// has no cluster yet gives a `key_check`.
 pub(crate) async fn drive_until(
     node: &KvNode,
     peer_server: &PeerServer,
     disk: &Arc<dyn Disk>,
+    key_check: Option<&KeyCheck>,
     is_done: impl Fn(&Driver) -> bool,
 ) {
     let (mut contacts, mut actions) = (peer_server.contacts(), FuturesUnordered::new());
@@ -41,16 +44,24 @@ pub(crate) async fn drive_until(
             }
         };
         for action in input.into_iter().flat_map(|input| node.step_driver(input)) {
-            actions.push(carry_out(node, disk, action));
+            actions.push(carry_out(node, disk, key_check, action));
         }
     }
 }
 
-async fn carry_out(node: &KvNode, disk: &Arc<dyn Disk>, action: Action) -> Option<Input> {
+async fn carry_out(
+    node: &KvNode,
+    disk: &Arc<dyn Disk>,
+    key_check: Option<&KeyCheck>,
+    action: Action,
+) -> Option<Input> {
     let (tls, deadlines) = (node.tls.between_nodes.as_deref(), node.deadlines());
     match action {
         Action::Call(call) => {
-            let answer = fetch_hello(&call.address, tls, deadlines).await;
+            let mut answer = fetch_hello(&call.address, tls, deadlines).await;
+            if let (Some(key_check), Ok(hello)) = (key_check, &answer) {
+                answer = key_check.check(node, &call.address, hello).await.and(answer);
+            }
             return Some(Input::Answer(call, answer));
         }
         Action::AskToJoin(member) => {

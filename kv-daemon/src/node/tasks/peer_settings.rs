@@ -20,9 +20,10 @@ const ASKING_PAUSE: Duration = Duration::from_millis(50);
 const ASKING_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The settings that are compared, each with its flag.
-const COMPARED: [(&str, &str); 8] = [
+const COMPARED: [(&str, &str); 9] = [
     ("tokens", "--auth-file"),
     ("client_tls", "--tls-cert"),
+    ("insecure", "--insecure"),
     ("encrypted", "--encryption-key-file"),
     ("quota", "--quota"),
     ("disk_quota", "--disk-quota"),
@@ -35,8 +36,11 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
     let Some(raft) = node.raft() else { return };
     let mut asking_pause = ASKING_PAUSE;
     while !node.is_stopping() {
-        let (membership, own) =
+        let (membership, mut own) =
             (raft.handle.status().core.membership.clone(), node.settings_in_force());
+        if node.has_rights_on() {
+            own["insecure"] = Value::Null;
+        }
         let ask = async |(id, address): (_, String)| match id == node.me.node_id {
             true => Some(own.clone()),
             false => fetch_settings(&node, &address, node.token_gate() != TokenGate::Open).await,

@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::files::{FilePosition, read_all};
 use crate::support::http::Request;
-use crate::support::kv::kv;
+use crate::support::kv::{kv, kv_at};
 use crate::support::sandbox::Sandbox;
 
 /// Text that every value contains, so that the tests can search the disk for it.
@@ -137,4 +137,93 @@ fn a_damaged_node_of_an_encrypted_cluster_is_replaced() {
     cluster.settle();
     assert_eq!(cluster.get(2, "/kv/9"), value.as_bytes());
     assert_nothing_is_readable(&data_dir);
+}
+
+/// Prepares three founders, of which the first `encrypted_count` have the key file that is returned.
+fn founders(encrypted_count: usize) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare(3, &[]);
+    let key_path = write_key_file(&cluster.sandbox, "key", 7);
+    for i in 0..encrypted_count {
+        cluster.node_setup_mut(i).flags = encryption_flags(&key_path);
+    }
+    (cluster, key_path)
+}
+
+fn assert_exits_without_data(setup: &Setup) {
+    let (exit, daemon) = setup.run_until_exit();
+    assert_eq!(exit, Exit::Code(2), "{}", daemon.stderr());
+    assert!(daemon.stderr().contains("start it with --encryption-key-file"), "{}", daemon.stderr());
+    assert_nothing_is_readable(&setup.data_dir);
+}
+
+fn member_count(cluster: &Cluster) -> usize {
+    cluster.call(0, &Request::get("/cluster/nodes")).json().as_array().expect("a list").len()
+}
+
+#[test]
+fn a_node_without_a_key_does_not_get_into_an_encrypted_cluster() {
+    let (mut cluster, key_path) = founders(3);
+    cluster.start_all();
+    cluster.settle();
+    cluster.put(0, "/kv/color", PLAINTEXT.as_bytes());
+    let (member, port) = (cluster.node_setup_mut(0).address(), cluster.ports()[0]);
+    let new_setup = |name| Setup::new(cluster.sandbox.root(), name, cluster.sandbox.reserve_port());
+    let [mut joiner, mut waiting, alone] = ["joiner", "waiting", "alone"].map(new_setup);
+
+    joiner.flags = vec!["--join".to_owned(), member.clone()];
+    assert_exits_without_data(&joiner);
+
+    waiting.flags = vec!["--form-after=10m".to_owned()];
+    let mut daemon = waiting.start();
+    daemon.wait_alive();
+    let added = kv_at(port, &format!("member add waiting {}", waiting.address()));
+    assert!(added.code != Some(0) && added.stderr.contains("has no key"), "{added:?}");
+
+    let mut daemon = alone.start();
+    daemon.wait_ready();
+    let joined = kv_at(alone.port, &format!("join-cluster --known-cluster-node {member}"));
+    assert!(joined.code != Some(0) && joined.stderr.contains("has no key"), "{joined:?}");
+    assert_eq!(member_count(&cluster), 3);
+    let added = kv_at(port, &format!("carp add plain --url {}", alone.address()));
+    assert!(added.code != Some(0) && added.stderr.contains("has no key"), "{added:?}");
+
+    joiner.flags.extend(encryption_flags(&key_path));
+    let mut daemon = joiner.start();
+    daemon.wait_ready();
+    assert_eq!(daemon.read_value("/kv/color").as_deref(), Some(PLAINTEXT.as_bytes()));
+}
+
+#[test]
+fn a_founder_or_a_wiped_member_without_a_key_exits_among_nodes_that_encrypt() {
+    let (mut cluster, key_path) = founders(2);
+    let keyless = cluster.node_setup_mut(2).clone();
+    (0..2).for_each(|i| cluster.spawn_node(i));
+    assert_exits_without_data(&keyless);
+
+    cluster.node_setup_mut(2).flags = encryption_flags(&key_path);
+    cluster.start_all();
+    cluster.settle();
+    cluster.put(0, "/kv/color", PLAINTEXT.as_bytes());
+    cluster.kill(2);
+    fs::remove_dir_all(&keyless.data_dir).expect("the directory exists");
+    assert_exits_without_data(&keyless);
+    assert_eq!(member_count(&cluster), 3);
+}
+
+#[test]
+fn a_node_with_plain_data_goes_on_while_the_others_change_to_encryption() {
+    let (mut cluster, key_path) = founders(1);
+    cluster.start_all();
+    cluster.settle();
+    cluster.put(0, "/kv/color", PLAINTEXT.as_bytes());
+    cluster.kill(1);
+    fs::remove_dir_all(&cluster.node_setup_mut(1).data_dir).expect("the directory exists");
+    cluster.node_setup_mut(1).flags = encryption_flags(&key_path);
+    cluster.start_node(1);
+    cluster.settle();
+
+    cluster.stop(2);
+    cluster.start_node(2);
+    cluster.settle();
+    assert_eq!(cluster.get(2, "/kv/color"), PLAINTEXT.as_bytes());
 }

@@ -1,6 +1,9 @@
 //! Certificates, tokens, rights and encryption, on several nodes.
 
+#[cfg(target_os = "linux")]
+mod closed_to_the_network;
 mod encrypted;
+mod host_names;
 mod open_by_mistake;
 mod rights;
 mod rights_clusters;

@@ -69,7 +69,7 @@ fn a_token_of_the_file_is_held_to_its_role_and_its_prefixes() {
     let writer = create_token("writer", &["--role", "write"]);
     let admin = create_token("admin", &["--role", "admin"]);
     let other_prefix_writer = create_token("other", &["--role", "write", "--prefix", "log/"]);
-    // The container image sets `--insecure`, which must not weaken tokens.
+    // `--insecure` must not weaken tokens.
     let node = OneNode::start(&format!("--insecure --auth-file {token_file}"));
     // Admin requests are sent without a body, so they cannot reconfigure the cluster. Such requests
     // still test the token, because the node checks the token before the body.

@@ -11,6 +11,7 @@ use std::thread;
 
 use carp::Change;
 
+use crate::support::backups::{files, key_count};
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::kv::{kv, kv_command};
@@ -24,17 +25,6 @@ fn start_job(dir: &Path, port: u16) -> Daemon {
     let (port_text, path) = (port.to_string(), dir.to_str().unwrap());
     let args = ["-p", &port_text, "backup", path, "--every=1s", "--keep=2", "--timeout", "2s"];
     Setup::new(dir.parent().unwrap(), "job", port).start_with_command(kv_command(&args))
-}
-
-fn files(dir: &Path, suffix: &str) -> Vec<String> {
-    let paths = fs::read_dir(dir).into_iter().flatten().map(|it| it.unwrap().path());
-    paths.map(|it| it.display().to_string()).filter(|it| it.ends_with(suffix)).collect()
-}
-
-fn key_count(backup: &str) -> u64 {
-    let output = kv(&["backup", "verify", backup, "--format", "json"]);
-    let files = serde_json::Deserializer::from_str(output.text()).into_iter::<serde_json::Value>();
-    files.map(|file| file.unwrap()["backup"]["keys"].as_u64().unwrap()).sum()
 }
 
 fn wait_for_backup(dir: &Path, suffix: &str, keys: u64) -> String {

@@ -13,10 +13,6 @@ use crate::support::kv::{KvOutput, kv};
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
-/// `kv recover` adds this number to every revision, so that a conditional write fails if it names a
-/// revision from before the recovery.
-const REVISION_OFFSET: u64 = 1 << 32;
-
 /// Runs `kv recover` on these directories and returns its exit code and output.
 fn recover(dirs: &[&Path], flags: &[&str]) -> KvOutput {
     let dirs = dirs.iter().map(|dir| dir.to_str().expect("text"));
@@ -96,7 +92,7 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     (setup.data_dir, setup.peers) = (new_dir, Vec::new());
     cluster.start_node(0);
     assert_serves_numbered_keys(&cluster, 0);
-    assert_eq!(revision_of_key(ports[0], "49"), revision_before + REVISION_OFFSET);
+    assert!(revision_before < revision_of_key(ports[0], "49"));
     let condition = format!("If-Match: \"{revision_before}\"");
     let (headers, put) = ([condition.as_str()], Request::put("/kv/49", b"x"));
     assert_eq!(
@@ -134,6 +130,31 @@ fn one_survivor_of_three_becomes_a_cluster_of_three() {
     assert!(matches!(response.status, 503 | 504), "{response:?}");
     assert_eq!(cluster.members(0).iter().filter(|node| node["voter"] == true).count(), 3);
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
+}
+
+#[test]
+fn fencing_numbers_rise_through_restores_and_recoveries_of_the_same_data() {
+    let mut cluster = Cluster::start(1, &[]);
+    let (port, backup) = (cluster.ports()[0], cluster.sandbox.path("backup").display().to_string());
+    assert_eq!(kv(&["-p", &port.to_string(), "backup", &backup]).code, Some(0));
+    cluster.kill_all();
+    let mut fences = Vec::new();
+    for (name, source) in [("a", None), ("b", Some("a")), ("c", Some("a")), ("d", None)] {
+        let dir = cluster.sandbox.path(name);
+        if let Some(source) = source {
+            let flags = ["--yes", "--to", dir.to_str().expect("text")];
+            let output = recover(&[&cluster.sandbox.path(source)], &flags);
+            assert_eq!(output.code, Some(0), "{output:?}");
+        }
+        let setup = cluster.node_setup_mut(0);
+        setup.data_dir = dir;
+        setup.flags = Vec::from_iter(source.is_none().then(|| format!("--restore={backup}")));
+        cluster.start_node(0);
+        cluster.put(0, "/kv/lock", b"");
+        fences.push(revision_of_key(port, "lock"));
+        cluster.kill_all();
+    }
+    assert!(fences.is_sorted_by(|a, b| a < b), "{fences:?}");
 }
 
 /// An image has no `mv`.

@@ -3,7 +3,7 @@
 use crate::support::dev::DevDir;
 use crate::support::fake_server::{FakeServer, Reaction};
 use crate::support::kv::{kv_at, kv_ok};
-use crate::support::rights::Caller;
+use crate::support::rights::{Caller, SecuredStore};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 use crate::support::wait_until;
 
@@ -99,15 +99,42 @@ fn a_dry_run_asks_the_new_owner_about_times_to_live_and_ignores_the_quota_of_the
     let store = two_clusters();
     let (port, tag) = (store.port(0), store.key_of(0, "t"));
     let (moving, staying) = (format!("q/{{{tag}}}"), store.key_of(0, "q/"));
+    let lock = format!("{moving}/lock");
     run(port, &format!("put {moving} {:01000}", 1));
-    let revision = write(port, &format!("put {moving} 2 --ttl 1h"));
+    let revisions = [format!("put {moving} 2"), format!("put {lock} mine --ttl 1h")];
+    let revisions = revisions.map(|it| write(port, &it)).join(",");
     run(port, &format!("carp move {tag} b --yes"));
     run(port, &format!("put {staying} {:02000}", 1));
     wait_until("quotas are possible", || kv_at(port, "quota set q/ 2KiB").code == Some(0));
-    for (flag, verb) in [(" --dry-run", "would lose"), ("", "loses")] {
-        let stderr = kv_ok(port, &format!("undo {revision}{flag}"), "").stderr;
-        assert!(stderr.contains(&format!("`{moving}` {verb} its time to live")), "{stderr}");
+    let left = format!("expires\t{lock}\n");
+    let plan = run(port, &format!("undo {revisions} --dry-run"));
+    assert_eq!(plan, format!("{left}restore\t{moving}\n"));
+    let undone = kv_at(port, &format!("undo {revisions}"));
+    assert_eq!((undone.code, undone.text()), (Some(8), left.as_str()));
+    assert_eq!(run(port, &format!("get {lock}")), "mine");
+}
+
+#[test]
+fn a_team_leaves_a_key_alone_whose_lease_has_moved_with_the_keys_of_others() {
+    let store = SecuredStore::with_nodes(1);
+    let (port, tag) = (store.port(0), store.key_of(0, "t"));
+    let root = Caller::nobody(port).enable();
+    let [as_root, as_team] =
+        [&root, &root.add_team("pay")].map(|it| format!("--token {}", it.token));
+    let [leased, plain, foreign] = ["pay/a", "pay/b", "web/c"].map(|it| format!("{it}{{{tag}}}"));
+    let lease = run(port, &format!("{as_root} lease grant 1h --key {foreign}"));
+    for key in [&leased, &foreign] {
+        run(port, &format!("{as_root} put {key} 1 --lease {}", lease.trim()));
     }
+    run(port, &format!("{as_team} put {plain} 2"));
+    let deleted = [&leased, &plain].map(|it| write(port, &format!("{as_team} delete {it}")));
+    run(port, &format!("{as_root} carp move {tag} b --yes"));
+    let (undo, left) =
+        (format!("{as_team} undo {}", deleted.join(",")), format!("denied\t{leased}\n"));
+    assert_eq!(run(port, &format!("{undo} --dry-run")), format!("restore\t{plain}\n{left}"));
+    let undone = kv_at(port, &undo);
+    assert_eq!((undone.code, undone.text()), (Some(8), left.as_str()));
+    assert_eq!(run(port, &format!("{as_team} list pay/")), format!("{plain}\t2\n"));
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use kv_proto::status::Status;
 use serde_json::{Value, json};
 
+use crate::support::backups::refusal_of;
 use crate::support::budget;
 use crate::support::cluster::Cluster;
-use crate::support::daemon::{Exit, Setup};
 use crate::support::etcd::{Etcd, GrpcClient, base64, etcdctl, post_json};
 
 fn prepare_from(etcd: &Etcd, login: &str) -> Cluster {
@@ -27,13 +27,6 @@ fn all_keys(port: u16, revision: i64) -> Value {
     let mut all = post_json(port, "kv/range", range);
     all["header"] = all["header"]["revision"].take();
     all
-}
-
-fn refusal_of(setup: &Setup) -> String {
-    let (exit, daemon) = setup.run_until_exit();
-    assert_eq!(exit, Exit::Code(2), "{}", daemon.stderr());
-    assert!(!setup.data_dir.exists(), "{}", daemon.stderr());
-    daemon.stderr()
 }
 
 #[test]

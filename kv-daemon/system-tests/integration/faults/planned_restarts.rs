@@ -47,8 +47,17 @@ fn no_client_notices_a_restart() {
     budget::run_alone();
     let (mut cluster, access) = start_secured_cluster();
     let proxy_port = cluster.sandbox.reserve_port();
-    let config = config_of_manual("```nginx", &access, proxy_port);
+    let grpc_port = cluster.sandbox.reserve_port();
+    let config = config_of_manual("```nginx", &access, proxy_port)
+        + &config_of_manual("```nginx\n# gRPC", &access, grpc_port);
     let Some(_nginx) = nginx::start(&cluster.sandbox, proxy_port, &config) else { return };
+    let proxied_etcdctl = |line: &str| {
+        let mut command = access.etcdctl(line);
+        command.env("ETCDCTL_ENDPOINTS", format!("http://127.0.0.1:{grpc_port}"));
+        command.env_remove("ETCDCTL_CACERT");
+        command
+    };
+    program_round(proxied_etcdctl, "lease grant 60")(0);
     let balancer_port = cluster.sandbox.reserve_port();
     let _haproxy = start_haproxy_of_manual(&cluster, &access, balancer_port);
     let balanced_etcdctl = |line: &str| {
@@ -186,7 +195,7 @@ fn config_of_manual(fence: &str, access: &Access, port: u16) -> String {
     let with_real_port = |word: &str| {
         let number = word.trim_end_matches([' ', ';', '\n']);
         let real_port = match number.parse::<usize>() {
-            Ok(8080) => port,
+            Ok(8080 | 8081) => port,
             Ok(it @ 8001..=8003) => access.ports[it - 8001],
             Ok(it @ 9001..=9003) => access.metrics_ports[it - 9001],
             _ => return word.to_owned(),

@@ -7,7 +7,7 @@ use crate::backups::mirror::Mirror;
 use crate::support::kv::{KvOutput, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
-use crate::support::{wait_for, wait_until};
+use crate::support::{budget, wait_for, wait_until};
 
 /// That of a key from [`lines`] with a value of one byte.
 const KEY_BYTES: usize = 210;
@@ -199,6 +199,8 @@ fn a_mirror_makes_room_when_it_copies_and_when_it_follows() {
 
 #[test]
 fn both_mirrors_of_a_pair_make_room() {
+    // Each mirror works as hard as a node.
+    budget::reserve(6);
     let [(_a, a), (_b, b)] = [start(), start()];
     let mut mirrors = [mirror(&a[1], &b[1], &[]), mirror(&b[1], &a[1], &[])];
     mirrors.iter_mut().for_each(|it| it.wait_for_text("wins conflicts"));

@@ -16,8 +16,9 @@ use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv, kv_command, kv_ok, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::paths::{daemon_program, kv_program, workspace_root};
+use crate::support::process::Process;
 use crate::support::sandbox::Sandbox;
-use crate::support::{skip, wait_for, wait_until};
+use crate::support::{budget, skip, wait_for, wait_until};
 
 type Settings = BTreeMap<String, String>;
 
@@ -100,7 +101,7 @@ fn the_user_of_the_service_can_read_the_installed_files() {
 
     let page = read_deploy_file("../../docs/deploy.md");
     let code_blocks = page.split("```").skip(1).step_by(2);
-    let steps = code_blocks.filter(|it| it.contains("kv dev certs") || it.contains("sudo install"));
+    let steps = code_blocks.filter(|it| it.contains("kv-daemon.env"));
     let lines = steps.flat_map(|block| block.lines().skip(1));
     let script = lines.filter(|line| !line.starts_with("sudo -u")).collect::<Vec<_>>().join("\n");
     let script = script
@@ -175,17 +176,39 @@ fn lines_have_a_priority_only_if_they_go_to_the_journal() {
     }
 }
 
-#[test]
-fn the_settings_of_the_containers_are_valid() {
-    let image_settings = parse_settings(&read_deploy_file("Dockerfile"));
-    let expected_single_node =
-        "the settings are fine: node-8001 at localhost:8001, alone, data in /data/node";
-    assert_eq!(check_settings(&image_settings, ""), expected_single_node);
+/// What the image sets.
+fn image_settings() -> Settings {
+    let dockerfile = read_deploy_file("Dockerfile");
+    parse_settings(
+        &Vec::from_iter(dockerfile.lines().filter(|it| it.starts_with("ENV "))).join(" "),
+    )
+}
 
+#[test]
+fn the_image_is_open_only_with_the_flag_that_its_examples_give() {
+    let mut command = Command::new(daemon_program());
+    let output = command.env_clear().envs(image_settings()).arg("--check").output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--insecure"), "{output:?}");
+
+    for file in ["Dockerfile", "../../docs/deploy.md"] {
+        let text = read_deploy_file(file);
+        let line = text.lines().find(|line| line.contains("docker run ")).unwrap();
+        let (engine_flags, flags) = line.split_once(" kv-daemon").unwrap();
+        assert!(engine_flags.contains("-p 127.0.0.1:"), "{line}");
+        let expected =
+            "the settings are fine: node-8001 at localhost:8001, alone, data in /data/node";
+        assert_eq!(check_settings(&image_settings(), flags), expected);
+    }
+}
+
+#[test]
+fn the_nodes_of_compose_are_valid_and_published_only_on_loopback() {
     let compose = read_deploy_file("compose.yaml");
     assert!(!compose.contains("ulimits:"), "an engine with lower limits would start nothing");
-    let mut settings = image_settings.clone();
-    settings.extend(parse_settings(&compose.replace(": ", "=")));
+    assert_eq!(compose.matches("ports: [\"127.0.0.1:").count(), compose.matches("ports:").count());
+    let mut settings = image_settings();
+    settings.extend(parse_settings(&compose.replace(": ", "=").replace('"', "")));
     let commands = compose.lines().filter_map(|line| line.trim().strip_prefix("command: "));
     let outputs: Vec<String> = commands.map(|flags| check_settings(&settings, flags)).collect();
     let expected = ["node1", "node2", "node3"].map(|node| {
@@ -195,21 +218,92 @@ fn the_settings_of_the_containers_are_valid() {
         )
     });
     assert_eq!(outputs, expected);
+}
 
-    const NODES: &str = "kv-nodes.default.svc.cluster.local:8001";
-    let mut settings = image_settings;
-    let kubernetes = read_deploy_file("kubernetes.yaml");
-    let mut lines = kubernetes.lines().map(str::trim).peekable();
+/// Stands in for `kubectl create secret generic NAME --from-file [KEY=]FILE...`. Each secret becomes
+/// a directory.
+const CREATE_SECRET: &str = r#"
+kv() { "$KV" "$@"; }
+kubectl() {
+  mkdir "$4"
+  for source in "${@:5}"; do [[ $source == --from-file ]] || cp "${source#*=}" "$4/${source%=*}"; done
+}
+"#;
+
+/// The environment of the pod `kv-0`, whose secrets are directories in `secrets`. `nodes` is what
+/// follows the name of a pod in its address.
+fn pod_settings(secrets: &Path, nodes: &str) -> Settings {
+    let manifest = read_deploy_file("kubernetes.yaml");
+    let after = |start: &str| {
+        let (_, rest) = manifest.split_once(start).unwrap_or_else(|| panic!("no {start}"));
+        rest.split([',', '}']).next().unwrap()
+    };
+    let mut settings = image_settings();
+    let mut lines = manifest.lines().map(str::trim);
     while let Some(line) = lines.next() {
         let Some(name) = line.strip_prefix("- name: KV_") else { continue };
-        let value = lines.peek().and_then(|next| next.strip_prefix("value: ")).unwrap_or("kv-0");
-        let value = value.trim_matches('"').replace("$(KV_ID)", "kv-0").replace("$(NODES)", NODES);
+        let value = match (name, lines.next().unwrap().trim_start_matches("value: ")) {
+            ("ID", _) => "kv-0".to_owned(),
+            ("TOKEN", _) => {
+                let secret = after("secretKeyRef: {name: ");
+                let file = secrets.join(secret).join(after(&format!("{secret}, key: ")));
+                fs::read_to_string(file).unwrap()
+            }
+            (_, path) if path.starts_with('/') => {
+                let (volume, key) = path[1..].split_once('/').unwrap();
+                assert_eq!(after(&format!("{{name: {volume}, mountPath: /")), volume);
+                let secret = after(&format!("{{name: {volume}, secret: {{secretName: "));
+                secrets.join(secret).join(key).display().to_string()
+            }
+            (_, text) => {
+                let text = text.trim_matches('"').replace("$(NODES)", nodes);
+                settings
+                    .iter()
+                    .fold(text, |text, (it, value)| text.replace(&format!("$({it})"), value))
+            }
+        };
         settings.insert(format!("KV_{name}"), value);
     }
+    settings
+}
+
+#[test]
+fn a_pod_of_the_manifest_needs_a_token_from_the_secrets_of_the_manual() {
+    budget::reserve(1);
+    let sandbox = Sandbox::new();
+    let page = read_deploy_file("../../docs/deploy.md");
+    let block = page.split("```console").find(|it| it.contains("kubectl create secret")).unwrap();
+    let script = format!("{CREATE_SECRET}{}", block.split_once("```").unwrap().0);
+    let mut bash = Command::new("bash");
+    bash.args(["-euc", &script]).env("KV", kv_program()).current_dir(sandbox.root());
+    let output = bash.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    const NODES: &str = "kv-nodes.default.svc.cluster.local:8001";
+    let mut settings = pod_settings(sandbox.root(), NODES);
     let [a, b, c] = [0, 1, 2].map(|node| format!("kv-{node}.{NODES}"));
     let expected =
         format!("the settings are fine: kv-0 at {a}, with {a} and {b} and {c}, data in /data/node");
     assert_eq!(check_settings(&settings, ""), expected);
+
+    // Only Kubernetes has these names, so the pod runs alone, on loopback.
+    let port = sandbox.reserve_port();
+    settings.values_mut().for_each(|it| *it = it.replace(&a, &format!("localhost:{port}")));
+    settings.retain(|name, _| !["KV_PEERS", "KV_HOST", "KV_METRICS_PORT"].contains(&&**name));
+    let mut daemon = Command::new(daemon_program());
+    daemon.env_clear().envs(&settings).env("KV_DATA_DIR", sandbox.path("data"));
+    let _node = Process::start("kv-0", daemon.env("KV_PORT", port.to_string()));
+    let in_pod = |line: &str| {
+        let mut command = kv_command(&Vec::from_iter(line.split(' ')));
+        command.envs(&settings);
+        command
+    };
+    let exit_code = |command: &mut Command| command.output().unwrap().status.code();
+    let line = page.lines().find_map(|it| it.strip_prefix("kubectl exec kv-0 -- kv ")).unwrap();
+    wait_until("the node answers", || exit_code(&mut in_pod(line)) == Some(0));
+    let app_token = fs::read_to_string(sandbox.path("app-token")).unwrap();
+    assert_eq!(exit_code(in_pod("put color blue").env("KV_TOKEN", app_token)), Some(0));
+    assert_eq!(exit_code(in_pod("get color").env_remove("KV_TOKEN")), Some(7));
 }
 
 /// The health check of the Docker image tests only its own node: the check succeeds even while the
@@ -243,7 +337,7 @@ fn the_probes_of_the_containers_work_with_tls_and_tokens() {
     let peer = setups[1].start();
     let _idle = Vec::from_iter((0..50).map(|_| Connection::to_port(port)));
     let kubernetes = read_deploy_file("kubernetes.yaml");
-    let image_port = &parse_settings(&dockerfile)["KV_METRICS_PORT"];
+    let image_port = &image_settings()["KV_METRICS_PORT"];
     assert!(kubernetes.contains(&format!("name: metrics, containerPort: {image_port}")));
     for path in ["/livez", "/readyz?exclude=storage"] {
         assert!(kubernetes.contains(&format!("path: \"{path}\", port: metrics")));

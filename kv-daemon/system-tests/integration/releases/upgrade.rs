@@ -17,7 +17,7 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::files::read_all;
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv};
+use crate::support::kv::{KvOutput, kv, kv_ok, spawn_kv};
 use crate::support::load::Load;
 use crate::support::paths::daemon_program;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -304,4 +304,42 @@ fn a_node_that_is_too_old_is_not_admitted() {
     assert_eq!(cluster.members(0).len(), 1);
     restart_with(&mut cluster, 1, use_new_program);
     assert_eq!(prepared_level(cluster.node_setup_mut(1)), LEVEL_MAX);
+}
+
+/// A node of 0.7.0 shows no time to live in lists and events, so `kv` asks it about the keys.
+#[test]
+fn no_copy_from_the_old_program_makes_a_key_permanent() {
+    let layout =
+        ShardingLayout { member_count: 1, spare_count: 2, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut sharded = ShardedClusters::start_with(layout, use_old_program);
+    restart_with(&mut sharded.clusters[0], 0, use_new_program);
+    sharded.clusters[0].wait_leader();
+    let run = |cluster: usize, line: &str| kv_ok(sharded.port(cluster), line, "");
+
+    run(2, "put session 1 --ttl 1h");
+    run(2, "put turns 1");
+    let mirror =
+        spawn_kv(&["-p", &sharded.port(2).to_string(), "mirror", &sharded.member(0).urls[0]]);
+    mirror.wait_for_log_text("copied 1 key; left out 1 key");
+    for put in ["turns 2 --ttl 1h", "new 1 --ttl 1h", "plain 1"] {
+        run(2, &format!("put {put}"));
+    }
+    wait_until("the changes have arrived", || run(0, "list --keys --start a").text() == "plain\n");
+    drop(mirror);
+    // The stand-in shows times to live itself.
+    if previous_release().is_some() {
+        let revision = run(2, "get plain --rev").text().trim().to_owned();
+        run(2, "put plain 2 --ttl 1h");
+        assert!(!run(2, &format!("export plain --at {revision}")).text().contains("ttl_ms"));
+    }
+
+    sharded.change_and_wait(Change::Add(sharded.member(1)));
+    for cluster in 0..2 {
+        run(0, &format!("put {} 1 --ttl 1h", sharded.key_of(cluster, "session")));
+    }
+    for cluster in 0..2 {
+        let export = run(cluster, "export");
+        let ttls = export.text().lines().map(|it| it.contains(r#""ttl_ms":3600000"#));
+        assert_eq!(Vec::from_iter(ttls), [false, true, true], "{export:?}");
+    }
 }

@@ -285,8 +285,8 @@ fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_co
     run("put app/lock mine --ttl 1h");
     tab.wait_text(".changes td", "created app/lock");
     tab.click(".changes td button", "Undo");
-    tab.wait_text("dialog", "it removes 1 expiring key: app/lock");
-    tab.click("dialog button", "Cancel");
+    tab.wait_text("dialog", "app/lock: it expires, and may be a held lock");
+    tab.click("dialog button", "Close");
     tab.click("nav a", "Cluster");
     tab.wait_text(".fullness label:not(.warn)", "28 % of --disk-quota (293 KiB of 1 MiB)");
     cluster.put(0, "/kv/photos/2026/hills", &vec![7; 600_000]);

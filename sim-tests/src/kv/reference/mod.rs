@@ -36,6 +36,7 @@ use super::random_transactions::all_operations;
 /// The state of a cluster after an entry of its log.
 #[derive(Clone)]
 pub(super) struct ReferenceStore {
+    pub level: u32,
     records: BTreeMap<Bytes, Record>,
     revision: u64,
     /// Older revisions cannot be read.
@@ -83,6 +84,7 @@ enum Step<'a> {
 impl Default for ReferenceStore {
     fn default() -> ReferenceStore {
         ReferenceStore {
+            level: 0,
             records: BTreeMap::new(),
             revision: 1,
             compacted_revision: 0,
@@ -313,6 +315,14 @@ impl ReferenceStore {
                 Operation::Expire { key, expiry } => {
                     let found = self.records.contains_key(key);
                     if found {
+                        let old = self.records[key].clone();
+                        let expires = self.leases.values().any(|it| it.keys.contains(key));
+                        if 11 <= self.level
+                            && old.mod_revision < next_revision
+                            && expires == (*expiry == Expiry::Never)
+                        {
+                            self.put(key, &old.value, old.lease, next_revision);
+                        }
                         self.set_expiry(key, *expiry, now);
                         self.set_lease_id(key, *expiry, next_revision);
                     }

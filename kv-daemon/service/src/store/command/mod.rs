@@ -125,7 +125,8 @@ pub enum Operation {
     Get(Bytes),
     /// Reads one page of a range, in the order of the keys.
     List(Box<ListQuery>),
-    /// Sets how long a key lives. A later put of the key clears the expiry.
+    /// Sets how long a key lives. A later put of the key clears the expiry. A key that begins or ceases
+    /// to expire is written again with its value, which gives it a new revision.
     Expire {
         /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
         key: Bytes,
@@ -575,6 +576,14 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
 /// take it literally, so there it always holds.
 pub(crate) const HAS_NO_TTL: Predicate =
     Predicate::Number(RecordField::Version, Relation::Less, u64::MAX - 1);
+
+/// The conditions that a key has neither a lease nor a time to live. It can get either without a new
+/// revision.
+#[doc(hidden)]
+pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
+    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), HAS_NO_TTL]
+        .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })
+}
 
 impl Predicate {
     /// The key exists.

@@ -55,6 +55,7 @@ fn run_slowly(
         "b" => reporting("b", map),
         "c" if at < wakes_at => Finding::absent(Absence::Slow(String::new())),
         "new" => Finding { access: Some(ClientAccess::Open), ..emptied() },
+        "plain" => Finding { encrypts: Some(false), ..emptied() },
         _ => c.clone(),
     };
     let (mut at, mut input, mut receivers) = (ms(0), Input::Done, Vec::new());
@@ -90,7 +91,15 @@ fn run_slowly(
 
 fn requester(is_copy: bool, deadlines: Deadlines) -> Requester {
     let (user, access) = (Principal::Trusted, ClientAccess::Open);
-    Requester { cluster: name("b"), user, is_copy, access, clients_use_tls: false, deadlines }
+    Requester {
+        cluster: name("b"),
+        user,
+        is_copy,
+        access,
+        encrypts: true,
+        clients_use_tls: false,
+        deadlines,
+    }
 }
 
 fn forget(names: &[&str]) -> Intent {
@@ -303,6 +312,19 @@ fn the_tokens_of_a_slow_member_count() {
     for change in [MapChange::Attach, MapChange::Members(Change::Add(new))] {
         let c = Finding { access: Some(ClientAccess::Tokens), ..reporting("c", &first_map()) };
         assert_refused(run_with_late(Intent::Change(change), c), "requires tokens");
+    }
+}
+
+#[test]
+fn a_cluster_without_a_key_is_added_only_beside_another_one() {
+    for (encrypts, is_added) in [(Some(true), false), (None, false), (Some(false), true)] {
+        let plain = Member::new(name("plain"), vec!["http://plain:1".to_owned()]);
+        let c = Finding { encrypts, ..reporting("c", &first_map()) };
+        let result = run_with_late(Intent::Change(MapChange::Members(Change::Add(plain))), c);
+        match is_added {
+            true => drop(result.unwrap()),
+            false => assert_refused(result, "--encryption-key-file"),
+        }
     }
 }
 

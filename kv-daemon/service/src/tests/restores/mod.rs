@@ -4,6 +4,7 @@ mod changes;
 mod forks;
 mod places;
 mod polls;
+mod revisions;
 mod rights;
 mod serving;
 mod slots;

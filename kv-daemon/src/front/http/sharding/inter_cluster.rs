@@ -17,18 +17,20 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
 use crate::node::{KvNode, RequestOrigin};
+use crate::sharding::page_ttls;
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
-    FOLLOWS_HEADER, LEVEL_HEADER, QUOTAS_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER,
-    UNCHECKED_HEADER, VOUCHES_HEADER, add_access, add_checksum, add_store_id, remove_checksum,
+    ENCRYPTS_HEADER, FOLLOWS_HEADER, LEVEL_HEADER, QUOTAS_HEADER, RAFT_CLUSTER_HEADER,
+    RIGHTS_HEADER, UNCHECKED_HEADER, VOUCHES_HEADER, add_access, add_checksum, add_store_id,
+    remove_checksum,
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::codec::{decode_request, encode_result};
-use kv_service::internal::Fault;
 use kv_service::internal::rights::Refusal;
 use kv_service::internal::serving::Event;
 use kv_service::internal::sharding::Verdict;
-use kv_service::request::{Answer, Failure, ReadLevel, Request};
+use kv_service::internal::{Fault, page_of};
+use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use raft_core::bootstrap::address::canonical_address;
@@ -71,11 +73,14 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let asks_for_report =
         matches!(&request, Request::Shard(it) if matches!(**it, ShardRequest::Report { .. }));
     let own_name = name_meant_for(context.node, context.headers);
+    let wants_ttls = page_ttls::are_wanted(context.headers);
     let mut response = if verdict != Verdict::Misdirected {
         let serve_and_encode = async move {
             let mut details = ReadDetails::default();
+            let mut ttls = None;
             let result = match verdict {
                 Verdict::Refuse(failure) => Err(failure),
+                _ if wants_ttls => list(&shared.node, request, deadline, origin, &mut ttls).await,
                 _ => serve(&shared, request, deadline, origin, &mut details).await,
             };
             if let (Ok(Answer::Shard(ShardAnswer::Report(None))), Some(name)) = (&result, own_name)
@@ -89,9 +94,11 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
                     shared.node.raft().map(|it| it.now()).unwrap_or_default(),
                 ));
             }
-            let body = add_checksum(&encode_result(&result));
+            let (mut headers, mut body) = (HeaderMap::new(), add_checksum(&encode_result(&result)));
+            details.add_to(&mut headers);
+            ttls.inspect(|it| page_ttls::append(it, &mut headers, &mut body));
             let mut response = reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, body);
-            details.add_to(response.headers_mut());
+            response.headers_mut().extend(headers);
             response
         };
         // The answer may be a long list that is slow to build and encode. Use a background thread,
@@ -122,6 +129,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     if has_unchecked_slots {
         response.headers_mut().insert(&UNCHECKED_HEADER, 1.into());
     }
+    response.headers_mut().insert(&ENCRYPTS_HEADER, u16::from(context.node.encrypts()).into());
     add_access(response.headers_mut(), context.node.client_access());
     Ok(response)
 }
@@ -135,6 +143,24 @@ fn name_meant_for(node: &KvNode, headers: &HeaderMap) -> Option<ClusterName> {
         None => canonical_address(text(&HOST)?) == canonical_address(&node.me.address),
     };
     is_meant.then_some(name)
+}
+
+/// Serves a list, and sets the times to live of its page.
+async fn list(
+    node: &KvNode,
+    request: Request,
+    deadline: Instant,
+    origin: RequestOrigin,
+    ttls: &mut Option<Vec<Option<u64>>>,
+) -> Result<Answer, Failure> {
+    let Request::List { query, .. } = &request else {
+        return Err(Failure::from_reason(Reason::invalid("only a list has times to live")));
+    };
+    let (client, range) = (origin.client.clone(), query.range.clone());
+    let page = page_of(node.serve_request(request, deadline, origin).await?)?;
+    *ttls =
+        Some(node.ttls_of(&client, &range, &page, deadline).await.map_err(Failure::from_reason)?);
+    Ok(Answer::Listed(page))
 }
 
 async fn serve(

@@ -14,7 +14,7 @@ use raft_core::types::NodeId;
 
 use super::roster_lock::LockedRoster;
 use crate::cluster::discovery::fetch_hello;
-use crate::node::admin::{Admin, upgrade};
+use crate::node::admin::{Admin, key_check, upgrade};
 use crate::node::name_of;
 use crate::telemetry::log_lines::node_names;
 
@@ -89,6 +89,7 @@ async fn check(
 ) -> Result<Option<(MembershipChange, LevelReport)>, AdminError> {
     let Admin { node, raft, deadline, .. } = admin;
     let (handle, level) = (&raft.handle, raft.handle.level_mark().report().prepared());
+    let is_addition = matches!(request, ChangeRequest::Add { .. });
     let mut change =
         Change::new(request, raft.cluster, level, handle.now(), handle.time_of(deadline))
             .with_election_timeout(node.election_timeout);
@@ -100,7 +101,13 @@ async fn check(
             ChangeStep::Call(address) => {
                 parse_address("address", &address)?;
                 let tls = node.tls.between_nodes.as_deref();
-                ChangeInput::Hello(fetch_hello(&address, tls, deadlines).await)
+                let hello = fetch_hello(&address, tls, deadlines).await;
+                if is_addition && let Ok(hello) = &hello {
+                    let (members, new) = (&status.membership, (&hello.identity, &*address));
+                    let checked = key_check::check_new_member(node, members, new).await;
+                    checked.map_err(|why| explain_error(members, ChangeError::NotAdmitted(why)))?;
+                }
+                ChangeInput::Hello(hello)
             }
             ChangeStep::PrepareLevel(address, id, level) => {
                 let levels = upgrade::ask_node(node, &address, id, level, deadlines).await;

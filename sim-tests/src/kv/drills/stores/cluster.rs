@@ -438,6 +438,7 @@ impl Cluster {
             store_id: self.reported_id.get().or(store_id),
             level,
             access: Some(other.access),
+            encrypts: None,
             has_rights,
             has_own_quotas: kv_service::internal::rights::has_own_quotas(&other.store),
             has_unchecked_slots,
@@ -521,6 +522,7 @@ impl Cluster {
             user,
             is_copy,
             access,
+            encrypts: false,
             clients_use_tls: false,
             deadlines: Deadlines::default(),
         };

@@ -5,16 +5,20 @@ use bytes::Bytes;
 use kv_service::internal::history::{
     Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys, summarize,
 };
+use kv_service::internal::is_permanent;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Condition, Event, EventId, Record, Request};
 use kv_service::store::Store as State;
-use kv_service::store::command::Command;
+use kv_service::store::command::{Command, Reply};
 
 use super::Store;
 use super::client::{EXPIRING, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use crate::observers::marks::AddedMark;
+
+/// From this level on, an undo leaves a key alone that expires.
+const SPARING_LEVEL: u32 = 11;
 
 impl Store {
     pub(super) async fn undo(&self) -> Checked {
@@ -84,8 +88,8 @@ impl Store {
     fn passes_at_owner(&self, reversal: &mut Reversal) -> bool {
         let Some(key) = reversal.departure() else { return true };
         let owner = self.any_member().store.view();
-        let obstacle = key.obstacle(&owner);
-        reversal.checked_at = owner.revision();
+        let obstacle =
+            reversal.hear_owner(owner.revision(), key.obstacle(&owner), key.loses_ttl(&owner));
         match obstacle {
             None => self.world.hit(AddedMark::UndoOfDepartedKey),
             Some(Obstacle::Changed) => self.world.hit(AddedMark::UndoStoppedByNewOwner),
@@ -94,7 +98,7 @@ impl Store {
         obstacle.is_none()
     }
 
-    /// The changes that are taken back are the last ones of their key, in any cluster.
+    /// The changes that are taken back are the last ones of their key, in any cluster, and the key does not expire.
     fn check_reversal(&self, state: &State, scope: &UndoScope, reversal: &Reversal) -> Checked {
         let undone = undone_events(state, scope, &reversal.key);
         let all = events_of(&self.oracle.store.view(), &reversal.key);
@@ -109,6 +113,12 @@ impl Store {
             undone.first().map(|it| &it.previous) == Some(&reversal.before),
             "{scope:?} restores {reversal:?}"
         );
+        let is_sparing = SPARING_LEVEL <= state.level()
+            && self.members().iter().all(|it| SPARING_LEVEL <= it.store.view().level());
+        ensure!(
+            !is_sparing || !expires(&self.oracle.store.view(), &reversal.key),
+            "{scope:?} changes a key that expires: {reversal:?}"
+        );
         Ok(())
     }
 }
@@ -122,7 +132,15 @@ fn check_expiring_keys(state: &State, scope: &UndoScope, plan: &UndoPlan) -> Che
         let undone = undone_events(state, scope, key);
         ensure!(is_expiring(&undone[0].previous), "{key:?} had no time to live: {undone:?}");
     }
+    for (key, _) in plan.left.iter().filter(|it| it.1 == Obstacle::Expires) {
+        ensure!(SPARING_LEVEL <= state.level() && expires(state, key), "{key:?} is spared");
+    }
     Ok(())
+}
+
+fn expires(state: &State, key: &Bytes) -> bool {
+    let question = Command { compares: is_permanent(key).into(), ..Command::default() };
+    !matches!(state.clone().apply(&question.encode()), Reply::Transaction(it) if it.succeeded)
 }
 
 fn is_expiring(record: &Option<Record>) -> bool {

@@ -1,7 +1,7 @@
 //! Who gets in: with a token, a login or a certificate.
 
 use kv_service::internal::rights::{
-    Change, Modes, Principal, Proof, RIGHTS_LEVEL, RightsCommand, Token, TokenId, with_rights,
+    Change, Modes, Principal, Proof, RIGHTS_LEVEL, ROOT, RightsCommand, Token, TokenId, with_rights,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Expiry, LeaseAction};
@@ -70,6 +70,22 @@ fn a_login_ends_with_its_password() -> Checked {
 #[test]
 fn all_credentials_end_with_their_user() -> Checked {
     revoke(|| Change::DeleteUser(USER.into()), [false; 3])
+}
+
+#[test]
+fn the_last_way_in_of_the_last_administrator_stays() -> Checked {
+    at_both_levels(async |cluster| {
+        let token = Token { user: ROOT.into(), digest: DIGEST, ends_at: None };
+        let addition = Change::AddToken { token, unix_time: 0 };
+        change(cluster, vec![Change::EnsureRoot, addition, Change::Enable([1; 32])]).await?;
+        let [root, ..] = &identify(cluster, DIGEST, "", 0);
+        let request = |it| RightsCommand::Change(vec![it]).into_request();
+        let revoke = || cluster.serve_for(root, request(Change::RevokeToken(TokenId::of(&DIGEST))));
+        expect_failure(revoke().await, "lock the administrators out")?;
+        let password = Change::SetPassword { user: ROOT.into(), hash: Some("hash".into()) };
+        cluster.serve_for(root, request(password)).await?;
+        revoke().await.map(drop)
+    })
 }
 
 #[test]

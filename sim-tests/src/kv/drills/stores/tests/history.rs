@@ -72,9 +72,9 @@ fn an_undo_makes_no_key_permanent_without_a_warning() -> Checked {
 }
 
 #[test]
-fn a_plan_names_the_expiring_keys_that_it_removes_or_makes_permanent() -> Checked {
+fn below_level_11_a_plan_names_the_expiring_keys_that_it_removes_or_makes_permanent() -> Checked {
     in_world(async |world| {
-        let cluster = Cluster::alone(world, LEVEL_MAX);
+        let cluster = Cluster::alone(world, 10);
         cluster.must(put(key(0), "permanent".into())).await?;
         let scope = UndoScope::After(cluster.store.revision());
         for request in [expiring_put(key(0), 1), expiring_put(key(1), 1), put(key(2), "v".into())] {
@@ -102,12 +102,12 @@ fn both_sides_of_a_move_know_that_a_key_had_a_time_to_live() -> Checked {
         store.settle().await?;
         restart(&a)?;
         let at_source = plan(&a, &UndoScope::Revisions((first..first + KEY_COUNT).collect()))?;
-        let moved = (0..KEY_COUNT).map(key).find(|it| b.store.get(it).is_ok());
-        b.must(delete(moved.ok_or("no key has moved")?)).await?;
+        let moved = Vec::from_iter((0..KEY_COUNT).map(key).filter(|it| b.store.get(it).is_ok()));
+        b.must(delete(moved.first().cloned().ok_or("no key has moved")?)).await?;
         let at_target = plan(&b, &UndoScope::Revisions([b.store.revision()].into()))?;
-        for (plan, count) in [(at_source, KEY_COUNT), (at_target, 1)] {
+        for (plan, count) in [(at_source, moved.len()), (at_target, 1)] {
             let named = plan.left.iter().filter(|it| it.1 == Obstacle::HadTtl);
-            ensure!(named.count() as u64 == count, "{plan:?}");
+            ensure!(named.count() == count, "{plan:?}");
         }
         Ok(())
     })

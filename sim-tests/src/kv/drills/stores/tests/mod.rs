@@ -24,6 +24,7 @@ mod polls;
 mod ranges;
 mod refusals;
 mod successors;
+mod undo_leases;
 mod wakeups;
 
 use std::rc::Rc;
