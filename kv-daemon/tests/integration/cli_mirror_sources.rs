@@ -160,3 +160,21 @@ fn a_source_that_goes_back_to_an_older_disk_ends_the_mirror() {
     assert!(mirror.log().contains("is back at"), "{}", mirror.log());
     assert_eq!(target.get("/kv/newer").status, 200);
 }
+
+/// Regression: it went on without its record, so that the next start took a restored source.
+#[test]
+fn a_mirror_copies_nothing_until_the_record_of_its_source_fits() {
+    budget::reserve(2);
+    let [source, target] = &[(); 2].map(|()| OneNode::start(""));
+    source.put("/kv/app/k", b"2");
+    target.put("/kv/app/k", b"1");
+    wait_until("quotas can be set", || kv_at(target.port(), "quota set app/ 300").code == Some(0));
+    let line = format!("-p {} mirror 127.0.0.1:{} --prefix app/", source.port(), target.port());
+    let mirror = spawn_kv(&Vec::from_iter(line.split(' ')));
+    let has_copied = || target.get("/kv/app/k").text() == "2";
+    wait_until("it tries again", || 1 < mirror.log().matches("its quota").count() || has_copied());
+    assert!(!has_copied(), "{}", mirror.log());
+    kv_ok(target.port(), "quota set app/ 520", "");
+    wait_until("the key arrives", has_copied);
+    assert!(kv_ok(target.port(), "list --keys", "").text().contains(".kv-mirror/from-"));
+}

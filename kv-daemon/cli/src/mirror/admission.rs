@@ -14,7 +14,7 @@ use crate::args::DestTlsArgs;
 use crate::batch::{BATCH_KEYS_MAX, write_if};
 use crate::exit::CliError;
 use crate::output::escaped;
-use crate::{room, suggest};
+use crate::suggest;
 
 /// A restored or recovered cluster begins above this revision.
 const RESTORED_REVISION_MIN: u64 = 1 << 32;
@@ -91,26 +91,21 @@ impl Admission {
 }
 
 impl Admitted {
-    /// Returns false if the target has no room for the record.
-    pub async fn record(&self, ends: &Pair<'_, Remote>) -> Result<bool, Stop> {
-        let (target, value) = (ends.target, Bytes::from(format!("{VALUE_PREFIX}source")));
-        let put = (record_key(ends.prefix, ends.source.id()), Some(value));
+    pub async fn record(&self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+        let (key, value) = record_of_source(ends);
+        let deletes = self.replaced.iter().map(|it| (it.clone(), None));
         // The keys may belong to different clusters.
-        for (key, value) in
-            [put].into_iter().chain(self.replaced.iter().map(|it| (it.clone(), None)))
-        {
-            let command =
-                Command { then: vec![write_if(Vec::new(), key, value)], ..Command::default() };
-            let write = async || match target.client.transaction(&command).await {
-                Err(error) if room::is_refusal(&error) => Ok(false),
-                result => result.map(|_| true),
-            };
-            if !target.retry(write).await? {
-                return Ok(false);
-            }
+        for (key, value) in [(key, Some(value))].into_iter().chain(deletes) {
+            let then = vec![write_if(Vec::new(), key, value)];
+            ends.target.execute(Command { then, ..Command::default() }).await?;
         }
-        Ok(true)
+        Ok(())
     }
+}
+
+/// The key and the value by which the target remembers the source.
+pub fn record_of_source(ends: &Pair<'_, Remote>) -> (Bytes, Bytes) {
+    (record_key(ends.prefix, ends.source.id()), format!("{VALUE_PREFIX}source").into())
 }
 
 pub async fn has_mark(client: &Client, key: &[u8]) -> Result<bool, Error> {

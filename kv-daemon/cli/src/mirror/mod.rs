@@ -246,10 +246,13 @@ impl Mirror<'_> {
                 target.execute(Command { then, ..Command::default() }).await?;
                 return ends.run(hints).await;
             }
-            one_way.unrecorded = match admission.admit(ends, revision).await {
+            let admitted = match admission.admit(ends, revision).await {
                 Err(_) if can_pair && should_pair(ends).await? => return Err(Stop::Restart),
                 result => result?,
             };
+            if let Some(admitted) = admitted {
+                one_way.record_source(ends, admitted).await?;
+            }
             one_way.run(session, ends, hints, revision).await
         };
         tokio::select! {

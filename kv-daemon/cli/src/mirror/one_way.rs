@@ -13,7 +13,7 @@ use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing};
 use kv_service::internal::EXPIRY_EVENT_LEVEL;
 use kv_service::internal::room::{Effect, Size};
 
-use super::admission::Admitted;
+use super::admission::{Admitted, record_of_source};
 use super::cluster::{Cluster, Listed, Remote, copy_if, read};
 use super::mark::{after, has_mark_name};
 use super::merge::Hints;
@@ -39,7 +39,6 @@ pub struct OneWay {
     /// The keys of the target that are deleted when the source no longer has them.
     pub copied_keys: BTreeSet<Bytes>,
     pub target_map: Option<ShardMap>,
-    pub unrecorded: Option<Admitted>,
     /// Whether the source has been at a level where an expiry changes without an event.
     pub sweeps: bool,
 }
@@ -58,13 +57,6 @@ impl OneWay {
         hints.has_unmarked_copies = true;
         let level = source.retry(async || level_of(&source.client, None).await).await?;
         self.sweeps |= level < EXPIRY_EVENT_LEVEL && !source.includes_expiring;
-        self.record_source(ends).await?;
-        if self.unrecorded.is_some() {
-            session.print_warning(
-                "the destination is too full to record its source; until it has room, a new start \
-                 of the mirror cannot notice that the source was replaced",
-            );
-        }
         if std::mem::take(&mut hints.has_gap) || hints.next.is_none() {
             hints.next = None;
             self.copy_all(session, ends).await?;
@@ -76,7 +68,6 @@ impl OneWay {
         let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
         let (mut sweep, mut sweep_at) = (source.list(options), Instant::now() + SWEEP_INTERVAL);
         while !has_partner {
-            self.record_source(ends).await?;
             if self.sweeps && sweep_at <= Instant::now() {
                 self.sweep_page(ends, &mut sweep, next).await?;
                 sweep_at = Instant::now() + SWEEP_INTERVAL;
@@ -150,24 +141,37 @@ impl OneWay {
         self.write(ends, &mut batch).await
     }
 
-    /// Runs only between batches, so that the record takes none of the room that was made for one.
-    async fn record_source(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
-        if let Some(admitted) = &self.unrecorded
-            && admitted.record(ends).await?
-        {
-            self.unrecorded = None;
-        }
-        Ok(())
+    /// Comes before all copies, so that the next start knows whose they are. A full target gets the
+    /// record with the first batch for which room is made, or nothing at all.
+    pub async fn record_source(
+        &mut self,
+        ends: &Pair<'_, Remote>,
+        admitted: Admitted,
+    ) -> Result<(), Stop> {
+        let result = admitted.record(ends).await;
+        let Err(Stop::Full) = result else { return result };
+        self.adopt_keys(ends).await?;
+        let (key, value) = record_of_source(ends);
+        let result = self.copy_in_order(ends, Some((key.clone(), value))).await;
+        self.copied_keys.remove(&key);
+        result?;
+        admitted.record(ends).await
     }
 
-    async fn copy_all(&mut self, session: &Session, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
-        let Pair { source, target, prefix, .. } = *ends;
+    async fn adopt_keys(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+        let Pair { target, prefix, .. } = *ends;
         if self.adopts_keys {
             let keys = target.retry(async || list_user_keys(&target.client, prefix).await).await?;
             self.copied_keys =
                 keys.into_iter().filter(|(_, has_lease)| !has_lease).map(|it| it.0).collect();
             self.adopts_keys = false;
         }
+        Ok(())
+    }
+
+    async fn copy_all(&mut self, session: &Session, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+        let Pair { source, prefix, .. } = *ends;
+        self.adopt_keys(ends).await?;
         let mut to_delete = self.copied_keys.clone();
         let options = ListOptions { prefix: prefix.clone(), ..Default::default() };
         let mut listing = source.list(options);
@@ -222,7 +226,7 @@ impl OneWay {
                 result = self.write_in_order(ends.target, &values).await;
             }
             if let Err(Stop::Full) = result {
-                result = self.copy_in_order(ends).await.and(Err(Stop::Gap));
+                result = self.copy_in_order(ends, None).await.and(Err(Stop::Gap));
             }
             let Err(Stop::Full) = result else { return result };
             // Many keys take long to compare.
@@ -242,21 +246,33 @@ impl OneWay {
     }
 
     /// Copies what the source has now, which includes the deletes that the mirror has not come to yet.
-    async fn copy_in_order(&mut self, ends: &Pair<'_, Remote>) -> Result<(), Stop> {
+    /// `first` is a new key that is written with it, and gets room before the others.
+    async fn copy_in_order(
+        &mut self,
+        ends: &Pair<'_, Remote>,
+        first: Option<(Bytes, Bytes)>,
+    ) -> Result<(), Stop> {
         let Pair { source, target, prefix, .. } = *ends;
         let (new, old) = (list_sizes(source, prefix).await?, list_sizes(target, prefix).await?);
         source.check_id().await?;
         let gone =
             self.copied_keys.iter().filter(|it| !new.contains_key(*it) && !has_mark_name(it));
-        let effects = Vec::from_iter(new.keys().chain(gone).map(|key| Effect {
+        let mut effects = Vec::from_iter(first.iter().map(|(key, value)| Effect {
+            key: key.clone(),
+            old: None,
+            new: Some(Size { value_bytes: value.len(), has_ttl: false }),
+        }));
+        effects.extend(new.keys().chain(gone).map(|key| Effect {
             key: key.clone(),
             old: old.get(key).copied(),
             new: new.get(key).copied(),
         }));
         for batch in target.order(&effects).await? {
             let keys = batch.into_iter().map(|it| &effects[it].key);
-            let (puts, deletes): (Vec<_>, Vec<_>) = keys.partition(|it| new.contains_key(*it));
-            let mut values = Values::from_iter(deletes.into_iter().map(|it| (it.clone(), None)));
+            let (puts, others): (Vec<_>, Vec<_>) = keys.partition(|it| new.contains_key(*it));
+            let value_of = |key| first.as_ref().filter(|it| it.0 == key).map(|it| it.1.clone());
+            let mut values =
+                Values::from_iter(others.into_iter().map(|it| (it.clone(), value_of(it))));
             let mut read = async || {
                 let reads = puts.iter().map(|&key| (key.clone(), Operation::Get(key.clone())));
                 let on_read = |key: Bytes, result| match result {

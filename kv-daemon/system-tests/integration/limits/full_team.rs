@@ -11,6 +11,8 @@ use crate::support::{budget, wait_for, wait_until};
 
 /// That of a key from [`lines`] with a value of one byte.
 const KEY_BYTES: usize = 210;
+/// Enough for the key in which a mirror records its source.
+const RECORD_BYTES: usize = 300;
 
 /// Returns `root` and `pay`.
 fn start() -> (OneNode, [Caller; 2]) {
@@ -132,17 +134,17 @@ fn an_import_makes_room_only_if_its_file_is_whole_and_fits() {
 }
 
 /// Returns a full team, and lines that fit in the place of its keys, but end with a value that is too large.
-fn full_team_and_a_large_value() -> (OneNode, Caller, String) {
+fn full_team_and_a_large_value() -> (OneNode, [Caller; 2], String) {
     let (node, [root, pay]) = start_with("--max-value-size 1KiB");
     write(&pay, &lines('m', 1200, "1"));
     limit(&root, 0);
-    (node, pay, lines('a', 1100, "1") + &lines('b', 1, &"2".repeat(2000)))
+    (node, [root, pay], lines('a', 1100, "1") + &lines('b', 1, &"2".repeat(2000)))
 }
 
 /// Regression: it deleted a thousand keys to make room, and then stopped at that value.
 #[test]
 fn an_import_makes_no_room_if_a_value_is_too_large() {
-    let (_node, pay, new) = full_team_and_a_large_value();
+    let (_node, [_, pay], new) = full_team_and_a_large_value();
     let (old, directory) = (keys(&pay), TempDir::new().unwrap());
     let file = directory.path().join("new");
     std::fs::write(&file, new).unwrap();
@@ -155,9 +157,10 @@ fn an_import_makes_no_room_if_a_value_is_too_large() {
 
 #[test]
 fn a_mirror_makes_no_room_if_a_value_is_too_large() {
-    let ((_a, [_, source]), (_b, target, new)) = (start(), full_team_and_a_large_value());
+    let ((_a, [_, source]), (_b, [root, target], new)) = (start(), full_team_and_a_large_value());
     let old = keys(&target);
     write(&source, &old);
+    limit(&root, RECORD_BYTES);
     let mut mirror = mirror(&source, &target, &["--delete"]);
     mirror.wait_for_text("following the changes");
     write(&source, &new);
@@ -187,13 +190,14 @@ fn rotate(source: &Caller, target: &Caller, mirror: &Mirror, [old, new]: [char; 
 fn a_mirror_makes_room_when_it_copies_and_when_it_follows() {
     let [(_a, [_, source]), (_b, [root, target])] = [start(), start()];
     write(&source, &lines('a', 1100, "1"));
-    write(&target, &lines('z', 1100, "1"));
+    // Two more, in whose place the record of the source fits.
+    write(&target, &lines('z', 1102, "1"));
     let first = revision(&target);
     limit(&root, 0);
     let mut mirror = mirror(&source, &target, &["--delete"]);
     mirror.wait_for_text("following the changes");
     assert!(keys(&target) == keys(&source));
-    assert_eq!(fewest_keys(&target, first), 100);
+    assert_eq!(fewest_keys(&target, first), 1100 - 999);
     rotate(&source, &target, &mirror, ['a', 'b']);
 }
 
