@@ -27,7 +27,7 @@ jobs:
     # .ci/run installs Debian's packages as root, and some tests create namespaces and mount disks.
     # With --init, servers whose parent has ended do not remain as zombies.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     env:
       # Before a release, not even the advisories may be skipped.
@@ -42,7 +42,7 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and git would refuse it to root.
       - run: git config --system --add safe.directory '*'
-      # With it, .ci/run installs Helm, Kubernetes and actionlint.
+      # With it, .ci/run installs Node.js, Helm, Kubernetes and actionlint.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -69,7 +69,7 @@ jobs:
       matrix:
         include:
           - {runner: macos-15, rust: stable}
-          - {runner: ubuntu-24.04, rust: "1.89"}
+          - {runner: ubuntu-24.04, rust: "1.100"}
     env:
       RUSTUP_TOOLCHAIN: ${{ matrix.rust }}
     steps:

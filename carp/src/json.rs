@@ -559,7 +559,7 @@ fn decode_indexes(
     if found != expected {
         return Err(ShardMapError::WrongTableLength { expected, found });
     }
-    Ok(bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect())
+    Ok(bytes.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect())
 }
 
 fn base64_of(bytes: impl Iterator<Item = u8>) -> String {

@@ -78,7 +78,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
     text.lines().filter(|line| line.starts_with('#')).map(anchor).collect()
 }
 
-/// `.ci/check-compilers` checks the version in `Cargo.toml`, so no other may be promised.
+/// CI builds with the version in `Cargo.toml`, so no other may be promised.
 #[test]
 fn every_file_promises_the_same_version_of_rust() {
     for (file, prefix) in [
@@ -90,6 +90,10 @@ fn every_file_promises_the_same_version_of_rust() {
         ("kv-daemon/client/README.md", "Rust "),
         ("kv-daemon/proto/README.md", "Rust "),
         ("kv-daemon/service/README.md", "Rust "),
+        (".ci/run", ".ci/toolchain "),
+        (".ci/release", ".ci/toolchain "),
+        ("kv-daemon/deploy/Dockerfile", "rust:"),
+        ("kv-daemon/operator/Dockerfile", "rust:"),
         ("kv-daemon/operator/Cargo.toml", "rust-version = \""),
         ("sim-tests/fuzz/Cargo.toml", "rust-version = \""),
     ] {

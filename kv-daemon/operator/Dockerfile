@@ -4,7 +4,7 @@
 
 # On Alpine, Rust links with musl, so that the program needs no files of an operating system.
 # The version is that of the archives (.ci/release). It also decides which musl is linked.
-FROM rust:1.95-alpine AS build
+FROM rust:1.100-alpine AS build
 RUN apk add --no-cache musl-dev
 WORKDIR /src
 COPY . .

@@ -234,7 +234,7 @@ impl Pager {
         }
         self.cursor = page.next;
         let sizes = items.iter().zip(stated_sizes).map(|(it, size)| size.unwrap_or(length_of(it)));
-        let (sizes, revision) = (sizes.collect(), Some(page.revision).filter(|_| !is_sharded));
+        let (sizes, revision) = (sizes.collect(), (!is_sharded).then_some(page.revision));
         Ok((ListPage { items, has_more, revision }, PageDetails { sizes, ttls }))
     }
 

@@ -373,7 +373,7 @@ fn intrude(it: &mut Client<'_>) -> Result<bool> {
     let Some((_, team)) = it.site.state().tokens.clone() else { return Ok(false) };
     let revoked_at = it.site.state().revoked_at;
     let mut settings = it.site.settings(std::slice::from_ref(&node));
-    settings.token = Some(team).filter(|_| it.rng.coin());
+    settings.token = it.rng.coin().then_some(team);
     if it.rng.below(5) == 0 {
         settings = Settings::new(vec![node.address().parse()?]);
     }

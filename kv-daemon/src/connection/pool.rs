@@ -146,7 +146,7 @@ impl Share {
         let limit = SharedLimit { common: pool.limit.common - spare, ..pool.limit };
         let take = |held, is_admin| {
             let add = |used| Some(used + more).filter(|it| limit.admits(*it, held, is_admin));
-            pool.used.fetch_update(Relaxed, Relaxed, add).is_ok()
+            pool.used.try_update(Relaxed, Relaxed, add).is_ok()
         };
         let would_hold = held.fetch_add(more, Relaxed) + more;
         let is_granted = more == 0 || take(u64::MAX, false) || {

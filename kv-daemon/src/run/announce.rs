@@ -63,7 +63,7 @@ fn shell_word(file: &Path) -> String {
 /// Tells systemd about the state of this process, if systemd started the process with
 /// `Type=notify`.
 pub fn notify_service_manager(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
+    if let Err(error) = sd_notify::notify(&[state]) {
         log::warn!("the service manager cannot be notified: {error}");
     }
 }

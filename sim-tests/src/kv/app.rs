@@ -470,7 +470,7 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     // Such a lease moves with the keys that it gets. The request gets no idempotency key, since its
     // retry could reach another cluster.
     let has_no_key = matches!(action, LeaseAction::Grant { .. }) && op.size / 8 % 4 == 1;
-    Request::Lease { action, key: Some(key).filter(|_| !has_no_key), idempotency_key: None }
+    Request::Lease { action, key: (!has_no_key).then_some(key), idempotency_key: None }
 }
 
 fn key_name(number: u16) -> Bytes {

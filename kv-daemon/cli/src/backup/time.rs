@@ -35,7 +35,7 @@ pub fn local_zone() -> Result<TimeZone, String> {
 }
 
 fn format_in(time: Timestamp, zone: TimeZone) -> String {
-    time.to_zoned(zone).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
+    time.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S %:z").to_string()
 }
 
 fn parse_at(
@@ -71,7 +71,7 @@ fn age(text: &str, now: Timestamp) -> Option<Timestamp> {
     // jiff would read `14:05:00` as 14 hours, and `1,500s` as 1.5 seconds.
     let is_age = !text.replace(", ", " ").contains([':', ',', '+']);
     let span = text.parse::<Span>().ok().filter(|_| is_age)?;
-    Some(now.to_zoned(TimeZone::UTC).checked_sub(span.abs()).ok()?.timestamp())
+    Some(now.to_zoned_datetime(TimeZone::UTC).checked_sub(span.abs()).ok()?.timestamp())
 }
 
 /// Only with a numeric offset, since jiff reads an unknown zone as UTC.
@@ -91,7 +91,7 @@ fn iso_8601(
     let zone = named.clone().map_or(local, Ok);
     let mut text = text.replace(" +", "+").replace(" -", "-").to_ascii_lowercase();
     if let Some(clock) = text.strip_prefix("yesterday") {
-        let date = now.to_zoned(zone.clone()?).date().yesterday().map_err(|_| FORMS)?;
+        let date = now.to_zoned_datetime(zone.clone()?).date().yesterday().map_err(|_| FORMS)?;
         text = match clock.find(':') {
             Some(2) => format!("{date} 0{}", clock.trim_start()),
             _ => format!("{date}{clock}"),

@@ -117,7 +117,7 @@ impl Client {
     ) -> Watcher {
         options.from.take_if(|_| after.is_some());
         let (starting, mut started) = mpsc::channel(1);
-        let starting = Some(starting).filter(|_| options.from.is_none() && after.is_none());
+        let starting = (options.from.is_none() && after.is_none()).then_some(starting);
         let mut watcher = self.begin_watch(options, after, starting, wants_ttls).await;
         if tokio::time::timeout(self.settings().timeout, started.recv()).await.is_err() {
             let why = "a cluster has not answered, so the watch misses its changes until it does";

@@ -7,7 +7,9 @@ use super::command::without_variables;
 
 /// The directory of the running program's profile, such as `target/debug`.
 pub fn dir() -> io::Result<PathBuf> {
-    let dir = env::current_exe()?.ancestors().nth(2).map(PathBuf::from);
+    // Cargo puts tests and examples at different depths below it.
+    let program = env::current_exe()?;
+    let dir = program.ancestors().find(|it| it.join(".cargo-lock").exists()).map(PathBuf::from);
     dir.ok_or_else(|| io::Error::other("this program is not in cargo's directory"))
 }
 

@@ -67,7 +67,7 @@ pub fn change_rights(step: &mut Step<'_>) -> Result {
     let begin = site.now();
     site.kv_in_store("kv role grant team read keys/ && kv role revoke team keys/")?;
     let mut state = site.state();
-    state.revoked_at = Some(site.now()).filter(|_| !site.history().has_loss_after(begin));
+    state.revoked_at = (!site.history().has_loss_after(begin)).then(|| site.now());
     Ok(())
 }
 

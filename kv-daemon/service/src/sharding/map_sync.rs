@@ -519,7 +519,7 @@ impl MapSync {
         ownership: &Ownership,
         found: &[(&Member, &Finding)],
     ) -> Option<StoreId> {
-        let map = Some(ownership.shard_map()).filter(|_| lacks_id(store))?;
+        let map = lacks_id(store).then(|| ownership.shard_map())?;
         self.has_seen_id = found.iter().any(|(_, it)| it.store_id.is_some());
         if self.has_seen_id {
             let has_our_map =

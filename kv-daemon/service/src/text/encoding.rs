@@ -24,10 +24,10 @@ impl Encoding {
     pub fn of(bytes: &[u8]) -> Encoding {
         let head = &bytes[..bytes.len().min(HEAD_BYTES)];
         let begins_with_latin = |low: usize| {
-            let is_latin = |unit: &[u8]| {
+            let is_latin = |unit: &[u8; 2]| {
                 matches!(unit[low], b'\t' | b'\n' | b'\r' | b' '..) && unit[1 - low] == 0
             };
-            6 <= head.len() && head.chunks_exact(2).take(6).all(is_latin)
+            6 <= head.len() && head.as_chunks().0.iter().take(6).all(is_latin)
         };
         // Binary keys can begin like a mark. But in UTF-16 every separator has a zero byte.
         let is_mark_credible = || head.len() == 2 || head.contains(&0);

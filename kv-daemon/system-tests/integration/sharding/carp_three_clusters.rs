@@ -123,8 +123,8 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
     let start = Instant::now();
     in_parallel(total_count, |connections, number| {
         let (key, target) = (key(number), format!("/kv/{}", key(number)));
-        for cluster in 0..CLUSTERS.len() {
-            let port = store.clusters[cluster].ports()[(number + cluster) % NODES_PER_CLUSTER];
+        for (index, cluster) in store.clusters.iter().enumerate() {
+            let port = cluster.ports()[(number + index) % NODES_PER_CLUSTER];
             let response = connections.call(port, &Request::get(&target)).unwrap();
             assert_eq!(
                 (response.status, response.text()),

@@ -128,7 +128,8 @@ pub fn decode_link_index(copy: &[u8]) -> Option<(u64, Contents)> {
     if crc32fast::hash(checked) != u32::from_le_bytes(*crc) {
         return None;
     }
-    let contents = checked.get(LINK_HEAD_BYTES..)?.chunks_exact(LINK_ENTRY_BYTES).map(|entry| {
+    let (entries, _) = checked.get(LINK_HEAD_BYTES..)?.as_chunks::<LINK_ENTRY_BYTES>();
+    let contents = entries.iter().map(|entry| {
         let id = ValueId::list(entry).next().filter(|id| id.length() <= VALUE_BYTES_MAX)?;
         Some((id, NonZeroU32::new(u32_at(entry, ValueId::BYTES))?))
     });
