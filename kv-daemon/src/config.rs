@@ -58,7 +58,7 @@ pub struct Flags {
     pub host: String,
 
     /// The port for clients and other nodes. 0 selects a free port
-    #[arg(short, long, env = "KV_PORT", default_value_t = 8001, value_name = "PORT")]
+    #[arg(short, long, env = "KV_PORT", default_value_t = DEFAULT_PORT, value_name = "PORT")]
     pub port: u16,
 
     /// With --bind-address: an extra port for clients, for scripts that expect separate ports for
@@ -125,7 +125,7 @@ pub struct Flags {
     pub data_dir: Option<PathBuf>,
 
     /// With a new data directory: begin with the content of this backup or snapshot of etcd. With
-    /// --peers, give all nodes the same file. Ignored on later starts, and if the cluster exists
+    /// --peers, give all nodes the same file. Later starts of the restored cluster ignore it
     #[arg(long, env = "KV_RESTORE", value_name = "FILE", conflicts_with = "join")]
     pub restore: Option<PathBuf>,
 
@@ -449,6 +449,8 @@ impl Config {
         self.data_dir.join(raft_core::storage::meta::META_FILE).exists()
     }
 }
+
+pub(crate) const DEFAULT_PORT: u16 = 8001;
 
 /// The default name of a node, as in `node-8001`.
 pub fn default_name(port: u16) -> String {

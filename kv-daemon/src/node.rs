@@ -22,6 +22,7 @@ mod readiness;
 mod recent;
 mod revision_times;
 pub mod rights;
+pub mod rivals;
 mod room;
 pub mod scatter;
 mod serving;
@@ -128,6 +129,8 @@ pub struct KvNode {
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
     is_fenced: AtomicBool,
+    /// The same, for its restraint.
+    is_restrained: AtomicBool,
     /// Leads to the task that can restart this node.
     pub join_orders: OnceLock<mpsc::Sender<JoinOrder>>,
     /// Whether this node has just formed its cluster, and waits for the level to rise.
@@ -145,6 +148,8 @@ pub struct KvNode {
 pub struct JoinOrder {
     pub members: Vec<PeerSpec>,
     pub wants_to_vote: bool,
+    /// Whether it comes from `--join`, so that a plain restart would only repeat it.
+    pub is_from_flag: bool,
 }
 
 /// Whether and how peers and clients use TLS to connect to the nodes of this cluster.
@@ -186,6 +191,8 @@ pub struct RunningRaft {
     /// The time at which this node last heard from a leader, on the Raft node's clock; 0 if never.
     /// The time is kept here because Raft forgets it when there is no leader.
     last_leader_contact_ns: AtomicU64,
+    /// The end of the log at the start, or 0 once the store has been current.
+    catch_up_index: AtomicU64,
     /// See [`kv_service::call::Call::probe`].
     last_failed_relay: AtomicU64,
     /// The recorded commit indexes of the last seconds, oldest first. Empty until this node has
@@ -238,6 +245,7 @@ impl KvNode {
             rights: rights::RightsState::default(),
             streamed_puts: Mutex::default(),
             is_fenced: AtomicBool::new(false),
+            is_restrained: AtomicBool::new(false),
             join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
@@ -325,6 +333,7 @@ impl KvNode {
             raft.handle.clone(),
             raft.store.clone(),
         );
+        self.review_rivals(&raft);
         assert!(self.raft.set(raft).is_ok(), "the Raft node is started only once");
         self.spawn_watched(
             "follow elections",
@@ -401,7 +410,10 @@ impl RunningRaft {
         shares: Shares,
         repair_timeout: Duration,
     ) -> RunningRaft {
+        let last_index = handle.status().core.last_entry.index.0;
         RunningRaft {
+            // A new member has no log, and needs all that its cluster has.
+            catch_up_index: AtomicU64::new(if last_index == 0 { u64::MAX } else { last_index }),
             reader: ValueReader::new(store.values().clone(), shares, repair_timeout),
             uploads: Mutex::new(Turns::new(Layout::STANDARD.chunk_bytes, usize::MAX)),
             cluster,
@@ -414,6 +426,20 @@ impl RunningRaft {
             commit_samples: Mutex::default(),
             revision_times: Mutex::default(),
         }
+    }
+
+    /// Whether the store has, at some time since the start, had all that the log had then, or all that a leader had
+    /// committed.
+    fn has_caught_up(&self, status: &NodeStatus) -> bool {
+        let index = self.catch_up_index.load(Ordering::Relaxed);
+        if index <= status.core.applied.0 {
+            return true;
+        }
+        let was_current = self.lag().current_at.is_some();
+        if was_current {
+            self.catch_up_index.store(0, Ordering::Relaxed);
+        }
+        was_current
     }
 
     /// A read-only copy of the store, unless a snapshot is replacing it.

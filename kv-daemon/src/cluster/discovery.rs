@@ -16,6 +16,7 @@ use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
 use kv_client::tls::ClientTls;
 use kv_service::internal::rights::Principal;
 use raft_core::bootstrap::{Hello, Identity};
+use raft_core::cluster::Stake;
 
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
@@ -150,4 +151,20 @@ pub async fn fetch_hello(
     let hello: Hello =
         serde_json::from_slice(&body).map_err(|error| format!("not a hello: {error}"))?;
     hello.check().map(|()| hello)
+}
+
+/// Asks a node of another cluster for its stake. `None` if its program is too old to have one.
+pub(crate) async fn fetch_stake(
+    address: &str,
+    tls: Option<&ClientTls>,
+    deadlines: Deadlines,
+) -> Result<Option<Stake>, String> {
+    let (request, body, headers) = ((Method::POST, "/raft/stake"), Bytes::new(), HeaderMap::new());
+    let answer = send_as(&Principal::Trusted, address, tls, request, body, headers, deadlines.call);
+    let NodeAnswer { status, body } = answer.await?;
+    match status {
+        StatusCode::OK => serde_json::from_slice(&body).map(Some).map_err(|it| it.to_string()),
+        StatusCode::NOT_FOUND => Ok(None),
+        _ => Err(unexpected_status_message(status, &problem_detail(&body))),
+    }
 }

@@ -4,6 +4,9 @@
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 
+/// The `Cache-Control` of an answer that is true only now.
+pub const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
+
 const EVENT_STREAM: &str = "text/event-stream";
 /// The format is always UTF-8, but Python's `requests` reads any text without a charset as Latin-1.
 const EVENT_STREAM_IN_UTF8: &str = "text/event-stream; charset=utf-8";

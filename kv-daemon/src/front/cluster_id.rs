@@ -28,7 +28,7 @@ pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), Refusa
     match node.cluster() {
         Some(id) if Some(id.0) == parse_cluster_id(expected) => Ok(()),
         // Only a node that has started knows its name in the shard map.
-        Some(id) if node.raft().is_some() && !node.is_fenced() => {
+        Some(id) if node.raft().is_some() && !node.doubts_cluster() => {
             Err(Refusal::AnotherCluster(format!(
                 "The request is meant for cluster {}, but this is cluster {id}.",
                 String::from_utf8_lossy(expected.as_bytes())
@@ -48,8 +48,8 @@ pub fn sender(headers: &HeaderMap) -> Sender<'_> {
 /// shard map, by which it tells another member of the map from a replacement.
 pub fn add_headers(node: &KvNode, expected: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(expected) = expected else { return };
-    // A client that took a fenced node for the cluster would refuse the real members.
-    let Some(raft) = node.raft().filter(|_| !node.is_fenced()) else { return };
+    // A client that took such a node for the cluster would refuse the real members.
+    let Some(raft) = node.raft().filter(|_| !node.doubts_cluster()) else { return };
     if Some(raft.cluster.0) == parse_cluster_id(expected) {
         headers.insert(&CLUSTER_ID, expected.clone());
         return;

@@ -420,8 +420,10 @@ impl KvNode {
             Phase::Stopping
         } else if status.is_restoring {
             Phase::Restoring
-        } else {
+        } else if raft.has_caught_up(status) {
             Phase::Serving
+        } else {
+            Phase::CatchingUp
         };
         let last_leader_contact = raft.last_leader_contact(status);
         let leader_term = status.core.is_ready_leader.then_some(status.core.term);

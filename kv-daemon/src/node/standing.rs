@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_service::request::Reason;
 use raft_core::bootstrap::Hello;
-use raft_core::cluster::{Action, Driver, Input, RaftView, Rivalry, Standing};
+use raft_core::cluster::{Action, Driver, Input, RaftView, Standing};
 use raft_core::node::NodeStatus;
 use raft_core::storage::Founding;
 use raft_core::types::{ClusterId, Time};
@@ -29,6 +29,8 @@ impl KvNode {
         let (mut driver, now) = (self.driver(), self.now());
         let actions = driver.step(now, raft, input);
         self.is_fenced.store(driver.is_fenced(now), Ordering::Relaxed);
+        drop(driver);
+        self.raft().and_then(|raft| self.review_rivals(raft));
         actions
     }
 
@@ -65,12 +67,13 @@ impl KvNode {
         self.driver().standing(self.now(), Some(&status.core))
     }
 
-    pub fn rivalry(&self, status: &NodeStatus) -> Option<Rivalry> {
-        self.driver().rivalry(self.now(), &status.core.membership)
-    }
-
     pub fn is_fenced(&self) -> bool {
         self.is_fenced.load(Ordering::Relaxed)
+    }
+
+    /// Whether clients may well mean another cluster than the one that this node belongs to.
+    pub fn doubts_cluster(&self) -> bool {
+        self.is_fenced() || self.is_restrained()
     }
 
     pub fn is_removed(&self, status: &NodeStatus) -> bool {
@@ -84,7 +87,7 @@ impl KvNode {
         }
         // The usual case takes no lock.
         let may_be_removed = status.core.is_removed || status.core.membership.is_empty();
-        if !may_be_removed && !self.is_fenced() {
+        if !may_be_removed && !self.doubts_cluster() {
             return None;
         }
         match self.standing(status) {
@@ -98,7 +101,10 @@ impl KvNode {
                     others: others.map(|(_, it)| self.tls.url(&it.address)).collect(),
                 })
             }
-            _ => None,
+            // Each front has its own words for this.
+            _ => self
+                .is_restrained()
+                .then(|| Reason::ExpectedByOtherCluster { cluster: "of its peers".to_owned() }),
         }
     }
 }

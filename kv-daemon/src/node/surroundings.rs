@@ -31,6 +31,8 @@ pub struct Surroundings {
     pub missing_keys: Option<String>,
     /// What to say first if another cluster expects a member here. Empty unless `--id` may have been forgotten.
     pub missing_id_advice: String,
+    /// What `kv debug` needs to read the data directory, as words of a shell.
+    pub arguments_for_data_dir: String,
     /// For each task that fails: when its first failure was seen, and the number and time of the last.
     pub failures: BTreeMap<&'static str, (Instant, u64, Instant)>,
     pub panicked_tasks: Vec<&'static str>,

@@ -23,6 +23,15 @@ const DESCRIPTION_CHARS_MAX: usize = 200;
 /// How many keys are read at a time.
 const KEYS_PER_PAGE: u32 = 1000;
 
+/// A key as `kv export` writes it. Without its time to live, an import would make it permanent.
+#[derive(serde::Serialize)]
+struct KeyLine<'a> {
+    #[serde(flatten)]
+    item: ItemJson<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u64>,
+}
+
 /// Writes a line for the snapshot and one for each entry of the log. The error is a message for the
 /// user.
 pub fn show_log(
@@ -82,7 +91,9 @@ pub fn show_keys(
             }
             let encoding = ValueEncoding::Text;
             let item = ItemJson { key: Some(&key), record: &record, with_value: true, encoding };
-            let line = serde_json::to_string(&item).expect("an item can always be serialized");
+            let ttl_ms = store.lease_of(&key).map(|(_, ttl_ms)| ttl_ms);
+            let line = serde_json::to_string(&KeyLine { item, ttl_ms })
+                .expect("an item can always be serialized");
             writeln!(out, "{line}").map_err(|error| error.to_string())?;
         }
         query.after = page.next;

@@ -55,7 +55,7 @@ pub fn curl_options(security: &SecurityConfig) -> String {
     }
 }
 
-fn shell_word(file: &Path) -> String {
+pub fn shell_word(file: &Path) -> String {
     let text = path::absolute(file).as_deref().unwrap_or(file).display().to_string();
     format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -32,6 +32,7 @@ use raft_core::storage::meta::{self, DataDir, LOCK_FILE, Meta};
 
 use super::data_dir::parent_of;
 use super::exit::{Exit, ExitCause, storage_error_exit};
+use super::origin::BEGAN_EMPTY_FILE;
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::node::legacy::ORIGIN_FILE;
 use crate::node::rights::{ON_FILE, UNKNOWN_FILE};
@@ -43,8 +44,15 @@ use crate::sharding::serving::UNCHECKED_FILE;
 const SET_ASIDE: &str = "damaged.tmp";
 const ADMITTED: &str = "replacement.admitted";
 /// What the server adds to the files of the library.
-const SERVER_FILES: [&str; 6] =
-    [ORIGIN_FILE, ASKING_FILE, CLOSED_FILE, ON_FILE, UNKNOWN_FILE, UNCHECKED_FILE];
+const SERVER_FILES: [&str; 7] = [
+    BEGAN_EMPTY_FILE,
+    ORIGIN_FILE,
+    ASKING_FILE,
+    CLOSED_FILE,
+    ON_FILE,
+    UNKNOWN_FILE,
+    UNCHECKED_FILE,
+];
 
 /// A damaged data directory. The directory stays locked until this value is dropped.
 pub struct DamagedDir {

@@ -6,10 +6,10 @@ use kv_service::store::level::LEVEL_MAX;
 use raft_core::node as raft;
 use raft_core::storage::Founding;
 use raft_core::storage::meta::{DataDir, Meta};
-use raft_core::types::ClusterId;
 
+use super::announce::shell_word;
 use super::exit::{ExitCause, storage_error_exit};
-use super::{DamagedDir, StartupFiles, damaged_dir, moved_dir};
+use super::{DamagedDir, StartupFiles, damaged_dir, forgotten_id, moved_dir};
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
 use crate::config::{Config, default_name};
 use crate::node::KvNode;
@@ -36,6 +36,7 @@ pub fn open_dir(
         None => {
             damaged_dir::finish_replacement(&config.data_dir, data_dir_opener)?;
             moved_dir::check(config)?;
+            forgotten_id::check(config, data_dir_opener)?;
             config.data_dir.clone()
         }
     };
@@ -56,36 +57,19 @@ pub fn open_dir(
 /// `--id`: the node then uses a new directory, and its empty store looks like lost data.
 pub fn other_nodes_hint(config: &Config) -> String {
     let parent = parent_of(&config.data_dir).display();
-    flags_of_siblings(config, |_, _| true).map_or(String::new(), |flags| {
+    flags_of_siblings(config).map_or(String::new(), |flags| {
         format!("; {parent}/ also holds the data of other nodes: to serve it, start with {flags}")
     })
 }
 
-/// The beginning of an explanation, for a node without a name beside the data of a stopped node that has one.
-pub fn missing_id_advice(config: &Config, cluster: Option<ClusterId>) -> String {
-    let is_running = |dir: &Path| {
-        let pid =
-            std::fs::read_to_string(dir.join("LOCK")).ok().and_then(|it| it.trim().parse().ok());
-        let pid = pid.filter(|it| 0 < *it).and_then(rustix::process::Pid::from_raw);
-        pid.is_some_and(|it| rustix::process::test_kill_process(it).is_ok())
-    };
-    let has_default_name = |name: &str| {
-        name.strip_prefix("node-").is_some_and(|it| 4 <= it.len() && it.parse::<u16>().is_ok())
-    };
-    let has_no_name = config.flags.id.is_none() && config.flags.data_dir.is_none();
-    let flags = has_no_name.then(|| {
-        flags_of_siblings(config, |dir, meta| {
-            cluster.is_none_or(|it| meta.cluster == Some(it))
-                && !has_default_name(&meta.name)
-                && !is_running(dir)
-        })
-    });
-    flags.flatten().map_or(String::new(), |flags| {
-        format!("this node was started without --id, and data/ has a stopped node: to run that one, start with {flags}. Otherwise, ")
-    })
+/// See [`Surroundings::arguments_for_data_dir`](crate::node::surroundings::Surroundings::arguments_for_data_dir).
+pub fn arguments_for_data_dir(config: &Config) -> String {
+    let key_file = config.security.encryption_key_file.as_ref();
+    let key_flag = key_file.map(|it| format!(" --encryption-key-file {}", shell_word(it)));
+    shell_word(&config.data_dir) + &key_flag.unwrap_or_default()
 }
 
-fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &Meta) -> bool) -> Option<String> {
+fn flags_of_siblings(config: &Config) -> Option<String> {
     let parent = parent_of(&config.data_dir);
     let StartupFiles { data_dir_opener, .. } = StartupFiles::read(config).ok()?;
     let mut flags = Vec::new();
@@ -95,8 +79,7 @@ fn flags_of_siblings(config: &Config, is_wanted: impl Fn(&Path, &Meta) -> bool) 
         let disk = is_data_dir.then(|| data_dir_opener.open_read_only(&dir).ok()).flatten();
         let meta = disk.and_then(|disk| load_meta(&*disk).ok()?);
         // Skips new nodes, such as this one, because they have no data.
-        let Some(Meta { name, cluster: Some(_), .. }) = meta.filter(|it| is_wanted(&dir, it))
-        else {
+        let Some(Meta { name, cluster: Some(_), .. }) = meta else {
             continue;
         };
         let is_default_dir = config.flags.data_dir.is_none() && dir.ends_with(&name);

@@ -11,11 +11,11 @@ use raft_core::storage::LevelMark;
 use raft_core::storage::meta::DataDir;
 
 use super::damaged_dir::clear_new_dir;
-use super::data_dir::{missing_id_advice, other_nodes_hint};
+use super::data_dir::other_nodes_hint;
 use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
 use super::node_task::NodeTask;
 use super::restore::{prepare, restore};
-use super::run_blocking;
+use super::{origin, run_blocking};
 use crate::config::Config;
 use crate::node::admin::key_check::KeyCheck;
 use crate::node::tasks::membership;
@@ -46,7 +46,7 @@ impl NodeTask {
         decision: BootstrapDecision,
     ) -> Result<DataDir, ExitCause> {
         let (founding, disk) = (self.node.driver().founding(), Arc::clone(dir.disk()));
-        run_blocking(move || founding.store(&*disk))
+        run_blocking(move || origin::forget(&*disk).and_then(|()| founding.store(&*disk)))
             .await?
             .map_err(|it| storage_error_exit(&it))?;
         match (&decision, self.config.flags.restore.clone()) {
@@ -98,18 +98,9 @@ impl NodeTask {
             |it: &Driver| !it.is_alone() || it.decision().is_some() || it.has_given_up(node.now());
         membership::drive_until(node, &self.peer_server, disk, Some(&key_check), has_waited).await;
         let is_alone = node.driver().is_alone();
-        let caller = self.peer_server.contacts().borrow().as_ref().map(|it| it.cluster);
-        let advice = missing_id_advice(&self.config, caller);
         match &self.damaged_dir {
             Some(damaged) if is_alone => return Err(damaged.give_up().into()),
             Some(damaged) => damaged.log_replacement(),
-            // Joining would remove that node from its cluster.
-            None if was_alone && !is_alone && !advice.is_empty() => {
-                return Err(Exit::usage(format!(
-                    "a cluster expects a member at this address, but {advice}start with --id {} to replace that member",
-                    node.me.name
-                )).into());
-            }
             None if was_alone && !is_alone => log::warn!(
                 "{dir} is new, but another node expects a member of its cluster here: this node joins \
                  that cluster again, and gets all data from it"

@@ -15,12 +15,13 @@ use raft_core::storage::{StorageOptions, trust};
 use super::damaged_dir::open_kept_dir;
 use super::data_dir::load_cluster;
 use super::exit::{Exit, ExitCause, node_failure_exit, open_error_exit, storage_error_exit};
-use super::{DamagedDir, SharedRaftNode, moved_dir, repair, run_blocking};
+use super::{DamagedDir, SharedRaftNode, moved_dir, origin, repair, run_blocking};
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
+use crate::node::admin::join;
 use crate::node::tasks::first_level::{self, Founder};
 use crate::node::tasks::{
     compare, damaged_keys, disk_reports, import, joining, map_sync, membership, missing_keys,
@@ -53,16 +54,11 @@ impl NodeTask {
             self.node.integrity().replaced = Some(damaged.damage().to_owned());
             damaged.disk().into_iter().for_each(|disk| self.offer_copies(disk));
         }
-        let mut founder = None;
-        if dir.meta().cluster.is_none() {
+        let (mut founder, had_cluster) = (None, dir.meta().cluster.is_some());
+        if !had_cluster {
             let decision = self.find_cluster(&dir).await?;
             founder = Founder::of(&decision);
             dir = self.bootstrap(dir, decision).await?;
-        } else if self.config.flags.restore.is_some() {
-            let remark = "--restore is ignored, because this node already has data. Only if you mean to replace that \
-                          data with the backup: stop all nodes, move their data directories away, and start them again";
-            log::warn!("{remark}");
-            self.node.surroundings().use_of_restore = Some(remark);
         }
         if let Some(damaged) = self.damaged_dir.take() {
             dir = run_blocking(move || damaged.replace(dir)).await??;
@@ -76,7 +72,19 @@ impl NodeTask {
         let disk = Arc::clone(dir.disk());
         self.offer_copies(Arc::clone(&disk));
         let program = Program::of_this_node(dir.level_mark(), self.added.leader_priority);
-        let mut opened_node = self.read_log(dir).await?;
+        let (opened_node, origin_disk) = (self.read_log(dir).await?, Arc::clone(&disk));
+        let (began_empty, mut opened_node) = run_blocking(move || {
+            (origin::began_empty(&opened_node, cluster, &*origin_disk), opened_node)
+        })
+        .await?;
+        let began_empty = began_empty.map_err(|error| storage_error_exit(&error))?;
+        origin::check(&self.config, began_empty)?;
+        if had_cluster && self.config.flags.restore.is_some() {
+            let remark = "--restore is ignored, because this node already has data. Only if you mean to replace that \
+                          data with the backup: stop all nodes, move their data directories away, and start them again";
+            log::warn!("{remark}");
+            self.node.surroundings().use_of_restore = Some(remark);
+        }
         let shares = self.node.shares;
         opened_node.limit_log(shares.log);
         call_state_in_passes(&mut opened_node);
@@ -173,6 +181,7 @@ impl NodeTask {
                 moved_dir::leave_note(&self.node, &self.config).await?;
                 Ok(exit)
             }
+            why = join::follow_flag(&self.node) => Ok(Exit::usage(why).into()),
             why = compare::until_outvoted(&self.node, &self.peer_server, self.added.compare_interval()) => {
                 let exit = storage_error_exit(&trust::error(&*disk, &why));
                 self.node.refuse_new_requests();

@@ -11,11 +11,11 @@ use tokio::runtime;
 use tokio::task::JoinSet;
 use warp::Filter;
 
-use super::data_dir::{load_cluster, open_dir};
+use super::data_dir::{arguments_for_data_dir, load_cluster, open_dir};
 use super::exit::{ExitCause, storage_error_exit};
 use super::forming::cluster_settings;
 use super::node_task::NodeTask;
-use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles};
+use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles, forgotten_id};
 use crate::cluster::discovery;
 use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
 use crate::config::added::AddedFlags;
@@ -111,7 +111,8 @@ impl Server {
         node.tokens = tokens;
         node.own_names =
             OwnNames::new(&config, added, node.sharding.initial_map.as_ref(), &security);
-        node.surroundings().missing_id_advice = super::data_dir::missing_id_advice(&config, None);
+        node.surroundings().missing_id_advice = forgotten_id::advice(&config, &data_dir_opener);
+        node.surroundings().arguments_for_data_dir = arguments_for_data_dir(&config);
         let node = Arc::new(node);
         node.pools.users.get_or_init(|| Arc::<KvNode>::downgrade(&node));
         load_cluster(&node, &dir)?;
@@ -141,6 +142,8 @@ impl Server {
             .load(&dir, added.restore_alone)
             .map_err(|it| storage_error_exit(&it))?;
         peer_server.on_settings_request(move || settings_node.settings_in_force());
+        let stake_node = Arc::clone(&node);
+        peer_server.on_stake_request(move || serde_json::json!(stake_node.stake()));
         let thread_error = |error| Exit::other(format!("cannot start threads: {error}"));
         let list_threads = ListThreads::start(node.shares.responses).map_err(thread_error)?;
         let shared =

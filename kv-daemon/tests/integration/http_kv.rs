@@ -24,6 +24,26 @@ fn head_is_get_without_a_body() {
     assert_eq!(client.call(&Request::get("/kv/a")).unwrap().text(), "12345");
 }
 
+/// With the defaults of Varnish, a client read its old value after a write, and a dead node stayed ready.
+#[test]
+fn no_cache_may_answer_a_read_by_itself() {
+    let node = OneNode::start("");
+    assert_eq!(node.put("/kv/a", b"1").header("cache-control"), "");
+    let unchanged = format!("If-None-Match: {}", node.get("/kv/a").header("etag"));
+    let mut responses = vec![
+        (304, node.request("GET", "/kv/a", &[&unchanged], b"")),
+        (200, node.request("HEAD", "/kv/a", &[], b"")),
+        (404, node.get("/kv/b")),
+        (200, node.request("POST", "/v3/kv/range", &[], br#"{"key":"YQ=="}"#)),
+    ];
+    let targets = "/kv/a /kv/a?stale /kv /leases /livez /health /cluster/status /metrics /ui";
+    responses.extend(targets.split(' ').map(|it| (200, node.get(it))));
+    for (status, response) in responses {
+        let found = (response.status, response.header("cache-control"));
+        assert_eq!(found, (status, "no-cache"), "{}", response.text());
+    }
+}
+
 #[test]
 fn a_partial_or_compressed_body_does_not_replace_the_value() {
     let node = OneNode::start("");

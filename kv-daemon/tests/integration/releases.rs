@@ -17,7 +17,7 @@ fn a_node_has_the_paths_and_the_settings_that_its_peers_ask_for() {
                  --election-timeout=1s";
     let mut cluster = Cluster::start(1, &Vec::from_iter(flags.split(' ')));
     cluster.settle();
-    let paths = "hello disk settings repair fingerprint level pre-vote request-vote heartbeat \
+    let paths = "hello disk settings stake repair fingerprint level pre-vote request-vote heartbeat \
                  timeout-now read-index append-entries install-snapshot values control log propose \
                  propose-large";
     for path in paths.split(' ').map(|name| format!("/raft/{name}")) {
@@ -32,4 +32,7 @@ fn a_node_has_the_paths_and_the_settings_that_its_peers_ask_for() {
     let settings = settings.text().replace(&id, r#""00000000000000c1""#);
     let recorded = std::fs::read_to_string(data_path("../wire/recorded.txt")).unwrap();
     assert!(recorded.contains(&format!("\nsettings/plain {settings}\n")), "{settings}");
+    let stake = cluster.call(0, &Request::post("/raft/stake", b""));
+    let stake = stake.text().replace(&id, r#""00000000000000c1""#);
+    assert!(recorded.contains(&format!("\nstake/empty {stake}\n")), "{stake}");
 }

@@ -5,9 +5,6 @@
 use super::Identity;
 use crate::types::ClusterId;
 
-/// Clusters, each with the address of a member.
-type Clusters<'a> = [(ClusterId, &'a str)];
-
 /// The names of the settings and commands that messages to operators mention.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionNames {
@@ -21,8 +18,9 @@ pub struct OptionNames {
     pub(crate) recover_command: &'static str,
     /// Builds the instructions for adding a node, given that node and a member's address.
     pub(super) how_to_add: fn(&Identity, &str) -> String,
-    /// Builds the instructions for giving up these clusters in favor of the one at an address.
-    pub(crate) how_to_merge: fn(&str, &Clusters<'_>) -> String,
+    /// Builds the advice for clusters that are each other's peers, given whether they list each other, and the one to
+    /// keep with its address.
+    pub(crate) how_to_merge: fn(bool, ClusterId, &str) -> String,
 }
 
 impl OptionNames {
@@ -33,7 +31,7 @@ impl OptionNames {
         name: "--id",
         recover_command: "kv recover",
         how_to_add: |node, member| how_to_add_with_kv(node, member, "http"),
-        how_to_merge: |kept, others| how_to_merge_with_kv(kept, others, "http"),
+        how_to_merge: |_, _, _| "GET /health says what to do".to_owned(),
     };
 
     /// The options of [`Node::open_member`](crate::node::Node::open_member).
@@ -47,9 +45,16 @@ impl OptionNames {
                 "start it with MemberOptions::join([{member:?}]) instead of MemberOptions::form"
             )
         },
-        how_to_merge: |kept, _| {
+        how_to_merge: |is_mutual, cluster, kept| {
+            let consequence = match is_mutual {
+                true => "A write to one is missing in the other. To make one cluster",
+                false => {
+                    "If that is intended, take it off the list. Otherwise, to make one cluster"
+                }
+            };
             format!(
-                "Stop the nodes of all other clusters, and move their directories away; they keep the commands that \
+                "{consequence}, keep the one whose state you need. If any will do, keep cluster {cluster} at {kept}. \
+                 Stop the nodes of all other clusters, and move their directories away; they keep the commands that \
                  only they have. Then start them with MemberOptions::join([{kept:?}]) instead of MemberOptions::form"
             )
         },
@@ -59,7 +64,6 @@ impl OptionNames {
 /// [`OptionNames::FLAGS`], for nodes whose clients use TLS.
 pub const FLAGS_WITH_TLS: OptionNames = OptionNames {
     how_to_add: |node, member| how_to_add_with_kv(node, member, "https"),
-    how_to_merge: |kept, others| how_to_merge_with_kv(kept, others, "https"),
     ..OptionNames::FLAGS
 };
 
@@ -70,24 +74,5 @@ fn how_to_add_with_kv(
 ) -> String {
     format!(
         "run `kv member add {name} {address} -s {scheme}://{member}`, or start it with --join {member} instead of --peers"
-    )
-}
-
-fn how_to_merge_with_kv(kept: &str, others: &Clusters<'_>, scheme: &str) -> String {
-    let commands = |command: &dyn Fn(ClusterId, &str) -> String| {
-        Vec::from_iter(others.iter().map(|(cluster, address)| command(*cluster, address)))
-            .join(", and run ")
-    };
-    format!(
-        "Stop all writers, and run {}. Stop the nodes of those clusters, move their data directories away, and start \
-         them with --join {kept} instead of --peers. Then run {}. Where both have a key, that keeps the \
-         present value, even if it is the older one: the same command with --dry-run in place of --missing shows those. \
-         Times to live and users are not carried over",
-        commands(&|cluster, address| format!(
-            "`kv export -s {scheme}://{address} > {cluster}.ndjson`"
-        )),
-        commands(&|cluster, _| format!(
-            "`kv import {cluster}.ndjson --missing -s {scheme}://{kept}`"
-        )),
     )
 }

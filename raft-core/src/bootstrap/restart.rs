@@ -37,7 +37,7 @@ pub fn check_restart(
 }
 
 /// Returns a warning if none of the `--join` addresses belongs to a member. The operator then
-/// probably wants to join another cluster, but a node that has data cannot change clusters.
+/// may want to join another cluster. Nobody knows yet which data matters, so there is no advice.
 fn join_mismatch_warning(
     join_peers: &[PeerSpec],
     membership: &Membership,
@@ -53,9 +53,7 @@ fn join_mismatch_warning(
     }
     let configured_peers: Vec<String> = join_peers.iter().map(PeerSpec::to_string).collect();
     Some(format!(
-        "{setting_name} names {}, but this node has the data of a cluster with the members {}, and \
-         stays in that cluster: to join another cluster, stop the node, delete its data directory, \
-         and start it again",
+        "{setting_name} names {}, but this node has the data of a cluster with the members {}",
         configured_peers.join(","),
         format_members(membership)
     ))

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::addresses::Addresses;
 use super::fence::Fence;
 use super::io::{Action, Call, Contact, Input, Purpose, RaftView, Settings};
-use super::rivals::{Rivalry, Rivals};
+use super::rivals::{Own, Restraint, Rivalry, Rivals, Stake};
 use super::search::Search;
 use super::standing::Standing;
 use crate::bootstrap::origin::Origin;
@@ -22,7 +22,7 @@ use crate::types::{ClusterId, NodeId, Time};
 /// Calls that hang must neither pile up nor hold up the next round.
 const CALLS_PER_ADDRESS_MAX: usize = 32;
 /// Listed peers that are no members are called in every round for this long after the start, when the others may be
-/// starting too. Later they are called in every fifth.
+/// starting too, and while they keep this node from serving. Otherwise they are called in every fifth.
 const EAGER_CHECK_TIME: Duration = Duration::from_secs(60);
 const CALLED_ADDRESSES_MAX: usize = 4 * MEMBERS_MAX;
 
@@ -76,6 +76,7 @@ impl Driver {
 
     /// Reports what the data directory says: at the start, or after the decision was stored.
     pub fn set_cluster(&mut self, now: Time, cluster: ClusterId, founding: Founding) {
+        self.rivals.is_founded_alone = founding != Founding::Deliberate;
         let is_at_first_address =
             cluster_formed_by(std::slice::from_ref(&self.me)).cluster == cluster;
         self.cluster = Some(cluster);
@@ -94,12 +95,15 @@ impl Driver {
             (Input::Wake, _) if self.cluster.is_none() => self.search.wake(now),
             (Input::Wake, Some(raft)) if self.addresses.next_round_at <= now => {
                 let has_grown = 1 < raft.status.committed_membership.voters().len();
+                self.rivals.is_founded_alone &= !has_grown;
                 let lifted = self.fence.take_if(|fence| has_grown && fence.claimant(now).is_none());
                 let mut actions = self.addresses.begin_round(now, &self.me, &self.settings, raft);
                 actions.extend(lifted.map(|_| Action::ConfirmFounding));
                 // A node that joins does not know the members yet.
                 if self.check_peers_at <= now && raft.status.membership.contains(self.me.node_id) {
-                    let rounds = if now < self.started_at + EAGER_CHECK_TIME { 1 } else { 5 };
+                    let is_eager = now < self.started_at + EAGER_CHECK_TIME
+                        || self.restraint(&raft.status.membership).is_some();
+                    let rounds = if is_eager { 1 } else { 5 };
                     self.check_peers_at = now + rounds * self.settings.call_interval;
                     actions.extend(
                         self.peer_checks(&raft.status.membership).into_iter().map(Action::Call),
@@ -112,9 +116,16 @@ impl Driver {
                 self.search.on_admission(now, result);
                 Vec::new()
             }
-            (Input::Answer(call, answer), _) => self.on_answer(now, status, call, answer),
+            (Input::Answer(call, answer), _) => self.on_answer(now, status, call, answer, None),
+            (Input::AnswerWithStake(call, hello, stake), _) => {
+                self.on_answer(now, status, call, Ok(hello), Some(stake))
+            }
             (Input::Contact(contact), _) => Vec::from_iter(self.on_contact(now, status, contact)),
         };
+        if let (Some(cluster), Some(status)) = (self.cluster, status) {
+            let (me, settings, members) = (&self.me, &self.settings, &status.membership);
+            self.rivals.end_wait_if_due(Own { me, cluster, settings, members });
+        }
         actions.retain(|action| match action {
             Action::Call(call) => self.try_begin_call(&call.address),
             _ => true,
@@ -225,8 +236,29 @@ impl Driver {
 
     /// What those calls have found. A fenced node has other advice.
     pub fn rivalry(&self, now: Time, members: &Membership) -> Option<Rivalry> {
-        let ours = self.cluster.filter(|_| !self.is_fenced(now))?;
-        self.rivals.rivalry((&self.me, ours), &self.settings, members)
+        self.rivals.rivalry(self.own(members).filter(|_| !self.is_fenced(now))?)
+    }
+
+    /// Reports whether the node has data, once it has applied its log. Losing the data does not count, because the
+    /// cluster to keep would then change back and forth.
+    pub fn note_data(&mut self, has_data: bool) {
+        self.rivals.has_data = self.rivals.has_data.max(Some(has_data));
+    }
+
+    /// Why the node must not serve because of its peers. Only for a program that calls
+    /// [`note_data`](Driver::note_data), and exchanges stakes.
+    pub fn restraint(&self, members: &Membership) -> Option<Restraint> {
+        self.rivals.restraint(self.own(members)?)
+    }
+
+    /// What this node tells a peer of another cluster. `members` is `None` until the Raft node runs.
+    pub fn stake(&self, now: Time, members: Option<&Membership>) -> Option<Stake> {
+        Some(Stake {
+            cluster: self.cluster?,
+            has_data: self.rivals.has_data,
+            serves: !self.is_fenced(now) && members.is_some_and(|it| self.restraint(it).is_none()),
+            lists: self.rivals.listed_clusters(&self.settings),
+        })
     }
 
     /// This node's answer to a call.
@@ -272,6 +304,10 @@ impl Driver {
         new_address
     }
 
+    fn own<'a>(&'a self, members: &'a Membership) -> Option<Own<'a>> {
+        Some(Own { me: &self.me, cluster: self.cluster?, settings: &self.settings, members })
+    }
+
     fn on_contact(&mut self, now: Time, status: Option<&Status>, from: Contact) -> Option<Action> {
         if self.cluster.is_none_or(|ours| ours == from.cluster) {
             let address = from.address?;
@@ -302,6 +338,7 @@ impl Driver {
         status: Option<&Status>,
         Call { address, purpose }: Call,
         answer: Result<Hello, String>,
+        stake: Option<Stake>,
     ) -> Vec<Action> {
         self.calls_in_flight.retain(|called, count| {
             *count -= usize::from(*called == address);
@@ -328,9 +365,13 @@ impl Driver {
             {
                 self.addresses.on_answer(now, &self.me, status, address, hello)
             }
+            (Purpose::CheckPeer, Err(_), _) => {
+                self.rivals.on_silence(address);
+                Vec::new()
+            }
             (Purpose::CheckPeer, Ok(hello), _) => {
                 if let Some(ours) = self.cluster {
-                    self.rivals.on_answer(&self.me, ours, address, &hello);
+                    self.rivals.on_answer((&self.me, ours), address, &hello, stake);
                 }
                 let rivalry = status.and_then(|it| self.rivalry(now, &it.membership));
                 if rivalry != self.logged_rivalry {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::rivals::Stake;
 use crate::bootstrap::{Hello, OptionNames, PeerSpec};
 use crate::consensus::event::{MembershipChange, Status};
 use crate::types::{ClusterId, NodeId, Time};
@@ -66,6 +67,8 @@ pub enum Input {
     Wake,
     /// The result of [`Action::Call`].
     Answer(Call, Result<Hello, String>),
+    /// The same for a call that [checks a peer](Call::checks_peer), which belongs to another cluster.
+    AnswerWithStake(Call, Hello, Stake),
     /// The result of [`Action::AskToJoin`].
     Admission(Result<(), String>),
     /// A member of some cluster has sent a request to this node.
@@ -122,6 +125,11 @@ pub(super) enum Purpose {
 }
 
 impl Call {
+    /// Whether the call finds out if a listed peer belongs to another cluster.
+    pub fn checks_peer(&self) -> bool {
+        self.purpose == Purpose::CheckPeer
+    }
+
     /// See [`Contact::expects_member`].
     pub fn expects_member(&self) -> bool {
         self.purpose == Purpose::FindMember { is_expected: true }

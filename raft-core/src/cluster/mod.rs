@@ -10,7 +10,7 @@
 //! | `search.rs` | whether a node without data forms a cluster or joins one |
 //! | `addresses.rs` | where the members are, and whom to call |
 //! | `fence.rs` | whether a node has formed its cluster by mistake, and must not serve |
-//! | `rivals.rs` | whether listed peers are another cluster |
+//! | `rivals.rs` | whether listed peers are another cluster, and which of them may serve |
 //! | `change.rs` | on the leader: whether a member is added, changed or removed |
 
 mod addresses;
@@ -29,4 +29,5 @@ pub use {
     change::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep},
     driver::Driver,
     io::{Action, Call, Contact, Input, RaftView, Settings},
+    rivals::{Restraint, Stake},
 };

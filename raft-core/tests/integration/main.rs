@@ -8,6 +8,7 @@ mod bootstrap_backup;
 mod bootstrap_restart;
 mod bootstrap_rounds;
 mod cluster_driver;
+mod cluster_rivals;
 mod codec_props;
 mod core_props;
 #[cfg(feature = "encryption")]

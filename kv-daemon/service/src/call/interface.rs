@@ -51,6 +51,9 @@ pub enum Phase {
     /// The node is still restoring its store. It serves all requests except stale reads, because a
     /// stale read uses that store directly, without asking the leader.
     Restoring,
+    /// The node has started, and has applied neither all of its log nor all that a leader has committed. It does not
+    /// store how far its log is committed, so without a leader it stays in this phase.
+    CatchingUp,
     /// All requests.
     Serving,
     /// No new requests: the node is shutting down.

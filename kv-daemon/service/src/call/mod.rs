@@ -317,7 +317,9 @@ impl Call {
             Some(Destination::Moving) => return self.wait_for_move(now),
             Some(Destination::Refuse(reason)) => return self.fail(reason, Outcome::NotApplied),
         }
-        if let ReadLevel::Stale { max_stale } = self.request.read_level() {
+        if let ReadLevel::Stale { max_stale } = self.request.read_level()
+            && !self.must_catch_up(view, max_stale)
+        {
             return self.read_stale(now, view, max_stale);
         }
         let Some(leader) = view.leader else {
@@ -341,6 +343,14 @@ impl Call {
     fn pass_barrier(&mut self) -> Intent {
         self.stage = Stage::AtBarrier;
         Intent::Other(Step::ReadBarrier)
+    }
+
+    /// Whether a stale read has to be served like a linearizable one, because the store may lack what this node has
+    /// shown before. A limit on the age fails by itself, and other clusters ask again.
+    fn must_catch_up(&self, view: &LocalView<'_>, max_stale: Option<Duration>) -> bool {
+        view.phase == Phase::CatchingUp
+            && max_stale.is_none()
+            && !matches!(self.request, Request::Shard(_))
     }
 
     fn read_stale(

@@ -466,6 +466,7 @@ fn a_node_refuses_what_its_phase_does_not_allow() {
         // The read barrier (the wait for the read index) ends only after the state is restored.
         (get(ReadLevel::Linearizable), Phase::Restoring, Step::ReadBarrier),
         (stale_get(None), Phase::Restoring, read_failed(Reason::Restoring)),
+        (stale_get(None), Phase::CatchingUp, Step::ReadBarrier),
         (stale_get(None), Phase::Serving, Step::Read),
     ];
     for (request, phase, expected) in table {

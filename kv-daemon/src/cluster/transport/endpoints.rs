@@ -58,6 +58,7 @@ pub struct PeerServer {
     inner: Arc<Inner>,
 }
 
+type MakeJson = dyn Fn() -> serde_json::Value + Send + Sync;
 type AnswerRepair = dyn Fn(&[u8]) -> Result<Bytes, String> + Send + Sync;
 
 struct Inner {
@@ -68,7 +69,8 @@ struct Inner {
     fingerprint: Mutex<Bytes>,
     peers: OnceLock<Peers>,
     refuses_peers: AtomicBool,
-    make_settings: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
+    make_settings: OnceLock<Box<MakeJson>>,
+    make_stake: OnceLock<Box<MakeJson>>,
     on_disk_report: OnceLock<Box<dyn Fn(NodeId, DiskReport) + Send + Sync>>,
     /// See [`PeerServer::peer_that_expects_us`].
     peer_that_expects_us: watch::Sender<Option<PeerSpec>>,
@@ -82,6 +84,8 @@ enum Endpoint {
     Level,
     /// Tells the settings that should be the same on all members.
     Settings,
+    /// Tells a peer of another cluster what it needs to decide which of the two serves.
+    Stake,
     /// Takes the report of a member whose disk is short.
     Disk,
     /// Serves copies to a damaged member.
@@ -125,6 +129,7 @@ impl PeerServer {
             peers: OnceLock::new(),
             refuses_peers: AtomicBool::new(false),
             make_settings: OnceLock::new(),
+            make_stake: OnceLock::new(),
             on_disk_report: OnceLock::new(),
             peer_that_expects_us: watch::Sender::new(None),
             contacts: watch::Sender::new(None),
@@ -158,6 +163,14 @@ impl PeerServer {
         make: impl Fn() -> serde_json::Value + Send + Sync + 'static,
     ) {
         let _ = self.inner.make_settings.set(Box::new(make));
+    }
+
+    /// Sets what answers `/raft/stake`.
+    pub(crate) fn on_stake_request(
+        &self,
+        make: impl Fn() -> serde_json::Value + Send + Sync + 'static,
+    ) {
+        let _ = self.inner.make_stake.set(Box::new(make));
     }
 
     /// Sets the receiver of what members send to `/raft/disk`.
@@ -255,8 +268,10 @@ impl PeerServer {
             let json = serde_json::to_vec(&hello).expect("a hello holds only strings and numbers");
             return Ok(with_content_type(JSON_CONTENT_TYPE, Response::new(json.into())));
         }
-        if endpoint == Endpoint::Settings {
-            let json = self.inner.make_settings.get().map(|make| make()).unwrap_or_default();
+        if let Endpoint::Settings | Endpoint::Stake = endpoint {
+            let Inner { make_settings, make_stake, .. } = &*self.inner;
+            let make = if endpoint == Endpoint::Stake { make_stake } else { make_settings };
+            let json = make.get().map(|make| make()).unwrap_or_default();
             return Ok(with_content_type(
                 JSON_CONTENT_TYPE,
                 Response::new(json.to_string().into()),
@@ -313,7 +328,11 @@ impl PeerServer {
             *lock(&shared.peer(from).address_hint) = Some(sender.address);
         }
         match endpoint {
-            Endpoint::Hello | Endpoint::Settings | Endpoint::Level | Endpoint::Repair => {
+            Endpoint::Hello
+            | Endpoint::Settings
+            | Endpoint::Stake
+            | Endpoint::Level
+            | Endpoint::Repair => {
                 unreachable!("answered above")
             }
             Endpoint::Fingerprint => {
@@ -385,6 +404,7 @@ impl Endpoint {
             "hello" => Endpoint::Hello,
             "disk" => Endpoint::Disk,
             "settings" => Endpoint::Settings,
+            "stake" => Endpoint::Stake,
             "repair" => Endpoint::Repair,
             "fingerprint" => Endpoint::Fingerprint,
             "level" => Endpoint::Level,

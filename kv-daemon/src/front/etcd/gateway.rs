@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use warp::filters::BoxedFilter;
-use warp::http::header::CONTENT_TYPE;
+use warp::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use warp::http::{self, HeaderMap, HeaderValue, StatusCode};
 use warp::path::FullPath;
 use warp::reply::Response;
@@ -26,7 +26,7 @@ use super::errors::canceled;
 use super::methods::Method;
 use crate::connection::accept::EndlessResponse;
 use crate::connection::body::{self, Body, BodyStream, into_bytes};
-use crate::connection::browsers::unbuffered;
+use crate::connection::browsers::{NO_CACHE, unbuffered};
 use crate::connection::timeouts::PhaseTimer;
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
@@ -57,6 +57,7 @@ pub fn filter(shared: Arc<Shared>) -> BoxedFilter<(Response,)> {
             response
                 .headers_mut()
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response.headers_mut().insert(CACHE_CONTROL, NO_CACHE);
             response
         })
         .boxed()

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use hyper::body::Body as _;
-use warp::http::header::{ACCEPT_ENCODING, ALLOW, AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use warp::http::header::{
+    ACCEPT_ENCODING, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, WWW_AUTHENTICATE,
+};
 use warp::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use warp::{Filter, Rejection};
 
@@ -20,6 +22,7 @@ use super::request::{HttpApi, HttpError, RequestContext, bad_param, has_only_bas
 use super::routes::{self, Permission, Route};
 use super::sharding::relay;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
+use crate::connection::browsers::NO_CACHE;
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::cluster_id::{self, Refusal};
 use crate::lifecycle::Stage;
@@ -198,7 +201,7 @@ async fn handle_request<'a>(
         ));
     }
     api.metrics.record(route_match.map(|(route, _)| route), method, response.status(), time);
-    add_common_headers(api, response.headers_mut());
+    add_common_headers(api, method, response.headers_mut());
     cluster_id::add_headers(
         &api.shared.node,
         cluster_id::expected(headers),
@@ -446,7 +449,11 @@ fn take_timeout(route: &Route, params: &mut Params<'_>) -> Result<Duration, Http
 }
 
 /// Adds the headers that every response carries.
-fn add_common_headers(api: &HttpApi, headers: &mut HeaderMap) {
+fn add_common_headers(api: &HttpApi, method: &Method, headers: &mut HeaderMap) {
+    // Without this, a cache may answer the next read by itself. It keeps no answer to another method.
+    if matches!(*method, Method::GET | Method::HEAD) {
+        headers.insert(CACHE_CONTROL, NO_CACHE);
+    }
     // A response has only a few headers, so a linear search is faster than a hash lookup.
     if headers.keys().all(|name| name != REVISION) {
         headers.insert(&REVISION, HeaderValue::from(api.shared.node.revision()));

@@ -72,6 +72,8 @@ pub struct ProblemContext {
     pub revision: u64,
     pub shortage: Option<Shortage>,
     pub missing_id_advice: String,
+    /// Why the node serves no keys because of its peers.
+    pub restraint: Option<String>,
 }
 
 impl ProblemContext {
@@ -86,6 +88,7 @@ impl ProblemContext {
             term: status.core.term.0,
             revision: raft.revision(),
             shortage: raft.shortage(),
+            restraint: node.explain_restraint(),
             missing_id_advice: if node.is_fenced() {
                 node.surroundings().missing_id_advice.clone()
             } else {
@@ -201,6 +204,10 @@ impl Problem {
         if self.kind == "expected-elsewhere" && !context.missing_id_advice.is_empty() {
             self.detail =
                 to_sentence(&format!("{}GET /health says what to do", context.missing_id_advice));
+        }
+        if let Some(why) = context.restraint.as_ref().filter(|_| self.kind == "expected-elsewhere")
+        {
+            (self.title, self.detail) = ("this node may be a second cluster", to_sentence(why));
         }
         let problem = ProblemJson {
             r#type: format!("urn:kv:{}", self.kind),

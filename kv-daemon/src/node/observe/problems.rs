@@ -56,7 +56,7 @@ codes! {
     Storage, "storage", FailsCheck, "delete keys or free some space if the disk is full, and otherwise check the disk";
     NoLeader, "no-leader", FailsCheck, "a majority of the voters must run, and reach each other";
     Behind, "behind", FailsCheck, "wait, or look for a slow disk, a slow network or a wrong MTU if it lasts";
-    SplitCluster, "split-cluster", Warns, "until then, send all clients to one of these clusters";
+    SplitCluster, "split-cluster", Warns, "until then, send all clients to the cluster that serves";
     ReplicasDiffer, "replicas-differ", Warns, "test the memory of that machine, and keep its old directory";
     Damage, "damage", Warns, "check the disk, and that all its volumes are mounted; if it does not heal, start the other members, or else delete or write the keys";
     Memory, "memory", Warns, "delete keys, use fewer connections, or add memory; --quota should be at most half of it";
@@ -128,9 +128,9 @@ fn list_naming(node: &KvNode, visible: Vec<PrefixQuota>) -> Vec<Problem> {
     add(Code::Memory, &mut memory(node).into_iter());
     add(Code::TaskFailing, &mut failing_tasks(node).into_iter());
     if let Some(raft) = node.raft() {
-        if let Some(rivalry) = node.rivalry(&raft.handle.status()) {
-            let code = if rivalry.is_mutual { Code::SplitCluster } else { Code::OtherCluster };
-            add(code, &mut std::iter::once(rivalry.to_string()));
+        if let Some((message, is_mutual)) = node.rivalry(raft) {
+            let code = if is_mutual { Code::SplitCluster } else { Code::OtherCluster };
+            add(code, &mut std::iter::once(message));
         }
         add(Code::Rights, &mut missing_certificates(node).into_iter());
         add(Code::Disk, &mut disk::warning(raft).into_iter());

@@ -99,7 +99,10 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             wrong_cluster_problem(raft, &status)
                 .map(|why| format!("{}{why}", node.surroundings().missing_id_advice)),
         ),
-        Err(Unready::Store(_)) => (Code::NotServing, Some(explain_standing(node, &status))),
+        Err(Unready::Store(_)) => match node.explain_restraint() {
+            Some(why) => (Code::SplitCluster, Some(why)),
+            None => (Code::NotServing, Some(explain_standing(node, &status))),
+        },
         Err(why @ Unready::Place(_)) => (Code::ShardMap, Some(why.to_string())),
         Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
         Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),
@@ -191,7 +194,7 @@ fn wrong_cluster_problem(raft: &RunningRaft, status: &NodeStatus) -> Option<Stri
     let other_cluster = raft.other_cluster_expecting_us(status)?;
     Some(format!(
         "cluster {other_cluster} expects a member at this address, but this node is a cluster of its own. If it has \
-         lost its disk: stop it, delete its data directory, and start it again with --join and the address of \
+         lost its disk: start it again with --join and the address of \
          another member. If it was made with kv recover: stop the nodes of the old cluster. If it \
          merely reuses the address of a former member: remove that member from cluster {other_cluster}"
     ))

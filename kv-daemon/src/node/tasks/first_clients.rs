@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_service::internal::{Purpose, Unready};
+use raft_core::cluster::Restraint;
 
 use crate::lifecycle::Stage;
 use crate::node::{KvNode, RECHECK_INTERVAL, RunningRaft, START_WAIT_MAX};
@@ -30,6 +31,14 @@ pub async fn run(node: Arc<KvNode>, election_timeout: Duration) {
                 }
             }
         }
+        tokio::time::sleep(RECHECK_INTERVAL / 5).await;
+    }
+    // Peers that run have answered by then.
+    let deadline = Instant::now() + node.deadlines().call;
+    while let Some(Restraint::Unheard(_) | Restraint::StillServing(_)) =
+        node.raft().and_then(|raft| node.review_rivals(raft))
+        && Instant::now() < deadline
+    {
         tokio::time::sleep(RECHECK_INTERVAL / 5).await;
     }
     let deadline = Instant::now() + START_WAIT_MAX;

@@ -5,12 +5,13 @@ use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::ServerUrl;
+use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::cluster::{Action, Driver, Input, Standing};
 use raft_core::storage::Founding;
 use raft_core::storage::disk::Disk;
 use raft_core::transport::names;
 
-use crate::cluster::discovery::{announce_address, fetch_hello, request_admission};
+use crate::cluster::discovery::{announce_address, fetch_hello, fetch_stake, request_admission};
 use crate::cluster::transport::PeerServer;
 use crate::node::admin::key_check::KeyCheck;
 use crate::node::{KvNode, RunningRaft};
@@ -61,6 +62,19 @@ async fn carry_out(
             let mut answer = fetch_hello(&call.address, tls, deadlines).await;
             if let (Some(key_check), Ok(hello)) = (key_check, &answer) {
                 answer = key_check.check(node, &call.address, hello).await.and(answer);
+            }
+            if let Ok(hello @ Hello { state: NodeState::Formed { cluster }, .. }) = &answer
+                && call.checks_peer()
+                && node.cluster() != Some(*cluster)
+            {
+                match fetch_stake(&call.address, tls, deadlines).await {
+                    Ok(Some(stake)) if stake.cluster == *cluster => {
+                        return Some(Input::AnswerWithStake(call, hello.clone(), stake));
+                    }
+                    Ok(Some(_)) => answer = Err("it has just changed its cluster".to_owned()),
+                    Ok(None) => {}
+                    Err(why) => answer = Err(why),
+                }
             }
             return Some(Input::Answer(call, answer));
         }

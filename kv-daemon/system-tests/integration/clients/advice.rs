@@ -73,14 +73,10 @@ fn a_node_that_is_restarted_without_its_flags_suggests_its_id() {
             .ok()
             .filter(|it| it.status == 503 && it.problem_kind() == "expected-elsewhere")
     });
-    assert!(refusal.text().contains("start with --id node1."), "{}", refusal.text());
+    let text = refusal.text();
+    let advice = text.rsplit_once("that one, start with ").unwrap().1.split_once('.').unwrap().0;
     drop(lone);
 
-    std::fs::remove_dir_all(root.join(format!("data/node-{}", setup.port))).unwrap();
-    let mut new = start("--form-after=10m");
-    new.wait();
-    let stderr = new.stderr();
-    let advice = stderr.rsplit_once("that one, start with ").unwrap().1.split_once('.').unwrap().0;
     let mut node = start(advice);
     node.wait_ready();
     assert_eq!(node.read_value("/kv/color").unwrap(), b"blue");

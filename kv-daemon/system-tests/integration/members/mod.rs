@@ -9,6 +9,7 @@ mod late_members;
 mod leader_priority;
 mod membership;
 mod membership_load;
+mod one_cluster;
 mod ordinary_mistakes;
 mod problems;
 mod slow_leader;

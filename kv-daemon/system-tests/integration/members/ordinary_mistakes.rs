@@ -1,7 +1,6 @@
 //! After an ordinary mistake, a check says what is wrong, and its advice works.
 
 use std::fs;
-use std::process::Command;
 
 use crate::support::certificates::peer_flags;
 use crate::support::cluster::Cluster;
@@ -16,63 +15,6 @@ fn kv_at_all(cluster: &Cluster, line: &str) -> KvOutput {
     let servers =
         Vec::from_iter(cluster.ports().iter().map(|it| format!("127.0.0.1:{it}"))).join(",");
     kv(&Vec::from_iter(["-s", &servers].into_iter().chain(line.split(' '))))
-}
-
-/// Runs the commands in backticks that begin like this, and returns what they print.
-fn paste(cluster: &Cluster, message: &str, beginning: &str) -> String {
-    let mut printed = String::new();
-    let commands = Vec::from_iter(message.split('`').filter(|it| it.starts_with(beginning)));
-    assert_eq!(commands.len(), 2, "{message}");
-    for command in commands {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &command.replacen("kv", kv_program(), 1)])
-            .current_dir(cluster.sandbox.root());
-        let output = kv_output(shell.output().unwrap());
-        assert_eq!(output.code, Some(0), "{command}: {output:?}");
-        printed += &format!("{}{}", output.text(), output.stderr);
-    }
-    printed
-}
-
-#[test]
-fn nodes_that_were_first_started_without_peers_say_how_to_become_one_cluster() {
-    let mut cluster = Cluster::prepare(3, &[]);
-    for node in 0..3 {
-        let mut alone = Setup { peers: Vec::new(), ..cluster.node_setup_mut(node).clone() }.start();
-        alone.wait_ready();
-        alone.put(&format!("/kv/k{node}"), b"v");
-        alone.put("/kv/everywhere", node.to_string().as_bytes());
-    }
-    cluster.spawn_all();
-    let messages = [0, 1, 2].map(|node| {
-        let problem = cluster.daemon(node).wait_problem("split-cluster", ", and cluster");
-        cluster.daemon(node).wait_ready();
-        problem["message"].as_str().unwrap().split_once("keep cluster").unwrap().1.to_owned()
-    });
-    assert!(messages.iter().all(|it| *it == messages[0]), "{messages:?}");
-    assert_eq!(kv_at(cluster.ports()[0], "health").code, Some(8));
-    assert!(kv_at_all(&cluster, "health").stderr.contains("different stores"));
-
-    let advice = kv_at(cluster.ports()[0], "doctor").text().to_owned();
-    paste(&cluster, &advice, "kv export");
-    let kept = advice.split_once("--join ").unwrap().1.split(' ').next().unwrap();
-    let kept_node =
-        cluster.ports().iter().position(|it| kept.ends_with(&format!(":{it}"))).unwrap();
-    for node in cluster.others(kept_node) {
-        cluster.kill(node);
-        let setup = cluster.node_setup_mut(node);
-        fs::remove_dir_all(&setup.data_dir).unwrap();
-        (setup.peers, setup.flags) = (Vec::new(), vec![format!("--join={kept}")]);
-        cluster.spawn_node(node);
-    }
-    cluster.wait_voters(&[0, 1, 2]);
-    let preview = paste(&cluster, &advice.replace("--missing", "--dry-run"), "kv import");
-    assert!(preview.contains("everywhere"), "{preview}");
-    paste(&cluster, &advice, "kv import");
-    assert_eq!(cluster.get(0, "/kv/everywhere"), kept_node.to_string().as_bytes());
-    (0..3).for_each(|node| assert_eq!(cluster.get(node, &format!("/kv/k{}", 2 - node)), b"v"));
-    wait_until("all is well", || kv_at_all(&cluster, "health").code == Some(0));
 }
 
 #[test]
@@ -92,7 +34,7 @@ fn the_doctor_says_whether_this_start_has_restored() {
     let mut cluster = Cluster::start(3, &[]);
     let backup = cluster.sandbox.path("backup");
     kv_ok(cluster.ports()[0], &format!("backup {}", backup.display()), "");
-    for (is_emptied, remark) in [(false, "--restore is ignored"), (true, "has restored the backup")]
+    for (is_emptied, remark) in [(true, "has restored the backup"), (false, "--restore is ignored")]
     {
         cluster.kill_all();
         for node in 0..3 {
