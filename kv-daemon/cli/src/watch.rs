@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::Command;
 use std::time::Duration;
 
-use kv_client::internal::{ShownTtl, WithTtl, ttl_of_last_event, watch_with_ttls};
+use kv_client::internal::{ShownTtl, WithTtl, more_follows, ttl_of_last_event, watch_with_ttls};
 use kv_client::json::{EventJson, ValueEncoding};
 use kv_client::{WatchOptions, WatchPosition, Watcher};
 use kv_service::key_range::KeyRange;
@@ -91,22 +91,18 @@ async fn follow(
             Ok(None) => return Ok(()),
             Err(_) => continue,
         };
-        let position = watcher.position().map(|it| it.to_string());
         match &args.command[..] {
             [] => {
                 let mut out = output::stdout();
-                print_event(
-                    session.format,
-                    (&event, ttl_of_last_event(watcher), position),
-                    args.prev,
-                    &mut out,
-                )?;
+                print_event(session.format, &event, watcher, args.prev, &mut out)?;
                 out.flush()?;
                 if out.get_ref().is_closed {
                     return Ok(());
                 }
             }
-            [program, arguments @ ..] => run_command(program, arguments, &event, position)?,
+            [program, arguments @ ..] => {
+                run_command(program, arguments, &event, watcher.position())?
+            }
         }
         events_left -= 1;
     }
@@ -114,17 +110,20 @@ async fn follow(
 
 fn print_event(
     format: Format,
-    (event, ttl, position): (&Event, ShownTtl, Option<String>),
+    event: &Event,
+    watcher: &Watcher,
     with_previous: bool,
     out: &mut impl Write,
 ) -> std::io::Result<()> {
     let kind = if event.record.is_some() { "put" } else { "delete" };
     if format == Format::Json {
-        let fields = EventJson { event, with_previous, encoding: ValueEncoding::Text };
+        let (more, ttl) = (more_follows(watcher), ttl_of_last_event(watcher));
+        let fields = EventJson { event, with_previous, more, encoding: ValueEncoding::Text };
         let ttl_ms = if let ShownTtl::Known(ttl_ms) = ttl { ttl_ms } else { None };
         let json = serde_json::to_string(&WithTtl { fields, ttl_ms })?;
         // The event's kind and the position come first. Neither has a character that needs an escape.
-        let position = position.map(|it| format!("\"position\":\"{it}\",")).unwrap_or_default();
+        let position =
+            watcher.position().map(|it| format!("\"position\":\"{it}\",")).unwrap_or_default();
         return writeln!(out, "{{\"event\":\"{kind}\",{position}{}", &json[1..]);
     }
     let value = event.record.as_ref().map_or(String::new(), |record| escaped(&record.value));
@@ -136,7 +135,7 @@ fn run_command(
     program: &str,
     arguments: &[String],
     event: &Event,
-    position: Option<String>,
+    position: Option<WatchPosition>,
 ) -> Result<(), CliError> {
     let mut command = Command::new(program);
     command.args(arguments);
@@ -144,7 +143,7 @@ fn run_command(
     command.env("KV_KEY", variable_value(&event.key));
     command.env("KV_REVISION", event.id.revision.to_string());
     command.env_remove("KV_VALUE").env_remove("KV_VALUE_FILE").env_remove("KV_POSITION");
-    command.envs(position.map(|it| ("KV_POSITION", it)));
+    command.envs(position.map(|it| ("KV_POSITION", it.to_string())));
     // The file is deleted when the command has ended.
     let mut value_file = None;
     if let Some(value) = event.record.as_ref().map(|record| &record.value) {

@@ -22,8 +22,9 @@ pub use crate::destination::RANGE_NEEDS_TAG;
 pub use crate::fault::{Fault, ResultOf};
 use crate::key_range::KeyRange;
 pub use crate::sharding::scatter::{
-    ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner, page_of,
-    page_of_owner, pause_before_restart,
+    ListStep, Listing, PageRequest, Position, RangeDelete, SEVERAL_CLUSTERS,
+    deleted_count_and_revision, has_whole_range, judge_page, list_at_owner, page_of, page_of_owner,
+    pause_before_restart, several_clusters, whole_or_refused,
 };
 pub use crate::shared_limit::SharedLimit;
 use crate::store::Store;
@@ -107,6 +108,13 @@ pub mod sharding {
     pub use crate::sharding::steps::*;
     pub use crate::store::lineage::SKIPPED_EPOCHS;
     pub use crate::store::store_id::StoreId;
+}
+
+/// One watch of several clusters.
+pub mod merger {
+    pub use crate::watch::merger::*;
+    pub use crate::watch::notice::*;
+    pub use crate::watch::position::*;
 }
 
 /// How many changes get past a quota.

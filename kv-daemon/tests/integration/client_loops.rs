@@ -61,7 +61,7 @@ async fn a_cancelled_follower_reports_its_keys_an_outage_and_the_end_of_it() {
             Reaction::Answer(200, vec!["kv-revision: 7".into()], page.to_string())
         }
         "/watch" if WATCHES.load(SeqCst) => match request.header("last-event-id") {
-            "8.0" => answer(200, "event: progress\n\n"),
+            "8.0" | "8" => answer(200, "id: 8\nevent: progress\n\n"),
             _ => answer(200, format!("id: 8.0\nevent: put\ndata: {}\n\n", item(1))),
         },
         _ => lasting_refusal(503, "no-leader"),

@@ -55,5 +55,6 @@ mod rights_teams;
 mod shard_maps;
 mod unreadable_map;
 mod user_files;
+mod whole_revisions;
 
 use kv_test_support as support;

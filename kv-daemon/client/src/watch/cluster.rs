@@ -6,19 +6,21 @@ use std::time::{Duration, Instant};
 use carp::{ClusterName, Member, Moved, ShardMap};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
+use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
-use kv_service::request::EventId;
+use kv_service::internal::merger::{
+    BadStart, Members, Merger, PartId, ShardNotice, format_id, parse_id,
+};
 use kv_service::store::command::routing_key;
-use tokio::sync::mpsc;
 
-use super::messages::MessageReader;
-use super::position::{WatchedClusters, parse_id};
-use super::{BEFORE_FIRST_REVISION, Delivery, ShownTtl, WatchOptions, check_start, id_before};
+use super::delegate::EventMemory;
+use super::messages::{Message, MessageReader};
+use super::{ShownTtl, WatchContext, needs_shard_map, start_error};
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
 use crate::failover::PROBE_TIMEOUT;
-use crate::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, REVISION, SERVED_BY};
+use crate::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, OWN_PART, REVISION, SERVED_BY};
 use crate::health::Round;
 use crate::json::parse_event;
 use crate::json::ttl::parse_ttl;
@@ -35,32 +37,32 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(25);
 /// A node without a leader ends a watch sooner than this.
 const CUT_OFF_WATCH_MAX: Duration = Duration::from_secs(10);
 
+/// If events wait to hear how far a node of 0.7.0 has got, a new connection is opened after this long.
+const PROGRESS_DELAY: Duration = Duration::from_millis(50);
+
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// The part of a watch that one cluster serves.
 pub(super) struct ClusterWatch {
-    pub client: Client,
-    pub options: WatchOptions,
+    context: Arc<WatchContext>,
+    client: Client,
+    part: PartId,
     /// Cleared when a server refuses to show times to live.
-    pub wants_ttls: bool,
-    pub servers: Arc<Servers>,
-    pub scope: Scope,
+    wants_ttls: bool,
+    servers: Arc<Servers>,
+    scope: Scope,
     /// The Raft cluster whose history the watch reads, once it has answered.
-    pub cluster_id: Option<u64>,
+    cluster_id: Option<u64>,
     /// Until the first answer to a watch with a start position: see [`Client::reported_count`].
-    pub reported_count: Option<u64>,
-    /// The position after which the next connection continues (the `Last-Event-ID` header). This is
-    /// the id of the last message received. Until a message arrives, it is the position just before
-    /// the start of the watch.
-    pub resume_after: Option<String>,
+    reported_count: Option<u64>,
     /// Whether the current connection has delivered a message, even if only a progress report.
-    pub has_received_message: bool,
+    has_received_message: bool,
     /// When the current connection was opened, if its node had no leader then.
-    pub cut_off_at: Option<Instant>,
-    /// Held until the beginning is fixed. [`Client::watch`] waits for all clones.
-    pub starting: Option<mpsc::Sender<()>>,
-    pub departure: Departure,
-    pub event_sender: mpsc::Sender<Delivery>,
+    cut_off_at: Option<Instant>,
+    /// The epoch in the response of the previous connection, if that was ended only to hear of progress.
+    reopened_at_epoch: Option<Option<HeaderValue>>,
+    /// The members of the shard map, as this cluster has named them last.
+    member_names: Vec<ClusterName>,
 }
 
 /// Which keys a [`ClusterWatch`] follows.
@@ -75,25 +77,7 @@ pub(super) enum Scope {
         owner: Option<ClusterName>,
     },
     /// The part of a range that one cluster owns.
-    Range {
-        /// The name of the cluster; `None` until the watch has received a shard map.
-        cluster: Option<ClusterName>,
-        /// False until a server has said whether there is a shard map.
-        has_checked_shard_map: bool,
-        watched_clusters: WatchedClusters,
-    },
-}
-
-/// Tracks a cluster that leaves the shard map, to tell whether a range watch has received all
-/// events of that cluster.
-#[derive(Default)]
-pub(super) struct Departure {
-    /// Whether the cluster itself has said that it is no longer a member.
-    has_left: bool,
-    /// Set when a server closes the stream normally, which a server does only after sending all its
-    /// events. Cleared when the cluster reports that it is still a member, because the keys of a
-    /// member can still change.
-    has_sent_all_events: bool,
+    Range,
 }
 
 /// Why a connection has ended.
@@ -101,6 +85,8 @@ pub(super) struct Departure {
 pub(super) enum EndReason {
     /// Try the next server.
     Retry(String),
+    /// Connect again at once, because a new stream begins with its progress.
+    Reopen,
     /// The server says that another cluster owns the keys.
     Moved(Moved),
     /// Report the error to the receiver, and stop.
@@ -114,24 +100,42 @@ impl EndReason {
 }
 
 impl ClusterWatch {
-    /// Runs the watch in the background, until it fails or the [`Watcher`] is dropped.
-    pub fn spawn(self) {
-        let event_sender = self.event_sender.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = event_sender.closed() => {}
-                () = self.run() => {}
-            }
-        });
+    pub fn new(
+        context: Arc<WatchContext>,
+        part: PartId,
+        (scope, servers): (Scope, Arc<Servers>),
+        reported_count: Option<u64>,
+    ) -> Self {
+        let members = context.client.inner.routes.members();
+        let mut member_names = Vec::from_iter(members.into_iter().map(|it| it.id));
+        member_names.sort();
+        ClusterWatch {
+            client: context.client.clone(),
+            part,
+            wants_ttls: context.wants.ttls,
+            servers,
+            scope,
+            cluster_id: None,
+            reported_count,
+            has_received_message: false,
+            cut_off_at: None,
+            reopened_at_epoch: None,
+            member_names,
+            context,
+        }
     }
 
-    async fn run(mut self) {
+    /// Returns why the cluster cannot be followed any further.
+    pub async fn run(mut self) -> Error {
         let timeout = self.client.settings().timeout;
         let (mut attempt, mut failing_since) = (0, Instant::now());
         let mut round = Round::default();
         loop {
-            if let Scope::Slot { owner: None, .. } | Scope::Range { cluster: None, .. } = self.scope
-            {
+            let has_name = match &self.scope {
+                Scope::Slot { owner, .. } => owner.is_some(),
+                Scope::Range => self.context.shared.read(|it| it.name_of(self.part).is_some()),
+            };
+            if !has_name {
                 self.servers = self.client.inner.routes.home_servers();
             }
             let server_url = self.client.next_server(&mut round, self.servers.list());
@@ -145,6 +149,10 @@ impl ClusterWatch {
                 (attempt, failing_since) = (0, Instant::now());
             }
             let error = match end_reason {
+                EndReason::Reopen => {
+                    round = Round::default();
+                    continue;
+                }
                 EndReason::Moved(moved) if self.follow_redirect(&moved) => {
                     attempt = 0;
                     continue;
@@ -156,16 +164,14 @@ impl ClusterWatch {
                     moved.owner
                 )),
                 EndReason::Fatal(Error::InvalidRequest(it))
-                    if self.wants_ttls && it.detail.contains("`ttl`") =>
+                    if self.wants_ttls
+                        && it.detail.contains("`ttl`")
+                        && self.context.wants.behalf.is_none() =>
                 {
                     self.wants_ttls = false;
                     continue;
                 }
-                EndReason::Fatal(error) => {
-                    self.starting = None;
-                    let _ = self.event_sender.send(Err(error)).await;
-                    return;
-                }
+                EndReason::Fatal(error) => return error,
                 EndReason::Retry(_) if is_cut_off => Error::Unavailable(format!(
                     "{server_url}: it has no leader, so the watch is not current"
                 )),
@@ -181,7 +187,7 @@ impl ClusterWatch {
                 let home = self.client.inner.routes.home_servers();
                 let has_tried_home = servers == home.list();
                 if !self.adjust_to_shard_map().await {
-                    return;
+                    return Error::Compacted;
                 }
                 // The URLs in the map may lead nowhere from here. A given server of another cluster refuses.
                 let has_one_cluster = self.client.inner.routes.members().len() == 1;
@@ -194,8 +200,11 @@ impl ClusterWatch {
                 || is_cut_off && self.servers.list().len() < attempt
             {
                 failing_since = Instant::now();
-                // To wait for a slow receiver would stop the attempts, and outdate the error.
-                let _ = self.event_sender.try_send(Err(error));
+                // A slow receiver would get the error when it is outdated.
+                self.context.shared.update(|it| {
+                    it.outage =
+                        it.outage.take().or((!it.merger.has_events_of(self.part)).then_some(error));
+                });
             }
             let rounds = (attempt / self.servers.list().len()) as u32;
             tokio::time::sleep(backoff(rounds, random_u64())).await;
@@ -211,23 +220,28 @@ impl ClusterWatch {
     /// Receives events from one server until the connection ends. They must begin by `deadline`.
     async fn receive_from(&mut self, server_url: &ServerUrl, deadline: Instant) -> EndReason {
         let mut request = HttpRequest::get("/watch");
-        push_param(&mut request.path_and_query, "start", &self.options.range.start);
-        push_param(&mut request.path_and_query, "end", &self.options.range.end);
-        if self.options.with_previous {
+        push_param(&mut request.path_and_query, "start", &self.context.options.range.start);
+        push_param(&mut request.path_and_query, "end", &self.context.options.range.end);
+        if self.context.options.with_previous {
             push_param(&mut request.path_and_query, "prev", b"true");
         }
         if self.wants_ttls {
             push_param(&mut request.path_and_query, "ttl", b"true");
         }
-        if let Some(id) = self.resume_after.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
+        let last_id = self.context.shared.read(|it| it.last_id(self.part));
+        if let Some(id) = last_id.and_then(|id| HeaderValue::try_from(format_id(id)).ok()) {
             request.headers.insert(&LAST_EVENT_ID, id);
         }
+        request.headers.insert(&OWN_PART, 1.into());
+        let behalf = self.context.wants.behalf.clone();
+        request.headers.extend(behalf.as_ref().map(|it| it.headers.clone()).unwrap_or_default());
+        let reopened_at_epoch = self.reopened_at_epoch.take();
         self.client.address_to_cluster(&mut request.headers, server_url, self.cluster_id);
         if let Err(error) = self.check_cluster() {
             return EndReason::Fatal(error);
         }
         let attempt = self.client.begin_attempt(server_url);
-        let (head, mut body) =
+        let (head, body) =
             match self.client.inner.pool.open_response_stream(server_url, &request, deadline).await
             {
                 Ok(response) => response.into_parts(),
@@ -241,12 +255,16 @@ impl ClusterWatch {
         {
             return EndReason::Fatal(error);
         }
+        if let Err(why) = self.context.check_name(self.part, &head.headers) {
+            return EndReason::Retry(why);
+        }
         if head.status != StatusCode::OK {
             let body = http_body_util::Limited::new(body, 1 << 20).collect();
             let Ok(Ok(body)) = tokio::time::timeout_at(deadline.into(), body).await else {
                 return EndReason::Retry(format!("status {} without a complete body", head.status));
             };
             let body = body.to_bytes();
+            self.note_start_of_history(&body);
             return classify_refusal(&HttpResponse {
                 status: head.status,
                 headers: head.headers,
@@ -254,80 +272,211 @@ impl ClusterWatch {
             });
         }
         (self.cluster_id, self.reported_count) = (self.cluster_id.or(cluster_id), None);
-        if self.resume_after.is_none() {
-            let start_revision =
-                head.headers.get(&REVISION).and_then(|revision| revision.to_str().ok());
-            self.resume_after = start_revision.map(str::to_owned);
+        let start = head.headers.get(&REVISION).and_then(|it| parse_id(it.to_str().ok()?));
+        if let Some(start) = start.filter(|_| last_id.is_none()) {
+            self.context.shared.update(|it| it.merger.on_progress(self.part, start));
         }
         self.cut_off_at = head.headers.contains_key(&CUT_OFF).then(Instant::now);
-        if let Some((clusters, cluster)) = self.range_and_cluster() {
-            clusters.begin(cluster, self.resume_after.as_deref().and_then(parse_id));
-            self.starting = None;
+        if self.cut_off_at.is_none() {
+            self.context.shared.update(|it| it.unanswered.retain(|it| *it != self.part));
         }
-        self.record_progress().await;
-        let has_map = head.headers.contains_key(&EPOCH);
-        if let Err(end_reason) = self.watch_new_members(server_url, has_map, deadline).await {
+        let epoch = head.headers.get(&EPOCH).cloned();
+        let mut stream = Stream {
+            server_url,
+            body,
+            messages: MessageReader::default(),
+            memory: EventMemory::new(behalf),
+            can_be_probed: head.headers.contains_key(&SERVED_BY),
+        };
+        let mut message = stream.next(&self.client).await;
+        // A node of 0.7.0 does not begin with a notice. It ends its watches when the members change.
+        let is_old = !matches!(&message, Ok(Some(it)) if it.kind == "shards");
+        if is_old
+            && message.is_ok()
+            && reopened_at_epoch.as_ref() != Some(&epoch)
+            && let Err(end_reason) = self.read_map_of_old_node(server_url, epoch.is_some()).await
+        {
             return end_reason;
         }
-        self.starting = None;
-        let mut messages = MessageReader::default();
-        let can_be_probed = head.headers.contains_key(&SERVED_BY);
+        let (context, part) = (Arc::clone(&self.context), self.part);
         loop {
-            let message = match can_be_probed {
-                true => self.client.unless_silent(server_url, messages.next(&mut body)).await,
-                false => Some(messages.next(&mut body).await),
-            };
-            let message = match message {
-                Some(Ok(Some(message))) => message,
-                Some(Ok(None)) => {
-                    self.departure.has_sent_all_events = true;
+            let last_id = context.shared.read(|it| it.last_id(part));
+            let is_progress = match message {
+                Ok(Some(message)) => match self.take_message(&mut stream, &message, is_old).await {
+                    Ok(()) => message.kind == "progress",
+                    Err(end_reason) => return end_reason,
+                },
+                Ok(None) => {
+                    context.shared.update(|it| it.merger.on_closed(part));
                     return EndReason::Retry("the server ended the watch".to_owned());
                 }
-                Some(Err(end_reason)) => return end_reason,
-                None => return EndReason::silent(),
+                Err(end_reason) => return end_reason,
             };
-            self.has_received_message = true;
-            match &*message.kind {
-                "put" | "delete" => {
-                    let Some(event) = parse_event(&message.id, &message.kind, &message.data) else {
-                        let why = "an event cannot be parsed".to_owned();
-                        return EndReason::Fatal(Error::InvalidAnswer(why));
-                    };
-                    let cluster = self.range_and_cluster().map(|(_, it)| it.clone());
-                    let ttl = match self.wants_ttls {
-                        true => ShownTtl::Known(parse_ttl(&message.data)),
-                        false => ShownTtl::Unknown,
-                    };
-                    let _ = self.event_sender.send(Ok((event, ttl, cluster))).await;
+            context.shared.until(|it| it.has_room(part)).await;
+            let needs_progress = async {
+                // A first report covers a limited number of changes, so ask on while they advance.
+                if !is_progress || last_id == context.shared.read(|it| it.last_id(part)) {
+                    tokio::time::sleep(PROGRESS_DELAY).await;
                 }
-                "compacted" => {
-                    return EndReason::Fatal(Error::Compacted);
+                context.shared.until(|it| it.needs_progress(part)).await;
+            };
+            message = tokio::select! {
+                biased;
+                message = stream.next(&self.client) => message,
+                () = needs_progress, if is_old => {
+                    self.reopened_at_epoch = Some(epoch);
+                    return EndReason::Reopen;
                 }
-                _ => {}
-            }
-            if !message.id.is_empty() {
-                self.resume_after = Some(message.id);
-            }
-            if !matches!(&*message.kind, "put" | "delete") {
-                self.record_progress().await;
-            }
-            if message.kind == "moved" {
-                return parse_redirect(message.data.as_bytes());
-            }
+            };
         }
     }
 
-    fn range_and_cluster(&self) -> Option<(&WatchedClusters, &ClusterName)> {
-        let Scope::Range { cluster, watched_clusters, .. } = &self.scope else { return None };
-        Some((watched_clusters, cluster.as_ref()?))
+    /// Passes a message to the merger.
+    async fn take_message(
+        &mut self,
+        stream: &mut Stream<'_>,
+        message: &Message,
+        is_old: bool,
+    ) -> Result<(), EndReason> {
+        let unreadable =
+            || EndReason::Fatal(Error::InvalidAnswer("an event cannot be parsed".to_owned()));
+        let (Message { id, kind, data }, shared) = (message, &self.context.shared);
+        self.has_received_message = true;
+        match &**kind {
+            "put" | "delete" => {
+                let (mut event, more) = parse_event(id, kind, data).ok_or_else(unreadable)?;
+                event.key = stream.memory.tie_to(event.key);
+                let ttl = match self.wants_ttls {
+                    true => ShownTtl::Known(parse_ttl(data)),
+                    false => ShownTtl::Unknown,
+                };
+                let is_unknown = is_old
+                    && (self.context.wants.whole_revisions
+                        || self.client.inner.routes.knows_map_exists());
+                let more = (!is_unknown).then_some(more);
+                shared.update(|it| it.merger.on_event(self.part, event, ttl, more));
+            }
+            "shards" => {
+                let notice = serde_json::from_str(data).map_err(|_| unreadable())?;
+                self.take_notice(stream.server_url, notice).await?;
+            }
+            "compacted" => {
+                self.note_start_of_history(data.as_bytes());
+                return Err(EndReason::Fatal(Error::Compacted));
+            }
+            _ => {
+                if let Some(id) = parse_id(id) {
+                    shared.update(|it| it.merger.on_progress(self.part, id));
+                }
+                if kind == "moved" {
+                    return Err(parse_redirect(data.as_bytes()));
+                }
+            }
+        }
+        Ok(())
     }
 
-    /// Moves the position to `resume_after`, once the receiver has taken the events before it.
-    async fn record_progress(&self) {
-        let Some((clusters, cluster)) = self.range_and_cluster() else { return };
-        let id = self.resume_after.as_deref().and_then(parse_id);
-        let _free_channel = self.event_sender.reserve().await;
-        clusters.advance(cluster, id);
+    fn note_start_of_history(&self, json: &[u8]) {
+        let json = serde_json::from_slice::<serde_json::Value>(json).unwrap_or_default();
+        if let Some(revision) = json["oldest_revision"].as_u64() {
+            self.context.shared.update(|it| it.oldest_revision = Some(revision));
+        }
+    }
+
+    async fn take_notice(
+        &mut self,
+        server_url: &ServerUrl,
+        notice: ShardNotice,
+    ) -> Result<(), EndReason> {
+        if !self.follows_members(notice.map.as_ref())? {
+            return Ok(());
+        }
+        let names = notice.map.iter().flat_map(|(_, members)| members.urls.keys());
+        let names = Vec::from_iter(names.cloned());
+        self.tell_of_map(|merger, part| merger.on_notice(part, notice))?;
+        // The client has to know the new members before the old ones are stopped.
+        if names != std::mem::replace(&mut self.member_names, names.clone()) {
+            let _ = self.fetch_map_from(server_url, true).await;
+        }
+        Ok(())
+    }
+
+    /// `has_map` says whether the server is known to have a map. Without reading that map, the watch would miss
+    /// the events of the other clusters, so it does not go on.
+    async fn read_map_of_old_node(
+        &mut self,
+        server_url: &ServerUrl,
+        has_map: bool,
+    ) -> Result<(), EndReason> {
+        if matches!(self.scope, Scope::Slot { .. })
+            || !(has_map || self.client.settings().use_shard_map)
+        {
+            return Ok(());
+        }
+        let map = self.fetch_map_from(server_url, has_map).await?;
+        if self.follows_members(map.as_ref())? {
+            self.tell_of_map(|merger, part| merger.on_map(part, map))?;
+        }
+        Ok(())
+    }
+
+    /// Whether the merger is told of maps. Fails if it is not, and the watch would then miss changes.
+    fn follows_members(&self, map: Option<&(ClusterName, Members)>) -> Result<bool, EndReason> {
+        match self.scope {
+            Scope::Slot { .. } => Ok(false),
+            Scope::Range if self.client.settings().use_shard_map => Ok(true),
+            Scope::Range if map.is_none_or(|(own, it)| it.urls.keys().eq([own])) => Ok(false),
+            Scope::Range => Err(EndReason::Fatal(needs_shard_map())),
+        }
+    }
+
+    fn tell_of_map(
+        &mut self,
+        tell: impl FnOnce(&mut Merger<ShownTtl, Error>, PartId) -> Result<(), BadStart>,
+    ) -> Result<(), EndReason> {
+        let (shared, part) = (&self.context.shared, self.part);
+        let had_name = shared.read(|it| it.name_of(part).is_some());
+        shared
+            .update(|it| tell(&mut it.merger, part))
+            .map_err(|it| EndReason::Fatal(start_error(it)))?;
+        // From now on, use only this cluster's servers. The given ones may belong to several clusters.
+        if !had_name {
+            self.servers = self.context.servers_of(part);
+        }
+        Ok(())
+    }
+
+    /// The name of the server's cluster and the members of its map, which the client then uses too.
+    async fn fetch_map_from(
+        &self,
+        server_url: &ServerUrl,
+        has_map: bool,
+    ) -> Result<Option<(ClusterName, Members)>, EndReason> {
+        let deadline = Instant::now() + self.client.settings().timeout;
+        let reply =
+            match self.client.send(server_url, &HttpRequest::get("/carp"), deadline, true).await {
+                Ok(reply) => reply,
+                Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
+                    return Err(EndReason::Retry(why));
+                }
+            };
+        match reply.status.as_u16() {
+            200 => {}
+            ..500 if !has_map => return Ok(None),
+            401 | 403 => return Err(classify_refusal(&reply)),
+            _ => return Err(EndReason::Retry(problem_from_response(&reply).to_string())),
+        }
+        let map = ShardMap::from_json(&reply.body)
+            .map_err(|error| EndReason::Fatal(unreadable_map_error(server_url, &error)))?;
+        let name = reply.header(&CLUSTER).and_then(ClusterName::new);
+        let name =
+            name.ok_or_else(|| EndReason::Retry("it does not name its cluster".to_owned()))?;
+        let members = Members::from(&map);
+        if self.client.settings().use_shard_map {
+            // This does nothing if the client has a newer map.
+            let _ = self.client.inner.routes.update_map(map);
+        }
+        Ok(Some((name, members)))
     }
 
     /// Continues at the owner that a redirect names. Returns false if the redirect is outdated.
@@ -351,21 +500,17 @@ impl ClusterWatch {
         self.client.fetch_map_after_failure(Instant::now() + settings.timeout).await;
         let routes = &self.client.inner.routes;
         let members = routes.members();
-        match (&self.scope, routing_key(&self.options.range)) {
+        match (&self.scope, routing_key(&self.context.options.range)) {
             _ if members.is_empty() || self.check_cluster().is_err() => {}
-            (Scope::Range { cluster: Some(cluster), watched_clusters, .. }, _) => {
-                self.watch_members(&members, |_| Some(BEFORE_FIRST_REVISION.to_owned()));
-                let Some(member) = members.iter().find(|member| member.id == *cluster) else {
-                    self.record_progress().await;
-                    watched_clusters.remove(cluster);
-                    if !(self.departure.has_left && self.departure.has_sent_all_events) {
-                        let _ = self.event_sender.send(Err(Error::Compacted)).await;
-                    }
-                    return false;
-                };
-                if let Some(servers) = Servers::from_urls(&member.urls) {
-                    self.servers = Arc::new(servers);
+            (Scope::Range, _) => {
+                let shared = &self.context.shared;
+                if let Some(map) = routes.shard_map() {
+                    shared.update(|it| it.merger.on_members(Members::from(&map)));
                 }
+                if shared.read(|it| it.has_left(self.part)) {
+                    return false;
+                }
+                self.servers = self.context.servers_of(self.part);
             }
             // Switch to the slot's new owner only if the old cluster has left the map. Otherwise
             // keep waiting for the old cluster, because only that cluster has the changes from
@@ -388,113 +533,27 @@ impl ClusterWatch {
         }
         true
     }
+}
 
-    /// Fetches the shard map from `server_url`, and extends a range watch to every cluster in that
-    /// map.
-    ///
-    /// The watch calls this method each time it connects, and needs no polling in between. When a
-    /// cluster joins or leaves the map, the servers close the connections of all range watches, so
-    /// the watch reconnects and sees the new map.
-    ///
-    /// `has_map` says whether the server is known to have a map. Without reading that map, the
-    /// watch would miss the events of the other clusters, so it does not go on.
-    async fn watch_new_members(
-        &mut self,
-        server_url: &ServerUrl,
-        has_map: bool,
-        deadline: Instant,
-    ) -> Result<(), EndReason> {
-        let Scope::Range { cluster, has_checked_shard_map, watched_clusters } = &mut self.scope
-        else {
-            return Ok(());
-        };
-        if !self.client.settings().use_shard_map {
-            return Ok(());
-        }
-        let reply =
-            match self.client.send(server_url, &HttpRequest::get("/carp"), deadline, false).await {
-                Ok(reply) if reply.status.is_server_error() => {
-                    return Err(classify_refusal(&reply));
-                }
-                Ok(reply) if has_map && reply.status != StatusCode::OK => {
-                    return Err(match reply.status.as_u16() {
-                        401 | 403 => classify_refusal(&reply),
-                        _ => EndReason::Retry(problem_from_response(&reply).to_string()),
-                    });
-                }
-                Ok(reply) => reply,
-                Err(ExchangeError::NothingSent(why) | ExchangeError::MaybeSent(why)) => {
-                    return Err(EndReason::Retry(why));
-                }
-            };
-        // The clusters in the first map that the watch fetches are watched from the requested
-        // position. A cluster that appears in a later map was added while the watch ran, so that
-        // cluster is watched from its first revision.
-        let from = match std::mem::replace(has_checked_shard_map, true) {
-            true => Some(EventId { revision: 1, number: 0 }),
-            false => self.options.from,
-        };
-        if reply.status != StatusCode::OK {
-            return Ok(());
-        }
-        let map = ShardMap::from_json(&reply.body)
-            .map_err(|error| EndReason::Fatal(unreadable_map_error(server_url, &error)))?;
-        check_start(from, map.members()).map_err(EndReason::Fatal)?;
-        if cluster.is_none() {
-            *cluster = reply.header(&CLUSTER).and_then(ClusterName::new);
-            // An event from before the map may still be on its way, and it names no cluster.
-            let _free_channel = self.event_sender.reserve().await;
-            cluster
-                .as_ref()
-                .inspect(|it| _ = watched_clusters.add(it, self.resume_after.as_deref()));
-            // From now on, use only this cluster's servers. The servers that the client was given
-            // may belong to several clusters.
-            let member = cluster.as_ref().and_then(|cluster| map.member(cluster));
-            if let Some(servers) = member.and_then(|member| Servers::from_urls(&member.urls)) {
-                self.servers = Arc::new(servers);
-            }
-        }
-        self.departure.has_left = cluster.as_ref().is_some_and(|it| map.member(it).is_none());
-        self.departure.has_sent_all_events &= self.departure.has_left;
-        // `update_map` ignores `map` if the client already has a newer one.
-        let routes = &self.client.inner.routes;
-        let _ = routes.update_map(map);
-        self.watch_members(&routes.members(), |_| from.map(|first| id_before(first).to_string()));
-        Ok(())
-    }
+/// The body of one response.
+struct Stream<'a> {
+    server_url: &'a ServerUrl,
+    body: Incoming,
+    messages: MessageReader,
+    memory: EventMemory,
+    can_be_probed: bool,
+}
 
-    /// Begins to watch the range in each of these members that is not watched yet.
-    pub fn watch_members(
-        &self,
-        members: &[Member],
-        resume_after: impl Fn(&ClusterName) -> Option<String>,
-    ) {
-        let Scope::Range { watched_clusters, .. } = &self.scope else { return };
-        for member in members {
-            let Some(servers) = Servers::from_urls(&member.urls) else { continue };
-            let resume_after = resume_after(&member.id);
-            if watched_clusters.add(&member.id, resume_after.as_deref()) {
-                let watch = ClusterWatch {
-                    client: self.client.clone(),
-                    options: self.options.clone(),
-                    wants_ttls: self.wants_ttls,
-                    servers: Arc::new(servers),
-                    scope: Scope::Range {
-                        cluster: Some(member.id.clone()),
-                        has_checked_shard_map: true,
-                        watched_clusters: watched_clusters.clone(),
-                    },
-                    cluster_id: None,
-                    reported_count: self.reported_count,
-                    resume_after,
-                    has_received_message: false,
-                    departure: Departure::default(),
-                    starting: self.starting.clone(),
-                    cut_off_at: None,
-                    event_sender: self.event_sender.clone(),
-                };
-                watch.spawn();
-            }
+impl Stream<'_> {
+    /// `None` at its end.
+    async fn next(&mut self, client: &Client) -> Result<Option<Message>, EndReason> {
+        let message = self.messages.next(&mut self.body, &mut self.memory);
+        match self.can_be_probed {
+            true => client
+                .unless_silent(self.server_url, message)
+                .await
+                .ok_or_else(EndReason::silent)?,
+            false => message.await,
         }
     }
 }

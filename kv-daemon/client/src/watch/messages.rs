@@ -6,12 +6,15 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 use super::cluster::{EndReason, SILENCE_MAX};
+use super::delegate::EventMemory;
 use crate::error::{Error, Problem};
 
 /// The size limit for one event: the largest value and the one before it, in JSON, where a byte
 /// takes up to six. Unit tests cannot allocate that much.
 const EVENT_BYTES_MAX: usize =
     (crate::VALUE_BYTES_MAX as usize).saturating_mul(if cfg!(test) { 1 } else { 13 });
+
+const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// A server-sent event.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,7 +35,11 @@ pub(super) struct MessageReader {
 
 impl MessageReader {
     /// Reads the next event; `None` at the end of the body.
-    pub async fn next(&mut self, body: &mut Incoming) -> Result<Option<Message>, EndReason> {
+    pub async fn next(
+        &mut self,
+        body: &mut Incoming,
+        memory: &mut EventMemory,
+    ) -> Result<Option<Message>, EndReason> {
         loop {
             if let Some(message) = self.take_message() {
                 return Ok(Some(message));
@@ -44,6 +51,9 @@ impl MessageReader {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         self.push(&data)?;
+                        if !memory.cover(self.buffer.len()).await {
+                            return Err(EndReason::Retry("no memory for an event".to_owned()));
+                        }
                     }
                 }
             }
@@ -70,6 +80,10 @@ impl MessageReader {
         {
             let line = self.buffer.split_to(self.searched_bytes + end);
             self.buffer.advance(1);
+            // The rest would keep the memory of a long line alive.
+            if KEPT_BYTES_MAX < line.len() {
+                self.buffer = BytesMut::from(&self.buffer[..]);
+            }
             self.searched_bytes = 0;
             let line = String::from_utf8_lossy(&line);
             let line = line.trim_end_matches('\r');

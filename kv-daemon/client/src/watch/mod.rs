@@ -9,31 +9,38 @@
 //!   tag, such as `{tag}`. After a move, the watch continues at the slot's new owner.
 //! - A *range watch* follows any other range. It has a connection to each cluster, and opens one to
 //!   each cluster that is added.
+//!
+//! The [`Merger`] decides which clusters are followed and what is delivered next. This module has its
+//! connections.
 
 mod cluster;
+pub(crate) mod delegate;
 mod messages;
-pub(crate) mod position;
+mod questions;
+mod shared;
 
+use std::sync::Arc;
 use std::time::Instant;
 
-use carp::{ClusterName, Member};
+use hyper::HeaderMap;
+use kv_service::internal::merger::{
+    BadStart, Change, Members, Merger, PartId, Start, WatchPosition, format_id, only_cluster,
+};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId};
 use kv_service::store::command::routing_key;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::task::{AbortHandle, JoinSet};
 
-use self::cluster::{ClusterWatch, Departure, Scope};
-pub use self::position::WatchPosition;
-use self::position::WatchedClusters;
+use self::cluster::{ClusterWatch, Scope};
+use self::delegate::Behalf;
+use self::shared::{Shared, State};
 use crate::Client;
 use crate::error::{Error, Problem};
 use crate::failover::PROBE_TIMEOUT;
+use crate::headers::{CLUSTER, position_after_event};
 use crate::resumable::{ResumableTask, ResumableTimeout};
-
-/// A position before all changes of a cluster. If a cluster joins the shard map while a watch runs,
-/// the watch reads that cluster from this position on, so that it misses none of its changes.
-const BEFORE_FIRST_REVISION: &str = "0";
+use crate::route_cache::Servers;
 
 /// What to watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,9 +59,9 @@ pub struct WatchOptions {
 /// A running watch. The watch ends when this value is dropped.
 #[derive(Debug)]
 pub struct Watcher {
-    events: mpsc::Receiver<Delivery>,
-    clusters: WatchedClusters,
-    /// Reported first, if the beginning could not be fixed in time.
+    /// `None` if the watch could not begin.
+    connections: Option<Connections>,
+    /// Reported first: why the watch could not begin, or that its beginning was not fixed in time.
     start_error: Option<Error>,
     /// Where the connections are read; `None` once its end is reported.
     runtime: Option<Handle>,
@@ -63,6 +70,32 @@ pub struct Watcher {
     /// Whether the watch had ended before the check, and whether the runtime runs.
     runtime_check: ResumableTask<(bool, bool)>,
     last_ttl: ShownTtl,
+    more_follows: bool,
+}
+
+/// They end when this is dropped.
+#[derive(Debug)]
+struct Connections {
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+/// What all connections of a watch know.
+struct WatchContext {
+    client: Client,
+    options: WatchOptions,
+    wants: Wants,
+    shared: Arc<Shared>,
+}
+
+/// What the library and its programs can ask of a watch, beyond its [`WatchOptions`].
+#[derive(Clone, Default)]
+pub(crate) struct Wants {
+    pub ttls: bool,
+    /// Whether to find the end of each revision also at a single cluster of 0.7.0, which delays its last event.
+    pub whole_revisions: bool,
+    /// Set if a node watches for its client.
+    pub behalf: Option<Arc<Behalf>>,
 }
 
 /// What an event says about the time to live of its key.
@@ -80,7 +113,7 @@ pub async fn watch_with_ttls(
     options: WatchOptions,
     after: Option<&WatchPosition>,
 ) -> Watcher {
-    client.open_watch(options, after, true).await
+    client.open_watch(options, after, Wants { ttls: true, ..Wants::default() }).await
 }
 
 /// For the event that [`Watcher::next`] has returned last.
@@ -88,135 +121,195 @@ pub fn ttl_of_last_event(watcher: &Watcher) -> ShownTtl {
     watcher.last_ttl
 }
 
-/// An event, with its cluster if the watch follows a range in a shard map.
-type Delivery = Result<(Event, ShownTtl, Option<ClusterName>), Error>;
+/// Whether the event that [`Watcher::next`] has returned last is followed by another one of its revision.
+pub fn more_follows(watcher: &Watcher) -> bool {
+    watcher.more_follows
+}
+
+/// The `Last-Event-ID` that continues after what [`Watcher::next`] has returned: its position, or that in its only
+/// cluster. It also advances while nothing changes. `None` until the beginning is fixed.
+pub fn resume_id(watcher: &Watcher) -> Option<String> {
+    let shared = &watcher.connections.as_ref()?.shared;
+    shared.read(|it| it.position().map(|it| it.to_string()).or(it.only_position().map(format_id)))
+}
 
 impl Client {
     /// Begins to follow changes. The watch has every change that is made after this call has returned. If some
     /// cluster has not answered within the timeout, the first result of the watch says so.
     ///
-    /// If the range spans several clusters, the watch merges the events of these clusters. The
-    /// events of one cluster arrive in order, but events of different clusters can arrive in any
-    /// order. So if a key moves to another cluster, a newer change of the key can arrive before an
-    /// older one. The newer change always has the higher revision.
+    /// If the range spans several clusters, the watch merges their events. The changes of each key arrive in
+    /// order, also if the key moves, and those of one revision arrive together. Changes of different keys in
+    /// different clusters can arrive in any order. A cluster that does not answer holds up the others only if
+    /// the watch cannot rule out that keys have come from it. Without [`use_shard_map`](crate::Settings::use_shard_map),
+    /// a watch of several clusters fails.
     pub async fn watch(&self, options: WatchOptions) -> Watcher {
-        self.open_watch(options, None, false).await
+        self.open_watch(options, None, Wants::default()).await
     }
 
-    /// Continues a watch of a range in several clusters after its [`Watcher::position`].
+    /// Continues a watch after its [`Watcher::position`], or begins one after the position of a list.
     /// [`WatchOptions::from`] is ignored.
     pub async fn resume_watch(&self, options: WatchOptions, after: &WatchPosition) -> Watcher {
-        self.open_watch(options, Some(after), false).await
+        self.open_watch(options, Some(after), Wants::default()).await
     }
 
-    async fn open_watch(
+    pub(crate) async fn open_watch(
         &self,
-        mut options: WatchOptions,
+        options: WatchOptions,
         after: Option<&WatchPosition>,
-        wants_ttls: bool,
+        wants: Wants,
     ) -> Watcher {
-        options.from.take_if(|_| after.is_some());
-        let (starting, mut started) = mpsc::channel(1);
-        let starting = (options.from.is_none() && after.is_none()).then_some(starting);
-        let mut watcher = self.begin_watch(options, after, starting, wants_ttls).await;
-        if tokio::time::timeout(self.settings().timeout, started.recv()).await.is_err() {
-            let why = "a cluster has not answered, so the watch misses its changes until it does";
-            watcher.start_error = Some(Error::Unavailable(why.to_owned()));
+        let start = match (after, options.from) {
+            (Some(position), _) => Start::After(position.clone()),
+            (None, from) => from.map_or(Start::Now, Start::At),
+        };
+        let begins_now = matches!(start, Start::Now);
+        let result = self.begin_watch(options, start, wants).await;
+        let mut start_error = result.as_ref().err().cloned();
+        if let Some(it) = result.as_ref().ok().filter(|_| begins_now) {
+            let begun = it.shared.until(Merger::has_begun);
+            if tokio::time::timeout(self.settings().timeout, begun).await.is_err() {
+                let why =
+                    "a cluster has not answered, so the watch misses its changes until it does";
+                start_error = Some(Error::Unavailable(why.to_owned()));
+            }
         }
-        watcher
+        Watcher {
+            connections: result.ok(),
+            start_error,
+            runtime: Some(Handle::current()),
+            silence: ResumableTimeout::default(),
+            runtime_check: ResumableTask::default(),
+            last_ttl: ShownTtl::Unknown,
+            more_follows: false,
+        }
     }
 
     async fn begin_watch(
         &self,
         options: WatchOptions,
-        after: Option<&WatchPosition>,
-        starting: Option<mpsc::Sender<()>>,
-        wants_ttls: bool,
-    ) -> Watcher {
-        // Capacity 1: a slow receiver slows down the connection instead of filling a queue.
-        let (sender, events) = mpsc::channel(1);
-        let (routes, clusters) = (&self.inner.routes, WatchedClusters::default());
-        let watcher = Watcher {
-            events,
-            clusters: clusters.clone(),
-            start_error: None,
-            runtime: Some(Handle::current()),
-            silence: ResumableTimeout::default(),
-            runtime_check: ResumableTask::default(),
-            last_ttl: ShownTtl::Unknown,
-        };
-        let fail = |watcher, error| {
-            let _ = sender.try_send(Err(error));
-            watcher
-        };
+        start: Start,
+        wants: Wants,
+    ) -> Result<Connections, Error> {
         // The position may be one of a cluster that is replaced before the watch has connected.
-        let reported_count =
-            (options.from.is_some() || after.is_some()).then(|| self.reported_count());
-        if let Some(Err(error)) = reported_count.map(|count| self.report_replacement(count)) {
-            return fail(watcher, error);
+        let reported_count = (!matches!(start, Start::Now)).then(|| self.reported_count());
+        reported_count.map_or(Ok(()), |count| self.report_replacement(count))?;
+        let (routes, is_resumed) = (&self.inner.routes, matches!(start, Start::After(_)));
+        let key = routing_key(&options.range);
+        if is_resumed && !self.settings().use_shard_map {
+            return Err(needs_shard_map());
         }
-        let new_watch = |servers, scope| ClusterWatch {
-            client: self.clone(),
-            options: options.clone(),
-            wants_ttls,
-            servers,
-            scope,
-            cluster_id: None,
-            reported_count,
-            resume_after: options.from.map(|first| id_before(first).to_string()),
-            has_received_message: false,
-            departure: Departure::default(),
-            starting: starting.clone(),
-            cut_off_at: None,
-            event_sender: sender.clone(),
+        // The map says which clusters exist now. One that is discovered later counts as newly added.
+        let fetched = match self.settings().use_shard_map && (key.is_none() || is_resumed) {
+            true => self.fetch_map(Instant::now() + self.settings().timeout).await,
+            false => Ok(()),
         };
-        if let Some(key) = routing_key(&options.range) {
-            if after.is_some() {
-                return fail(
-                    watcher,
-                    invalid("these keys are in one cluster, so their watch begins at a revision"),
-                );
-            }
-            // `is_sharded` is called for its side effect: it fetches the shard map for `route`.
-            self.is_sharded().await;
-            let scope = Scope::Slot { slot_epoch: 0, owner: routes.owner_of(key) };
-            new_watch(routes.route(key).servers, scope).spawn();
-            return watcher;
+        let members = routes.shard_map().as_ref().map(Members::from);
+        if is_resumed && members.is_none() {
+            fetched.clone()?;
         }
-        // Fetch the shard map first, to learn which clusters exist now. A cluster that is
-        // discovered later counts as newly added, and is watched from its first revision.
-        let deadline = Instant::now() + self.settings().timeout;
-        let fetched = match self.settings().use_shard_map {
-            true => Some(self.fetch_map(deadline).await),
-            false => None,
+        let (merger, scope) = match (key, start) {
+            (Some(_), Start::After(position)) => {
+                let (owner, id) = only_cluster(&position).ok_or_else(|| {
+                    invalid("these keys are in one cluster, so their watch begins at a revision of that one")
+                })?;
+                let members = members.ok_or_else(|| start_error(BadStart::NeedsRevision))?;
+                let urls = members.urls.get(owner).ok_or(Error::Compacted)?;
+                let servers =
+                    Servers::from_urls(urls).map_or_else(|| routes.home_servers(), Arc::new);
+                let from = position_after_event(&format_id(id)).unwrap_or(id);
+                let scope = Scope::Slot { slot_epoch: 0, owner: Some(owner.clone()) };
+                (Merger::new(Start::At(from), Some(None)), Some((scope, servers)))
+            }
+            (Some(key), start) => {
+                // `is_sharded` is called for its side effect: it fetches the shard map for `route`.
+                self.is_sharded().await;
+                let scope = Scope::Slot { slot_epoch: 0, owner: routes.owner_of(key) };
+                (Merger::new(start, Some(None)), Some((scope, routes.route(key).servers)))
+            }
+            (None, start) => {
+                let members = members.filter(|_| self.settings().use_shard_map);
+                let is_known = fetched.is_ok() || members.is_some();
+                (Merger::new(start, is_known.then_some(members)), None)
+            }
         };
-        let has_checked_shard_map = fetched == Some(Ok(()));
-        let scope =
-            Scope::Range { cluster: None, has_checked_shard_map, watched_clusters: clusters };
-        let (first, members) = (new_watch(routes.all_servers(), scope), routes.members());
-        let is_member = |name: &ClusterName| members.iter().any(|it| it.id == *name);
-        match (after, fetched) {
-            (None, _) if members.is_empty() => first.spawn(),
-            (None, _) => match check_start(options.from, &members) {
-                Ok(()) => first.watch_members(&members, |_| first.resume_after.clone()),
-                Err(error) => return fail(watcher, error),
-            },
-            (Some(_), Some(Err(error))) if members.is_empty() => return fail(watcher, error),
-            (Some(_), _) if members.is_empty() => {
-                return fail(
-                    watcher,
-                    invalid("there is no shard map, so a watch begins at a revision"),
-                );
-            }
-            // The last changes in a cluster that has left the map cannot be read any more.
-            (Some(WatchPosition(ids)), _) if !ids.keys().all(is_member) => {
-                return fail(watcher, Error::Compacted);
-            }
-            (Some(WatchPosition(ids)), _) => first.watch_members(&members, |name| {
-                Some(ids.get(name).map_or(BEFORE_FIRST_REVISION.to_owned(), EventId::to_string))
-            }),
+        let shared = Arc::new(Shared::new(merger.map_err(start_error)?));
+        let (client, shared_with_task) = (self.clone(), Arc::clone(&shared));
+        let context = WatchContext { client, options, wants, shared: shared_with_task };
+        Ok(Connections {
+            shared,
+            task: tokio::spawn(Arc::new(context).run(scope, reported_count)).abort_handle(),
+        })
+    }
+}
+
+impl WatchContext {
+    /// Keeps a connection for each part. `slot` says where a slot watch begins.
+    async fn run(
+        self: Arc<Self>,
+        mut slot: Option<(Scope, Arc<Servers>)>,
+        mut reported_count: Option<u64>,
+    ) {
+        let mut connections = JoinSet::new();
+        loop {
+            let take_part = |it: &mut State| {
+                let part = it.first_parts.pop().or_else(|| it.merger.take_new_part());
+                // The start position says nothing about a cluster that joins later.
+                reported_count.take_if(|_| part.is_none());
+                part
+            };
+            let part = self.shared.take(take_part).await;
+            while connections.try_join_next().is_some() {}
+            let (scope, servers) =
+                slot.take().unwrap_or_else(|| (Scope::Range, self.servers_of(part)));
+            let watch =
+                ClusterWatch::new(Arc::clone(&self), part, (scope, servers), reported_count);
+            let context = Arc::clone(&self);
+            connections.spawn(async move {
+                tokio::select! {
+                    error = watch.run() => context.shared.update(|it| it.on_failed(part, error)),
+                    () = context.answer_questions(part) => {}
+                }
+            });
         }
-        watcher
+    }
+
+    /// The servers of a part's cluster, or else the given ones.
+    fn servers_of(&self, part: PartId) -> Arc<Servers> {
+        let listed = self.shared.read(|it| Servers::from_urls(it.urls_of(part)?));
+        listed.map_or_else(|| self.client.inner.routes.home_servers(), Arc::new)
+    }
+
+    /// Fails if a response comes from another cluster of the store than that of the part.
+    fn check_name(&self, part: PartId, headers: &HeaderMap) -> Result<(), String> {
+        self.shared.read(|merger| match merger.name_of(part).zip(headers.get(&CLUSTER)) {
+            Some((name, found)) if found != name.as_str() => {
+                Err(format!("it is no node of cluster {name}"))
+            }
+            _ => Ok(()),
+        })
+    }
+}
+
+impl Drop for WatchContext {
+    fn drop(&mut self) {
+        self.shared.update(|it| it.is_closed = true);
+    }
+}
+
+impl Connections {
+    /// `None` at the end of the watch. This method is cancel safe.
+    async fn receive(&self) -> Option<Result<Change<ShownTtl>, Error>> {
+        let take = |it: &mut State| {
+            let delivery = it.outage.take().map(Err).or_else(|| it.merger.deliver());
+            (delivery.is_some() || it.has_ended()).then_some(delivery)
+        };
+        self.shared.take(take).await
+    }
+}
+
+impl Drop for Connections {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 
@@ -237,20 +330,21 @@ impl Watcher {
         if let Some(error) = self.start_error.take() {
             return Some(Err(error));
         }
+        let connections = self.connections.as_ref()?;
         let delivery = loop {
             let is_other =
                 |it: &&Handle| Handle::try_current().is_ok_and(|own| own.id() != it.id());
             let Some(runtime) = self.runtime.as_ref().filter(is_other).cloned() else {
                 self.runtime_check.abort();
-                break self.events.recv().await?;
+                break connections.receive().await?;
             };
             if !self.runtime_check.is_pending()
                 && let Some(Some(delivery)) =
-                    self.silence.run(PROBE_TIMEOUT, self.events.recv()).await
+                    self.silence.run(PROBE_TIMEOUT, connections.receive()).await
             {
                 break delivery;
             }
-            let has_ended = self.events.is_closed() && self.events.is_empty();
+            let has_ended = connections.shared.has_ended();
             let check = self.runtime_check.run(|| async move {
                 let ping = tokio::time::timeout(PROBE_TIMEOUT, runtime.spawn(async {})).await;
                 Ok((has_ended, matches!(ping, Ok(Ok(())))))
@@ -263,41 +357,37 @@ impl Watcher {
                 ));
             }
         };
-        Some(delivery.map(|(event, ttl, cluster)| {
-            self.last_ttl = ttl;
-            cluster.inspect(|it| self.clusters.advance(it, Some(event.id)));
+        Some(delivery.map(|Change { event, extra, more }| {
+            (self.last_ttl, self.more_follows) = (extra, more);
             event
         }))
     }
 
     /// The position after the events that [`Watcher::next`] has returned, for [`Client::resume_watch`].
-    /// `None` unless the range spans several clusters. A cluster that has never answered is left out, and
-    /// is resumed from its first revision.
+    /// `None` unless the range spans several clusters, and the beginning is fixed in each.
     pub fn position(&self) -> Option<WatchPosition> {
-        self.clusters.position()
+        self.connections.as_ref()?.shared.read(Merger::position)
     }
 }
 
-/// Refuses a revision as the start in several clusters. One whose revision is lower would deliver nothing.
-fn check_start(from: Option<EventId>, members: &[Member]) -> Result<(), Error> {
-    if members.len() < 2 || from.is_none_or(|it| it.revision <= 1) {
-        return Ok(());
+fn start_error(why: BadStart) -> Error {
+    match why {
+        BadStart::NeedsPosition => invalid(
+            "the range spans several clusters, and each has its own revisions: begin after the position that \
+             a list or a watch of this range has given, such as a=12,b=7, or watch a prefix with a {tag}",
+        ),
+        BadStart::NeedsRevision => {
+            invalid("there is no shard map, so a watch begins at a revision")
+        }
+        BadStart::ClusterHasLeft => Error::Compacted,
     }
-    Err(invalid(
-        "the range spans several clusters, and each has its own revisions: resume from the position that \
-         a watch of this range has given, such as a=12.0,b=7, or watch a prefix with a {tag}",
-    ))
+}
+
+fn needs_shard_map() -> Error {
+    invalid("the range spans several clusters; to watch them all, set use_shard_map")
 }
 
 fn invalid(why: &str) -> Error {
     let (kind, title) = ("invalid".to_owned(), "the watch cannot begin there".to_owned());
     Error::InvalidRequest(Problem { status: 400, kind, title, detail: why.to_owned() })
-}
-
-/// The position right before the given one.
-fn id_before(id: EventId) -> EventId {
-    match id.number.checked_sub(1) {
-        Some(number) => EventId { number, ..id },
-        None => EventId { revision: id.revision.saturating_sub(1), number: u32::MAX },
-    }
 }

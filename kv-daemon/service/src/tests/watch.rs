@@ -98,6 +98,45 @@ fn a_batch_of_events_may_end_inside_a_revision() {
 }
 
 #[test]
+fn an_event_knows_whether_more_of_its_revision_follow() {
+    let all = Vec::from_iter(0..2500);
+    // The reads stop after 1,000 changes, and the batches after two large values.
+    for (watched, value_bytes, from) in [
+        (&all[..], 1, 0),
+        (&all[..], 1, 1700),
+        (&[0, 1, 2, 3, 4], 30 << 10, 0),
+        (&[0, 2499], 1, 0),
+        (&[0, 999], 1, 0),
+        (&[0], 1, 0),
+    ] {
+        let mut it = Fixture::with_batching(Batching::Events);
+        let put = |n: &u32| match watched.contains(n) {
+            true => {
+                Operation::Put { key: bytes(&format!("w{n}")), value: vec![7; value_bytes].into() }
+            }
+            false => Operation::Put { key: bytes(&n.to_string()), value: Bytes::new() },
+        };
+        let command = Command { then: all.iter().map(put).collect(), ..Command::default() };
+        (0..2).for_each(|_| it.apply(command.encode()));
+        let from = EventId { revision: 2, number: from };
+        let watch = Watch::starting_at(KeyRange::with_prefix(b"w"), from);
+        let (node, options) = (Arc::new(Node::default()), WatchOptions::default());
+        it.subscription = Subscription::new(Default::default(), node, watch, options, Time(0));
+        let mut last_ids = Vec::new();
+        while it.subscription.is_behind(&it.store, u64::MAX) {
+            let Ok(WatchStep::Send(events)) = it.step() else { continue };
+            for (index, event) in events.iter().enumerate() {
+                if !it.subscription.more_follows(event.id, &events[index + 1..]) {
+                    last_ids.push(event.id);
+                }
+            }
+        }
+        let number = *watched.last().unwrap();
+        assert_eq!(last_ids, [2, 3].map(|revision| EventId { revision, number }));
+    }
+}
+
+#[test]
 fn a_batch_of_revisions_leaves_out_a_revision_that_was_read_in_part() {
     let mut it = Fixture::with_batching(Batching::Revisions);
     it.put_keys(1, 1);

@@ -8,10 +8,14 @@
 //!
 //! If the watched keys are in one slot (a group of keys) and the slot moves to another cluster, the
 //! watch ends in this cluster, and the client resumes it in the other cluster from its last
-//! position. A watch of several slots returns the changes that happen in this cluster.
+//! position. A watch of several slots returns the changes that happen in this cluster, and the
+//! module `merger` joins those of all clusters.
 
 pub(crate) mod batching;
 mod index;
+pub(crate) mod merger;
+pub(crate) mod notice;
+pub(crate) mod position;
 mod pre_compaction_copies;
 pub(crate) mod registry;
 mod signal;

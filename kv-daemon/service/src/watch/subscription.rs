@@ -42,6 +42,8 @@ pub struct WatchOptions {
     pub wants_previous_record: bool,
     /// After this long without a message, the client is told how far the watch has got.
     pub progress_interval: Option<Duration>,
+    /// Whether it is also told as soon as the watch has passed a move of slots. A merger may wait for that.
+    pub reports_moves: bool,
     /// How long a batch may wait for memory.
     pub memory_timeout: Duration,
 }
@@ -89,6 +91,8 @@ pub struct Subscription {
     options: WatchOptions,
     last_sent_at: Time,
     has_begun: bool,
+    /// The revision of the last move that was reported.
+    reported_move: u64,
     /// What `read_revision` has read for the next step.
     large_revision: Option<Vec<Event>>,
     /// Set while memory is short: the bytes that the next events need, and the wait's start time.
@@ -111,6 +115,7 @@ impl Subscription {
             options,
             last_sent_at: now,
             has_begun: false,
+            reported_move: 0,
             large_revision: None,
             memory_wait: None,
         }
@@ -164,6 +169,8 @@ impl Subscription {
             self.rewind(first_left_out.id);
             events.truncate(count);
             events.shrink_to_fit();
+        } else if let Some((first, last)) = events.first().zip(events.last()) {
+            self.find_next_of(last.id.revision, store).inspect_err(|_| self.rewind(first.id))?;
         }
         let Some(first) = events.first() else { return self.idle_step(now, store, last_revision) };
 
@@ -179,14 +186,35 @@ impl Subscription {
         Ok(WatchStep::Send(events))
     }
 
+    /// If a read has stopped within this revision, advances to its next event, or beyond its end.
+    fn find_next_of(&mut self, revision: u64, store: &SharedStore) -> Result<(), WatchEnd> {
+        while self.watch.next_id.revision == revision {
+            let events = match self.read(store) {
+                // The next step finds the move again.
+                Err(WatchEnd::Interrupted(Interruption::Moved)) => break,
+                events => self.filter(events?),
+            };
+            if let Some(next) = events.first() {
+                self.rewind(next.id);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this watch has another event of the revision of `id`. `unsent` is what follows `id` in the last batch.
+    pub fn more_follows(&self, id: EventId, unsent: &[Event]) -> bool {
+        unsent.first().map_or(self.watch.next_id, |it| it.id).revision == id.revision
+    }
+
     fn idle_step(
-        &self,
+        &mut self,
         now: Time,
         store: &SharedStore,
         last_revision: u64,
     ) -> Result<WatchStep, WatchEnd> {
         // Report progress even if changes to other keys keep waking this watch.
-        if self.is_progress_due(now) {
+        if self.is_progress_due(now) || self.has_passed_move(store) {
             Ok(WatchStep::Progress)
         } else if self.is_behind(store, last_revision) {
             Ok(if self.watch.is_far_behind(store) { WatchStep::Skip } else { WatchStep::Yield })
@@ -195,6 +223,16 @@ impl Subscription {
         } else {
             Ok(WatchStep::WaitForChange)
         }
+    }
+
+    /// True once for each move that has to be reported.
+    fn has_passed_move(&mut self, store: &SharedStore) -> bool {
+        let moved_at = if self.options.reports_moves { store.last_move_revision() } else { 0 };
+        let is_due = self.reported_move < moved_at && moved_at <= self.watch.next_id.revision;
+        if is_due {
+            self.reported_move = moved_at;
+        }
+        is_due
     }
 
     /// Reads to the end of the current revision, for the next step.

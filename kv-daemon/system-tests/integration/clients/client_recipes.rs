@@ -146,6 +146,11 @@ fn a_follower_stays_equal_to_the_store_through_moves_and_announces_a_fresh_start
     kv_ok(port, "carp drain a", "");
     write(4);
     kv_ok(port, "delete app/2 --prefix --yes", "");
+    catch_up(&runtime, &mut follower, &mut copy, port);
+    kv_ok(port, "put app/10 moved", "");
+    kv_ok(port, "carp weight a 100", "");
+    kv_ok(port, "delete app/11", "");
+    kv_ok(port, "carp drain a", "");
     assert_eq!(catch_up(&runtime, &mut follower, &mut copy, port), 0);
 
     store.clusters[1].kill(0);

@@ -87,10 +87,7 @@ fn three_clusters_become_four_and_three_again_under_load() {
             "the watch of key {number}"
         );
     }
-    // The events of different clusters arrive in any order. Sorting by id restores the order of
-    // each key, because a key's revisions keep growing after a move.
-    let mut events = range_watch.wait_for_events(final_versions.iter().sum());
-    events.sort_by_key(|event| event.id);
+    let events = range_watch.wait_for_events(final_versions.iter().sum());
     for (number, final_version) in final_versions.iter().enumerate() {
         let events_of_key = events.iter().filter(|event| event.key == load::key_name(number));
         let seen_versions: Vec<u64> = events_of_key.map(version_of).collect();
@@ -140,6 +137,42 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
         let earlier = seen_events.insert((event.key.clone(), version_of(&event)), event);
         assert_eq!(earlier, None, "an event was repeated");
     }
+}
+
+/// Regression: the changes of a key at its new owner overtook those that a watch had yet to read at the old one.
+#[test]
+fn a_watch_that_is_behind_gets_the_changes_of_a_moved_key_in_order() {
+    const VERSION_COUNT: u64 = 60;
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
+    let drain = Change::Drain(to_cluster_name("b"));
+    let key = find_moving_key(&sharded.map_after(drain.clone()), "key/");
+    let write = |value_bytes| sharded.write_keys(std::slice::from_ref(&key), value_bytes);
+    (1..VERSION_COUNT).for_each(|_| write(100_000));
+    sharded.change_and_wait(drain);
+    write(1);
+
+    let (client, options) = (sharded.new_client(), WatchOptions::default());
+    let mut position = "a=0".parse().unwrap();
+    let mut versions = Vec::new();
+    for count in [VERSION_COUNT / 3, VERSION_COUNT - VERSION_COUNT / 3] {
+        sharded.runtime.block_on(async {
+            let mut watcher = client.resume_watch(options.clone(), &position).await;
+            for _ in 0..count {
+                let event = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap().unwrap();
+                versions.push(version_of(&event));
+            }
+            position = watcher.position().unwrap();
+        });
+    }
+    assert_eq!(versions, Vec::from_iter(1..=VERSION_COUNT));
+
+    let client = Client::new(Settings { use_shard_map: false, ..client.settings().clone() });
+    let first = async { timeout(TIMEOUT, client.watch(options).await.next()).await };
+    let error = sharded.runtime.block_on(first).unwrap().unwrap().unwrap_err();
+    assert!(error.to_string().contains("use_shard_map"), "{error}");
 }
 
 /// When a lost cluster is forgotten (removed from the map), its keys disappear without delete

@@ -92,6 +92,7 @@ impl Watcher {
             skips_deletes: request.filters().any(|it| it == FilterType::Nodelete),
             wants_previous_record: request.prev_kv,
             progress_interval: request.progress_notify.then_some(PROGRESS_INTERVAL),
+            reports_moves: false,
             memory_timeout: context.shared.limits.write_timeout,
         };
         let start = EventId { revision: start_revision, number: 0 };
@@ -124,6 +125,12 @@ impl Watcher {
     ) -> Result<SendProgress, Status> {
         if self.driver.registration.source.has_ended() {
             return Err(call.context.drained().now_or_never().unwrap_or(Status::NO_LEADER));
+        }
+        // The store may have got a second cluster since the watch began.
+        if let Err(status) =
+            call.context.check_one_cluster(self.driver.subscription.watch().range())
+        {
+            return Ok(ended(&super::cancel_reason(status)));
         }
         let (context, transport) = (&*call.context, &mut *call.transport);
         let (raft, mut reservation) =

@@ -43,6 +43,7 @@ pub(super) async fn run(world: &Rc<World>) -> Checked {
         skips_deletes: world.below(4) == 0,
         wants_previous_record: world.below(2) == 0,
         progress_interval: Some(4 * MEMORY_TIMEOUT),
+        reports_moves: false,
         memory_timeout: MEMORY_TIMEOUT,
     };
     let kinds =
