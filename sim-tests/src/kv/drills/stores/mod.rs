@@ -18,6 +18,7 @@ mod copies;
 mod executor;
 mod limits;
 mod lone_backup;
+mod merged_watch;
 mod mistakes;
 mod operator;
 mod quotas;
@@ -65,6 +66,8 @@ struct World {
     level_max: Cell<u32>,
     /// Whether a survey of a cluster that cannot be reached lasts until its timeout.
     drops_packets: Cell<bool>,
+    /// For the clusters that start from now on.
+    history_bytes_max: Cell<u64>,
 }
 
 struct Store {
@@ -90,7 +93,8 @@ struct Store {
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     run_story(bed, false, |world| async move {
         operator::run(Rc::clone(&world)).await?;
-        quotas::run(world.below(u64::MAX))
+        quotas::run(world.below(u64::MAX))?;
+        merged_watch::run(world.below(u64::MAX))
     })
 }
 
@@ -135,6 +139,7 @@ impl World {
             has_certificates,
             level_max: Cell::new(LEVEL_MAX),
             drops_packets: Cell::new(false),
+            history_bytes_max: Cell::new(20_000),
         })
     }
 
