@@ -19,11 +19,14 @@ const client = new Etcd3({
 let lease;
 let wake = () => {};
 
-// The client resumes a watch at another node, but gives up one whose history is gone.
+// The client resumes a watch at another node, but gives up one that the store has cancelled.
 function watch() {
   const watcher = client.watch().prefix(`jobs/${job}/`).watcher();
   for (const event of ["connected", "put", "delete"]) watcher.on(event, () => wake());
-  watcher.on("error", () => setTimeout(watch, 500));
+  watcher.on("error", (error) => {
+    console.error(error.message);
+    setTimeout(watch, 500);
+  });
 }
 
 // Returns the fencing number if the lock is ours. The client renews the lease.

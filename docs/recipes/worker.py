@@ -45,7 +45,9 @@ class Worker:
         prefix, end = f"jobs/{self.job}/", f"jobs/{self.job}0"
         watcher = Watcher(node, prefix, lambda _: changed.set(), range_end=end)
         try:
-            config = b"".join(node.get(f"{prefix}config")).decode()
+            # The client hides the refusal of a watch. A read of the same keys shows it.
+            values = {item["key"]: value for value, item in node.get_prefix(prefix)}
+            config = values.get(f"{prefix}config".encode(), b"").decode()
             fence = self.try_lock(node)
             if (config, fence) != self.last_seen:
                 has_worked = fence is not None and self.work(node, config, fence)

@@ -174,8 +174,8 @@ pub struct Pool {
     pub(crate) privacy: Privacy,
     /// The idle connections to each server. The most recently used one is last.
     idle: Mutex<HashMap<ServerUrl, Vec<IdleConnection>>>,
-    /// Takes the place of [`IDLE_CONNECTIONS_MAX`], if it is greater.
-    idle_max: usize,
+    /// Takes the place of [`IDLE_CONNECTIONS_MAX`].
+    idle_max: Option<usize>,
     /// When the connections that cannot be used any more were last closed.
     swept_at: Mutex<Option<Instant>>,
     budgets: Budgets,
@@ -218,7 +218,12 @@ impl Pool {
     /// reuses the newest and closes the old ones. Half of the process's files stay for other uses.
     pub(crate) fn keep_all_idle(&mut self) {
         let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        self.idle_max = files_max.and_then(|it| usize::try_from(it / 2).ok()).unwrap_or(usize::MAX);
+        let half = files_max.and_then(|it| usize::try_from(it / 2).ok()).unwrap_or(usize::MAX);
+        self.keep_idle(half.max(IDLE_CONNECTIONS_MAX));
+    }
+
+    pub(crate) fn keep_idle(&mut self, count_max: usize) {
+        self.idle_max = Some(count_max);
     }
 
     /// Sends `http_request` to `server` and reads the response. Gives up at `deadline`.
@@ -411,7 +416,7 @@ impl Pool {
             return;
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let (now, idle_max) = (Instant::now(), self.idle_max.max(IDLE_CONNECTIONS_MAX));
+        let (now, idle_max) = (Instant::now(), self.idle_max.unwrap_or(IDLE_CONNECTIONS_MAX));
         let mut swept_at = self.swept_at.lock().unwrap_or_else(PoisonError::into_inner);
         if swept_at.is_none_or(|it| it + SWEEP_INTERVAL <= now) {
             *swept_at = Some(now);

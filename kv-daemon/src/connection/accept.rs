@@ -55,6 +55,8 @@ use crate::connection::{http2, http2_requests};
 use crate::lifecycle::{Lifecycle, Stage};
 use crate::spawn;
 
+/// The name of the pool that counts connections.
+pub const CONNECTIONS: &str = "connections";
 /// How many connections beyond the limit may be open to show whose they are; see [`Seat`].
 pub const PENDING_CONNECTIONS_MAX: usize = 128;
 /// If that many are pending, the server closes one to make room for a new one. The
@@ -121,7 +123,7 @@ impl AcceptLoop {
         lifecycle: Lifecycle,
         pools: &Pools,
     ) -> AcceptLoop {
-        let pool = pools.add("connections", connection_limit(limits.connections_max));
+        let pool = pools.add(CONNECTIONS, connection_limit(limits.connections_max));
         let task = spawn::task(accept_connections(
             listeners, limits, workers, security, handlers, lifecycle, pool,
         ));

@@ -74,6 +74,10 @@ impl Pools {
         pool
     }
 
+    pub fn named(&self, name: &str) -> Option<Arc<Pool>> {
+        lock(&self.all).iter().find(|it| it.name == name).cloned()
+    }
+
     pub fn reached(&self) -> Vec<Arc<Pool>> {
         lock(&self.all).iter().filter(|it| it.is_reached()).cloned().collect()
     }

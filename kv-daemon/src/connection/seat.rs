@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::pool::{Pool, Share, lock};
 use super::routing::AllowedRequests;
 use super::tls::Caller;
+use super::user_header::USER;
 
 pub struct Seat {
     pool: Arc<Pool>,
@@ -132,6 +133,9 @@ impl Seat {
 
 /// What decides whose a request is. It is empty if only the certificate of the connection does.
 fn credentials_of<'a>(caller: &Caller, headers: &'a HeaderMap) -> Option<&'a [u8]> {
+    if let Some(user) = caller.has_node_certificate.then(|| headers.get(&USER)).flatten() {
+        return Some(user.as_bytes());
+    }
     // For the few headers of a request, this is faster than hashing two names.
     if !headers.keys().any(|it| it == AUTHORIZATION || it.as_str() == "token") {
         return caller.common_name.as_ref().map(|_| &[][..]);

@@ -249,9 +249,9 @@ impl Users for KvNode {
     }
 
     fn identify(&self, caller: &Caller, headers: &HeaderMap) -> Option<Principal> {
-        // The connection of a node carries the requests of many users.
+        // The connection of a node carries the requests of many users, unless it names one, as for a watch.
         if caller.has_node_certificate {
-            return Some(Principal::Trusted);
+            return Some(user_header::read(headers));
         }
         let authorization = headers.get("token").or(headers.get(AUTHORIZATION));
         let sender = Sender { caller: Some(caller), authorization, headers };

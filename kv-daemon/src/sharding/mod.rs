@@ -22,12 +22,13 @@ pub mod written_in;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use carp::{ClusterName, Ownership, ShardMap};
 use raft_core::types::Time;
 use tokio::sync::watch;
 
+use kv_client::internal::delegate::Delegate;
 use kv_client::tls::ClientTls;
 use kv_service::internal::serving::Serving;
 use kv_service::internal::sharding::MapFile;
@@ -53,6 +54,8 @@ pub struct ShardingState {
     pub remote_clusters: RemoteClusters,
     /// For the reports of the coordinator, whose leader is sought while other requests stay with a node that works.
     pub remote_coordinator: RemoteClusters,
+    /// The client that the watches of other clusters share.
+    pub delegate: Mutex<Weak<Delegate>>,
     polls: Mutex<Polls>,
     /// Counts requests forwarded to other clusters.
     pub forwarded_requests: AtomicU64,
@@ -94,6 +97,7 @@ impl ShardingState {
             epoch_at_refusal: AtomicU64::new(0),
             remote_coordinator: remote_clusters.with_own_preferences(),
             remote_clusters,
+            delegate: Mutex::default(),
             polls: Mutex::default(),
             forwarded_requests: AtomicU64::new(0),
             redirected_requests: AtomicU64::new(0),

@@ -48,6 +48,8 @@ struct PutEvent {
     ttl_ms: Option<u64>,
     /// With `prev`: the record that was replaced, or null.
     previous: Option<ReceivedItem>,
+    /// True if the next event belongs to the same revision; otherwise absent.
+    more: Option<bool>,
 }
 
 /// A key was deleted, or has expired.
@@ -59,25 +61,25 @@ struct DeleteEvent {
     revision: u64,
     /// With `prev`: the record that was deleted.
     previous: Option<ReceivedItem>,
+    /// True if the next event belongs to the same revision; otherwise absent.
+    more: Option<bool>,
 }
 
 /// The position of a watch that has nothing to send.
 #[derive(JsonSchema)]
 struct ProgressEvent {
-    /// All changes up to this revision have been sent.
+    /// All changes up to this revision have been sent. To resume, use the id of the event.
     revision: u64,
-    /// True if the watch misses the changes in other clusters; otherwise absent.
-    partial: Option<bool>,
 }
 
 /// The watch ends, because its next changes have left the history.
 #[derive(JsonSchema)]
 struct CompactedEvent {
-    /// The revision at which the history now begins.
+    /// The revision at which the history now begins; 0 if a cluster has left the store, or was restored.
     oldest_revision: u64,
 }
 
-/// The watch ends, because its keys belong to another cluster.
+/// With `Carp-Epoch` or `cluster`: the watch ends, because its keys belong to another cluster.
 #[derive(JsonSchema)]
 struct MovedEvent {
     /// The slot of the keys.

@@ -1,6 +1,6 @@
 //! Answers a write request with an HTTP redirect to the leader, if the client asks for that with
 //! `?redirect` or `Prefer: redirect`. By default, a follower forwards the write itself. A read with
-//! `?redirect` is sent to the cluster of its key, since a long poll is not forwarded.
+//! `?redirect` is sent to the cluster of its key.
 
 use raft_core::node::random_bits;
 use warp::http::header::LOCATION;

@@ -65,8 +65,8 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
             next_tick(interval).await;
         }
         more_may_be_due = false;
-        // A client that watches a range needs one watch per cluster. So end all watches when the
-        // set of clusters changes, to make the clients reopen them.
+        // A watch of a range needs a connection to each cluster. So end all watches when the set of
+        // clusters changes: this node or the client then opens them again.
         if known_clusters != current_clusters() {
             known_clusters = current_clusters();
             node.watches.end_all();

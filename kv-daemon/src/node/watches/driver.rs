@@ -70,10 +70,6 @@ impl WatchDriver {
         self.subscription.is_behind(&raft.store, last_revision)
     }
 
-    pub fn client(&self) -> &Client {
-        &self.client
-    }
-
     /// Whether the next step would refuse the client.
     pub fn is_refused(&self) -> bool {
         self.node.check_range(&self.client, self.subscription.watch().range(), Modes::READ).is_err()

@@ -2,6 +2,7 @@
 //! woken watch reads.
 
 mod driver;
+mod followed;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,9 +14,12 @@ use raft_core::node::Handle;
 use tokio::sync::Notify;
 
 pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
+pub use self::followed::{Change, FollowedWatch, Start, Wanted, position_before};
 use crate::connection::batched_wake::with_batched_wake;
+use crate::node::RunningRaft;
+use kv_service::internal::merger::{ShardNotice, ShardNotices};
 use kv_service::internal::{
-    WatchDispatcher, WatchRegistration as Registration, Watches, gets_changes,
+    WatchDispatcher, WatchEnd, WatchRegistration as Registration, Watches, gets_changes,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::store::shared::SharedStore;
@@ -51,6 +55,14 @@ impl WatchRegistration {
     pub async fn changed(&self) {
         with_batched_wake(pin!(self.woken.0.notified())).await;
     }
+}
+
+/// See [`ShardNotices::due`].
+pub fn due_notice(
+    raft: &RunningRaft,
+    notices: &mut ShardNotices,
+) -> Result<Option<ShardNotice>, WatchEnd> {
+    notices.due(&raft.store)
 }
 
 /// Wakes the watches whenever `store_changed` is notified.
