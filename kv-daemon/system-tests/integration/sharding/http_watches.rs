@@ -158,7 +158,7 @@ fn a_watch_of_several_clusters_begins_at_a_position_and_has_the_same_events() {
     // Each cluster's part is there at any node.
     for (name, key) in [("a", &own), ("b", &foreign)] {
         let mut part = Stream::open(&at[0], &format!("/watch?{position}&cluster={name}"), &[]);
-        assert_eq!(part.next_keys(1), [key.clone()]);
+        assert_eq!(part.next_keys(1), [key.as_str()]);
         put(&at[0], key, "newer");
         let mut part = part.resume(&at[0], &format!("/watch?prefix={key}&cluster={name}"));
         assert_eq!(part.next_change()["value"], "newer");
@@ -288,7 +288,7 @@ fn a_watch_of_other_clusters_has_the_rights_of_its_client() {
         .map(|query| Stream::open(&holder, &format!("/watch?{query}"), &[]));
     keys.iter().for_each(|key| _ = put(&pay, key, "1"));
     assert_eq!(watches[0].next_keys(2), keys);
-    watches[1..].iter_mut().for_each(|it| assert_eq!(it.next_keys(1), [foreign.clone()]));
+    watches[1..].iter_mut().for_each(|it| assert_eq!(it.next_keys(1), [foreign.as_str()]));
     let mut poll = holder.begin(&format!("GET /kv/{foreign}?wait=10m&index=999"), &[]);
     root.expect(200, &revocation);
     put(&pay, &foreign, "2");
