@@ -182,14 +182,15 @@ def check_examples(document, url, other_url, joining_url, rights_url):
     call("move_tag", body={"tag": "user:7", "to": "b"})
     # A new cluster ends the idle watches, so this one begins after the move, at earlier events.
     for _ in range(1200):
-        if requests.head(url + "/watch?key={user:7}", timeout=60).status_code == 421:
+        if requests.head(url + "/watch?key={user:7}&cluster=a", timeout=60).status_code == 421:
             break
         time.sleep(0.1)
-    wait_for_change = open_stream(document, url, "/watch", key="{user:7}", **{"from": 1})
+    wait_for_change = open_stream(document, url, "/watch", key="{user:7}", cluster="a", position=0)
     assert wait_for_change("moved")["owner"] == "b"
-    assert open_stream(document, url, "/watch")("progress")["partial"]
+    assert open_stream(document, url, "/watch")("progress")["revision"]
+    assert ",b=" in call("list_keys", query={"prefix": "none/"}).json()["position"]
     for operation in ["list_keys", "delete_keys"]:
-        assert call(operation, query={"prefix": "none/"}).json()["partial"]
+        assert call(operation, query={"prefix": "none/", "cluster": "b"}).json()["cluster"] == "b"
     call("adopt_map", 404, body={"from": "missing"})
     call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
     call("check_departed_keys", body=b"[]")

@@ -13,6 +13,7 @@ mod copy;
 mod events;
 mod facts;
 mod integrity;
+pub mod leases;
 pub mod legacy;
 pub mod observe;
 mod other_clusters;

@@ -19,7 +19,6 @@ use crate::batch::BATCH_KEYS_MAX;
 use crate::data::record_fields;
 use crate::exit::CliError;
 use crate::expiring::{ENDED, ReadAt, ttls_of};
-use crate::list::warn_of_present_clusters;
 use crate::output::{count_with_noun, make_stdout_private};
 use crate::rights::quota;
 use crate::session::Session;
@@ -103,7 +102,7 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
              has changed since is exported as permanent",
         );
     }
-    warn_of_present_clusters(session, &prefix, position).await
+    Ok(())
 }
 
 /// Quotes every cell, so that a spreadsheet that expects another separator splits none.

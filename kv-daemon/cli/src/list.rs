@@ -6,8 +6,7 @@ pub mod moment;
 use std::io::Write;
 
 use kv_client::internal::PageDetails;
-use kv_client::internal::history::clusters_of;
-use kv_client::{Error, Item, KeyRange, ListOptions, Revision};
+use kv_client::{Error, Item, ListOptions, Revision};
 use serde_json::Value;
 
 use crate::args::{Format, ListArgs};
@@ -35,29 +34,10 @@ pub async fn list(session: &Session, args: ListArgs) -> Result<(), CliError> {
     let (prefix, position) = (options.prefix.clone(), &args.at.position);
     let limit = args.limit.unwrap_or(u64::MAX);
     let (count, has_more) = print_keys(session, options, position, limit).await?;
-    warn_of_present_clusters(session, &prefix, position).await?;
     if has_more {
         session.print_note(format!("only the first {count} keys are listed"));
     } else if count == 0 && prefix.contains(&b'*') {
         session.print_note(NO_WILDCARD);
-    }
-    Ok(())
-}
-
-/// Names the clusters that a list at `position` has read as they are now.
-pub async fn warn_of_present_clusters(
-    session: &Session,
-    prefix: &[u8],
-    position: &[Revision],
-) -> Result<(), CliError> {
-    if position.iter().any(|it| it.cluster.is_some()) {
-        let clusters = clusters_of(&session.client, &KeyRange::with_prefix(prefix)).await?;
-        let unnamed = clusters.iter().filter(|name| position.iter().all(|it| it.cluster != **name));
-        for name in unnamed.flatten() {
-            session.print_warning(format!(
-                "--at does not name {name}, so its keys are as they are now"
-            ));
-        }
     }
     Ok(())
 }

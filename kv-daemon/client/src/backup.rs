@@ -10,9 +10,10 @@ use tokio::time::timeout_at;
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::{BACKUP_SET, PAUSED_AT};
+use crate::headers::{BACKUP_SET, OWN_PART, PAUSED_AT, SEVERAL_CLUSTERS};
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::resumable::ResumableTimeout;
+use crate::revision::{is_part_from_old_node, several_clusters};
 use crate::url::ServerUrl;
 
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
@@ -28,25 +29,18 @@ pub struct BackupStream {
 }
 
 impl Client {
-    /// Requests a backup of the cluster that the configured servers belong to. The module
-    /// `kv_service::backup` can parse the downloaded bytes.
+    /// Requests a backup of a store that has one cluster. The module `kv_service::backup` can parse the
+    /// downloaded bytes.
     ///
     /// # Errors
     /// [`Error::Denied`] if the client has no admin token, [`Error::NotApplied`] if a value has no good
-    /// copy, and [`Error::Unavailable`] if no server sends a backup.
+    /// copy, [`Error::InvalidRequest`] if there are several clusters, for which there is `kv backup`, and
+    /// [`Error::Unavailable`] if no server sends a backup.
     pub async fn backup(&self) -> Result<BackupStream, Error> {
-        self.backup_in_set(None).await
+        self.download_backup(HttpRequest::get("/backup")).await
     }
 
-    /// Like [`Client::backup`], for a file that belongs to the set with this number.
-    #[doc(hidden)]
-    pub async fn backup_in_set(&self, set: Option<u64>) -> Result<BackupStream, Error> {
-        self.backup_from("/backup", set).await
-    }
-
-    async fn backup_from(&self, target: &str, set: Option<u64>) -> Result<BackupStream, Error> {
-        let mut request = HttpRequest::get(target);
-        request.headers.extend(set.map(|set| (BACKUP_SET.clone(), set.into())));
+    async fn download_backup(&self, request: HttpRequest) -> Result<BackupStream, Error> {
         let mut last_error = Error::Unavailable("no server is configured".to_owned());
         // Try only the configured servers. The shard map (the table of which cluster owns which
         // keys) also lists servers of other clusters, whose backups would hold different keys.
@@ -55,6 +49,13 @@ impl Client {
             let response = self.inner.pool.open_response_stream(server, &request, deadline).await;
             last_error = match response {
                 Ok(response) if response.status().is_success() => {
+                    if is_part_from_old_node(response.headers())
+                        && !request.headers.contains_key(&OWN_PART)
+                    {
+                        return Err(several_clusters(
+                            "the store has several clusters; use kv backup".into(),
+                        ));
+                    }
                     let paused_at = response.headers().get(&PAUSED_AT);
                     return Ok(BackupStream {
                         paused_at: paused_at.and_then(|it| it.to_str().ok()?.parse().ok()),
@@ -76,6 +77,9 @@ impl Client {
                     });
                     match problem.status {
                         401 | 403 => return Err(Error::Denied(problem)),
+                        400 if problem.kind == SEVERAL_CLUSTERS => {
+                            return Err(Error::InvalidRequest(problem));
+                        }
                         500 if problem.kind == "value-damaged" => Error::NotApplied(problem),
                         _ => Error::Unavailable(format!("{server}: {problem}")),
                     }
@@ -89,13 +93,16 @@ impl Client {
     }
 }
 
-/// Like [`Client::backup_in_set`], with the path and query of the request.
+/// The backup of the cluster that answers at `target`, a path and query. `set` is the number of its set.
 pub async fn backup_from(
     client: &Client,
     target: &str,
     set: Option<u64>,
 ) -> Result<BackupStream, Error> {
-    client.backup_from(target, set).await
+    let mut request = HttpRequest::get(target);
+    request.headers.insert(&OWN_PART, 1.into());
+    request.headers.extend(set.map(|set| (BACKUP_SET.clone(), set.into())));
+    client.download_backup(request).await
 }
 
 impl BackupStream {

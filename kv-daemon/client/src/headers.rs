@@ -22,6 +22,10 @@ pub static CLUSTER_ID: HeaderName = HeaderName::from_static("kv-cluster-id");
 pub const ANY_CLUSTER: &str = "any";
 /// The kind of problem with which a node refuses a request that is meant for another cluster.
 pub const ANOTHER_CLUSTER: &str = "another-cluster";
+/// The kind of problem with which a request is refused that could be answered only for one of several clusters.
+pub const SEVERAL_CLUSTERS: &str = "several-clusters";
+/// The kind of problem for a lease that lives in another cluster than the key.
+pub const LEASE_ELSEWHERE: &str = "lease-elsewhere";
 /// A unique id that the client gives to a write. A write that is resent with the same id is applied
 /// only once.
 pub static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -42,6 +46,10 @@ pub static BACKUP_SET: HeaderName = HeaderName::from_static("kv-backup-set");
 pub static PAUSED_AT: HeaderName = HeaderName::from_static("kv-paused-at");
 /// On a watch: the node has no leader, so its silence does not mean that nothing changes.
 pub static CUT_OFF: HeaderName = HeaderName::from_static("kv-cut-off");
+/// In a request: the sender asks each cluster itself, so the node is to answer only for its own.
+pub static OWN_PART: HeaderName = HeaderName::from_static("kv-own-part");
+/// On a list: the revision of each cluster, after which a watch can begin.
+pub static POSITION: HeaderName = HeaderName::from_static("kv-position");
 /// The name of the cluster that answers.
 pub static CLUSTER: HeaderName = HeaderName::from_static("carp-cluster");
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::headers::ANOTHER_CLUSTER;
+use crate::headers::{ANOTHER_CLUSTER, LEASE_ELSEWHERE};
 use crate::{Client, Error, Expiry, LeaseInfo, Problem, PutOptions};
 
 /// The kind of problem that reports a loss.
@@ -166,7 +166,10 @@ pub async fn keep_renewing(
                 (sent_at + Duration::from_millis(lease.ttl_ms / 6)).saturating_sub(now())
             }
             // The key may have left the lease, and moved without it.
-            Err(Error::InvalidRequest(it)) if it.kind == "no-lease" && own_key.take().is_some() => {
+            Err(Error::InvalidRequest(it))
+                if ["no-lease", LEASE_ELSEWHERE].contains(&&*it.kind)
+                    && own_key.take().is_some() =>
+            {
                 continue;
             }
             Err(_) => RETRY_PAUSE,

@@ -15,11 +15,12 @@ use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::random_u64;
-use crate::revision::{Revision, parse_position};
+use crate::revision::{Revision, is_part_from_old_node, parse_position, several_clusters};
 use crate::url::{key_path, push_param};
 use crate::{Client, grpc};
 use kv_service::request::{Expiry, LIST_ITEMS_MAX, ReadLevel, Record, TransactionResult};
 use kv_service::store::command::Command;
+use kv_service::store::command::routing_key;
 
 /// The condition of a write. The server checks it and writes in one atomic step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -305,6 +306,15 @@ impl Client {
             Error::InvalidRequest(Problem { title, ..Problem::default() })
         })?;
         self.check_leases_in(command)?;
+        // A node of 0.7.0 would limit a lone range to its own cluster.
+        let needs_tag = || {
+            "with several clusters, a range in a transaction needs a {tag} in its prefix".to_owned()
+        };
+        if command.key_ranges().iter().any(|it| routing_key(it).is_none())
+            && self.known_map().await?.is_some_and(|it| 1 < it.members().len())
+        {
+            return Err(several_clusters(needs_tag() + "; list or delete it outside of one"));
+        }
         request.body = json.to_string().into();
         let request_kind =
             if command.only_reads() { RequestKind::Read } else { RequestKind::Write };
@@ -312,6 +322,12 @@ impl Client {
             self.add_idempotency_key(&mut request);
         }
         let response = self.request(None, request_kind, request).await?;
+        if is_part_from_old_node(&response.headers) {
+            return Err(match request_kind {
+                RequestKind::Read => several_clusters(needs_tag()),
+                RequestKind::Write => Error::OutcomeUnknown(needs_tag()),
+            });
+        }
         transaction_result::parse_result(&response.body).map_err(Error::InvalidAnswer)
     }
 }

@@ -16,6 +16,7 @@ use crate::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use crate::keys::{DeleteResult, parse_json};
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::Target;
+use crate::revision::{is_part_from_old_node, several_clusters};
 use crate::url::push_param;
 use crate::{Client, KeyRange};
 use kv_service::request::{Expiry, LeaseInfo};
@@ -37,6 +38,7 @@ impl Client {
     /// contains `key`, and moves between clusters with that slot. So attach only keys of the same
     /// slot: attaching a key of another slot prevents both slots from moving. Keys are in the same
     /// slot if they have the same hash tag (the part in braces), such as `{job1}/a` and `{job1}/b`.
+    /// The put of a key of another cluster gets [`Error::InvalidRequest`] of the kind `lease-elsewhere`.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -102,7 +104,7 @@ impl Client {
         parse_json(&self.request_for(lease_target(key, id), RequestKind::Write, call).await?)
     }
 
-    /// The ids of all leases of the cluster that owns `key`.
+    /// The ids of all leases of the cluster that owns `key`, or of all clusters if it is empty.
     ///
     /// # Errors
     /// The leases could not be listed.
@@ -111,9 +113,12 @@ impl Client {
         while let Some(last_id) = cursor {
             let mut call = lease_request(Method::GET, "/leases", key);
             push_param(&mut call.path_and_query, "after", last_id.to_string().as_bytes());
-            let page: LeasePage = parse_json(
-                &self.request_for(lease_target(key, 0), RequestKind::Read, call).await?,
-            )?;
+            let reply = self.request_for(lease_target(key, 0), RequestKind::Read, call).await?;
+            if key.is_empty() && is_part_from_old_node(&reply.headers) {
+                let why = "a node of 0.7.0 lists the leases of one cluster; give a key, or use kv lease list";
+                return Err(several_clusters(why.to_owned()));
+            }
+            let page: LeasePage = parse_json(&reply)?;
             ids.extend(page.leases);
             cursor = page.next;
         }

@@ -146,13 +146,15 @@ pub use pool::{ExchangeError, HttpRequest, HttpResponse};
 pub use revision::Revision;
 pub use shard_map::{InstalledMap, MapChange};
 pub use url::ServerUrl;
-pub use watch::{WatchOptions, WatchPosition, Watcher};
+pub use watch::{WatchOptions, Watcher};
 
 // What the signatures of this crate name, so that a program needs no other dependency for them.
 #[doc(no_inline)]
 pub use bytes::Bytes;
 #[doc(no_inline)]
 pub use hyper::http;
+#[doc(inline)]
+pub use kv_service::internal::merger::WatchPosition;
 #[doc(inline)]
 pub use kv_service::key_range::KeyRange;
 #[doc(inline)]
@@ -381,13 +383,14 @@ pub mod internal {
     pub use crate::leases::{leases_of_user, revoke_lease_in};
     pub use crate::list::{PageDetails, next_page_with_details, with_sizes, with_ttls};
     pub use crate::retry::set_waiting_for_room;
-    pub use crate::revision::{format_position, parse_position};
+    pub use crate::revision::{format_position, is_part_from_old_node, parse_position};
+    pub use crate::url::push_param;
     pub use crate::shard_map::{
         AdoptMapRequest, MapTaken, MoveTagRequest, blocking_leases, level_of, plan_with_map,
         take_map,
     };
     pub use crate::trust::Trust;
-    pub use crate::watch::{ShownTtl, ttl_of_last_event, watch_with_ttls};
+    pub use crate::watch::{ShownTtl, more_follows, resume_id, ttl_of_last_event, watch_with_ttls};
 
     /// Ends the problem of a node that reaches no majority. `kv doctor` may know better.
     pub const RECOVERY_HINT: &str = "; if too many disks are lost for good, see kv recover";
@@ -402,6 +405,13 @@ pub mod internal {
     pub mod lock {
         pub use crate::held_lease::{LOST, NOT_RENEWED, keep_renewing, now};
         pub use crate::lock::{join_queue, lease_state, prefix_of, wait_for_turn};
+    }
+
+    /// The watches that a node opens for its clients.
+    pub mod delegate {
+        pub use crate::watch::delegate::{
+            Behalf, Delegate, Reservation, silent_cluster, start_of_history, until_answered,
+        };
     }
 
     /// The body of `/top`.

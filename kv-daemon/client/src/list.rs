@@ -1,6 +1,6 @@
 //! Lists keys in order, page by page. If there are several clusters, the server that is asked
-//! merges their keys (`?scatter`); if any cluster does not answer, the request fails, so a page is
-//! never incomplete.
+//! merges their keys, which one of 0.7.0 does only with `?scatter`. If any cluster does not answer, the
+//! request fails, so a page is never incomplete.
 
 use std::sync::Arc;
 
@@ -8,11 +8,12 @@ use bytes::Bytes;
 
 use crate::classify::RequestKind;
 use crate::error::Error;
+use crate::headers::SEVERAL_CLUSTERS;
 use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_read_level};
 use crate::pool::HttpRequest;
 use crate::resumable::ResumableTask;
-use crate::revision::{Revision, format_position, resolve_position};
+use crate::revision::{Revision, format_position, resolve_whole_position};
 use crate::url::push_param;
 use crate::{Client, KeyRange, grpc};
 use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
@@ -138,8 +139,8 @@ impl Listing {
         Listing { pager, fetch: ResumableTask::default(), fetch_limit: 0 }
     }
 
-    /// Lists the keys as they were at a revision, or at a position of several clusters. A cluster that the
-    /// position does not name is read as it is now. Such a list always uses HTTP.
+    /// Lists the keys as they were at a revision, or at a position of several clusters. The list fails if the
+    /// position leaves out a cluster that may have such keys. It always uses HTTP.
     #[must_use]
     pub fn at(self, position: &[Revision]) -> Listing {
         Listing::new(Pager { position: position.to_vec(), ..self.pager })
@@ -201,10 +202,11 @@ impl Pager {
             false => self.client.known_map().await?.is_some(),
         };
         let mut page = match self.fetch_page(limit, is_sharded).await {
-            // A cluster cannot read a revision from before a move. It has got a shard map since
-            // the first page.
+            // The cluster has got a shard map since the first page, whose revision is of no use now.
             Err(Error::InvalidRequest(problem))
-                if problem.kind == "compacted" && self.client.inner.routes.knows_map_exists() =>
+                if ["compacted", SEVERAL_CLUSTERS].contains(&&*problem.kind)
+                    && !is_sharded
+                    && self.client.inner.routes.knows_map_exists() =>
             {
                 is_sharded = true;
                 self.fetch_page(limit, is_sharded).await?
@@ -222,6 +224,7 @@ impl Pager {
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;
         }
+        is_sharded |= page.position.as_ref().is_some_and(|it| it.contains('='));
         let ttls = self.wants_ttls.then(|| page.items.iter().map(|it| it.ttl_ms).collect());
         let stated_sizes = Vec::from_iter(page.items.iter().map(|it| it.bytes));
         let decode_item = |it: ReceivedItem| it.decode().map(|(key, record)| Item { key, record });
@@ -261,7 +264,7 @@ impl Pager {
             true => None,
             false => self.client.known_map().await?,
         };
-        let position = resolve_position(&self.position, map.as_ref(), &range)?;
+        let position = resolve_whole_position(&self.position, map.as_ref(), &range)?;
         // Three long keys would not fit into the head of a request.
         if !start.is_empty() && !end.is_empty() {
             (prefix, KeyRange { start, end }) = (Bytes::new(), range);

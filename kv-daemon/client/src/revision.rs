@@ -4,9 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use carp::{ClusterName, ShardMap};
+use kv_service::internal::merger::parse_id;
 use kv_service::store::command::routing_key;
 
-use crate::watch::position::parse_id;
 use crate::{Error, KeyRange, Problem};
 
 /// A revision, written as `12`. Each of several clusters has its own revisions, so there it also names its
@@ -79,7 +79,7 @@ impl Revision {
             }
             (Some(_), Some(name)) => Some(name),
             (Some(map), None) => Some(only_owner(map, range).ok_or_else(|| {
-                invalid(format!(
+                several_clusters(format!(
                     "each cluster has its own revisions; write CLUSTER={}, with the cluster that kv history KEY shows",
 self.number
                 ))
@@ -104,12 +104,44 @@ pub(super) fn resolve_position(
     }
 }
 
+/// Like [`resolve_position`], and refuses a position that leaves out a cluster with keys of the range.
+pub(super) fn resolve_whole_position(
+    position: &[Revision],
+    map: Option<&ShardMap>,
+    range: &KeyRange,
+) -> Result<Vec<Revision>, Error> {
+    let resolved = resolve_position(position, map, range)?;
+    let Some(map) = map.filter(|_| !position.is_empty()) else { return Ok(resolved) };
+    let owner = only_owner(map, range);
+    let is_left_out = |name: &&ClusterName| {
+        owner.is_none_or(|it| it == *name)
+            && resolved.iter().all(|it| it.cluster.as_ref() != Some(name))
+    };
+    match map.members().iter().map(|it| &it.id).find(is_left_out) {
+        Some(name) => Err(several_clusters(format!(
+            "cluster {name} may have such keys too; add {name}=REV, with a revision that kv history shows"
+        ))),
+        None => Ok(resolved),
+    }
+}
+
 /// The cluster that has all keys of the range.
 pub(super) fn only_owner<'a>(map: &'a ShardMap, range: &KeyRange) -> Option<&'a ClusterName> {
     match map.members() {
         [only] => Some(&only.id),
         _ => Some(&map.owner(map.slot(routing_key(range)?))?.id),
     }
+}
+
+/// What a node of 0.8.0 answers where one of 0.7.0 would answer for its own cluster.
+pub(super) fn several_clusters(title: String) -> Error {
+    let kind = crate::headers::SEVERAL_CLUSTERS.into();
+    Error::InvalidRequest(Problem { status: 400, kind, title, detail: "".into() })
+}
+
+/// Whether a node of 0.7.0 has answered for only one of several clusters.
+pub fn is_part_from_old_node(headers: &hyper::HeaderMap) -> bool {
+    headers.contains_key("kv-partial")
 }
 
 pub(super) fn invalid(title: String) -> Error {

@@ -159,7 +159,7 @@ pub(super) fn map_member_path(member: &str) -> String {
 }
 
 /// Appends `name=value` to a target, after `?` if it is the first parameter, else after `&`.
-pub(super) fn push_param(target: &mut String, name: &str, value: &[u8]) {
+pub fn push_param(target: &mut String, name: &str, value: &[u8]) {
     target.push(if target.contains('?') { '&' } else { '?' });
     target.push_str(name);
     target.push('=');

@@ -24,6 +24,7 @@ use crate::node::observe::etcd_calls::EtcdCallMetrics;
 use crate::node::rights::unix_time;
 use crate::spawn;
 use crate::telemetry::prometheus::MetricsWriter;
+use kv_service::internal::several_clusters;
 use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};
 use kv_service::request::{Failure, ReadLevel, Reason};
 
@@ -93,16 +94,25 @@ impl Shared {
     }
 
     /// Begins a backup. Returns its revision, the pause that it was taken in, and the file as a stream
-    /// of chunks.
+    /// of chunks. One of several clusters sends it only for a `set`, or if the client `wants_part`.
     pub async fn backup(
         &self,
         client: &Client,
-        set: Option<u64>,
+        (set, wants_part): (Option<u64>, bool),
         deadline: Instant,
     ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Fault> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
         let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
         let store = self.node.whole_store(client, ReadLevel::Linearizable, deadline).await?;
+        if set.is_none()
+            && !wants_part
+            && store.ownership().is_some_and(|it| it.has_other_clusters())
+        {
+            return Err(several_clusters(
+                "and a file holds only one: use kv backup, or GET /backup?cluster=NAME for one of them",
+            )
+            .into());
+        }
         let raft = self.node.require_serving().map_err(Failure::from_reason)?;
         // Damage that is known gets its own error, instead of a connection that breaks off.
         if raft.has_damaged_values() {

@@ -3,27 +3,29 @@
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use carp::{ClusterName, Member};
+use carp::{ClusterName, Member, Ownership};
 use futures_util::future::try_join_all;
 use kv_client::Revision;
-use kv_service::call::ForwardResult;
+use kv_service::call::{ForwardResult, HOPS_MAX};
 use kv_service::internal::{
-    Fault, ListStep, Listing, RangeDelete, SharedLimit, deleted_count_and_revision, judge_page,
-    list_at_owner, page_of, page_of_owner, pause_before_restart,
+    Fault, ListStep, Listing, PageRequest, Position, RangeDelete, SharedLimit,
+    deleted_count_and_revision, judge_page, list_at_owner, page_of_owner, pause_before_restart,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
-    Answer, Failure, ListQuery, ListResult, Outcome, ReadLevel, Reason, Request,
+    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListQuery, ListResult, Outcome, ReadLevel,
+    Reason, Request,
 };
 use kv_service::store::command::routing_key;
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;
+use crate::node::clusters::send_to_all;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::remote::RemoteAnswer;
 
@@ -38,10 +40,42 @@ pub struct Scatter<'a> {
     origin: RequestOrigin,
     /// The highest epoch (version number) of the shard maps of the clusters that have answered.
     newest_epoch: AtomicU64,
-    /// The clusters that a list reads at an earlier revision.
-    position: Vec<Revision>,
-    /// The times to live in the pages that were fetched, by key and revision; `None` if they are not wanted.
-    ttls: Option<Mutex<HashMap<(Bytes, u64), u64>>>,
+}
+
+/// The page that a client asks for.
+#[derive(Clone, Default)]
+pub struct Selection {
+    pub query: ListQuery,
+    pub level: ReadLevel,
+    /// Empty for the present.
+    pub position: Position,
+    /// Lists each subfolder as one item.
+    pub separator: Option<u8>,
+    pub wants_ttls: bool,
+    /// Only what this node's cluster has.
+    pub is_own_part: bool,
+}
+
+pub struct Page {
+    pub listed: ListResult,
+    /// The time to live of each item, if they are wanted.
+    pub ttls: Vec<Option<u64>>,
+    pub position: Position,
+    /// For each cluster, a digest of the set of slots that it served.
+    slot_digests: Vec<u64>,
+}
+
+impl Page {
+    pub fn of_one_cluster(listed: ListResult, ttls: Vec<Option<u64>>) -> Page {
+        Page { position: vec![(None, listed.revision)], listed, ttls, slot_digests: Vec::new() }
+    }
+}
+
+impl KvNode {
+    /// Which keys this cluster owns; `None` if there is no shard map, or it has no other cluster.
+    pub fn ownership_if_sharded(&self) -> Option<Arc<Ownership>> {
+        self.raft()?.ownership().filter(|it| it.has_other_clusters())
+    }
 }
 
 impl<'a> Scatter<'a> {
@@ -52,51 +86,62 @@ impl<'a> Scatter<'a> {
     ) -> Result<Self, Failure> {
         let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
         node.require_original().map_err(Failure::from_reason)?;
-        let (newest_epoch, position) = Default::default();
-        Ok(Scatter { node, raft, deadline, origin, newest_epoch, position, ttls: None })
+        Ok(Scatter { node, raft, deadline, origin, newest_epoch: AtomicU64::new(0) })
     }
 
-    /// Makes lists read these clusters at a revision.
-    pub fn at(self, position: Vec<Revision>) -> Result<Self, Failure> {
-        let ownership = self.raft.store.ownership();
-        let members = || ownership.iter().flat_map(|it| it.shard_map().members());
-        match position.iter().find(|it| members().all(|to| it.cluster.as_ref() != Some(&to.id))) {
-            None => Ok(Scatter { position, ..self }),
-            Some(it) => {
-                let why = format!("`{it}` names no cluster of the shard map");
-                Err(Failure::from_reason(Reason::invalid(why)))
+    /// One page of the present keys of all clusters, in order.
+    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
+        Ok(self.page(&Selection { query, level, ..Selection::default() }).await?.listed)
+    }
+
+    pub async fn page(&self, selection: &Selection) -> Result<Page, Fault> {
+        let Selection { query, level, position, separator, wants_ttls, is_own_part } = selection;
+        let key = routing_key(&query.range).filter(|_| !is_own_part);
+        let Some((key, ownership)) = key.zip(self.node.ownership_if_sharded()) else {
+            let permit = self.node.scatter_permits.take(self.origin.client.principal(), 1);
+            let _permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
+            return self.merge(selection, None, &self.origin).await;
+        };
+        if let Some((moved, epoch)) = ownership.redirect(key).zip(self.origin.map_epoch)
+            && epoch.get() <= moved.epoch.0
+        {
+            return Err(Reason::Moved(Box::new(moved)).into());
+        }
+        let fits_transaction = *level == ReadLevel::Linearizable
+            && position.is_empty()
+            && separator.is_none()
+            && !wants_ttls;
+        if let Some(request) = list_at_owner(query).filter(|_| fits_transaction)
+            && let Some(page) = page_of_owner(self.serve_at_owner(request).await)
+        {
+            return Ok(Page::of_one_cluster(page?, Vec::new()));
+        }
+        self.merge(selection, Some(key), &self.origin).await
+    }
+
+    /// A page of the ids of the leases of all clusters.
+    pub async fn lease_ids(&self, after: u64) -> Result<Vec<u64>, Fault> {
+        let action = LeaseAction::List { after };
+        let request = Request::Lease { action, key: None, idempotency_key: None };
+        let (user, mut slot_digests) = (self.origin.client.principal(), self.survey().await?);
+        loop {
+            let ownership = self.raft.store.ownership();
+            let members = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
+            let mut ids = Vec::new();
+            for answer in send_to_all(self.node, user, members, &request, self.deadline).await {
+                let Answer::Leases(page) = answer? else {
+                    return Err(Reason::invalid("the answer is no list of leases").into());
+                };
+                ids.extend(page);
+            }
+            // A lease that has moved meanwhile may be in none of the answers.
+            if std::mem::replace(&mut slot_digests, self.survey().await?) == slot_digests {
+                ids.sort_unstable();
+                ids.dedup();
+                ids.truncate(LIST_ITEMS_MAX as usize);
+                return Ok(ids);
             }
         }
-    }
-
-    /// One page of the keys of all clusters, in order.
-    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
-        let has_others = self.raft.store.ownership().is_some_and(|it| it.has_other_clusters());
-        if let Some(request) = list_at_owner(&query)
-            .filter(|_| has_others && self.position.is_empty() && self.ttls.is_none())
-            && let Some(page) = page_of_owner(self.serve_at_owner(request).await, level)
-        {
-            return page;
-        }
-        let permit = self.node.scatter_permits.take(self.origin.client.principal(), 1);
-        let _permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
-        Ok(self.list_with_slot_digests(query, level, &self.origin).await?.0)
-    }
-
-    /// The same, and the time to live of each item.
-    pub async fn list_with_ttls(
-        mut self,
-        query: ListQuery,
-        level: ReadLevel,
-    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
-        self.ttls = Some(Mutex::default());
-        let page = self.list(query, level).await?;
-        let ttls =
-            self.ttls.unwrap_or_default().into_inner().unwrap_or_else(PoisonError::into_inner);
-        let ttls =
-            page.items.iter().map(|(key, it)| ttls.get(&(key.clone(), it.mod_revision)).copied());
-        let ttls = ttls.collect();
-        Ok((page, ttls))
     }
 
     /// Deletes the keys of a range. Returns their number, and the revision of this cluster, or of the only
@@ -140,13 +185,8 @@ impl<'a> Scatter<'a> {
             return Ok(deleted_count_and_revision(&answer).ok_or(unexpected)?);
         }
         let mut delete = RangeDelete::new(request);
-        // The client gets nothing of what a survey reads.
-        let own = RequestOrigin { client: Client::trusted(), ..self.origin.clone() };
         loop {
-            let survey =
-                self.list_with_slot_digests(RangeDelete::survey(), ReadLevel::Linearizable, &own);
-            let digests = survey.await.map(|(_, digests)| digests);
-            let request = match delete.on_survey(digests)? {
+            let request = match delete.on_survey(self.survey().await)? {
                 ControlFlow::Continue(request) => request,
                 ControlFlow::Break(result) => return Ok(result),
             };
@@ -155,7 +195,7 @@ impl<'a> Scatter<'a> {
             delete.on_own_answer(result.inspect(|answer| note(self.own_name(), answer)))?;
             let ownership = self.raft.store.ownership();
             for member in Vec::from_iter(ownership.iter().flat_map(|it| it.other_clusters())) {
-                let result = self.forward(member, &request, &self.origin).await.result;
+                let result = self.forward(member, &request, &self.origin, false).await.result;
                 if let ForwardResult::Answered(Ok(answer)) = &result {
                     note(Some(member.id.clone()), answer);
                 }
@@ -173,90 +213,129 @@ impl<'a> Scatter<'a> {
     }
 
     async fn serve_at_owner(&self, request: Request) -> Result<Answer, Fault> {
-        let origin = RequestOrigin { map_epoch: None, ..self.inner_origin() };
-        self.node.serve_request(request, self.deadline, origin).await
+        self.node.serve_request(request, self.deadline, self.inner_origin()).await
     }
 
-    async fn list_with_slot_digests(
+    /// For each cluster, a digest of the set of slots that it serves now.
+    async fn survey(&self) -> Result<Vec<u64>, Fault> {
+        // The client gets nothing of what a survey reads.
+        let origin = RequestOrigin { client: Client::trusted(), ..self.origin.clone() };
+        let selection = Selection { query: RangeDelete::survey(), ..Selection::default() };
+        Ok(self.merge(&selection, None, &origin).await?.slot_digests)
+    }
+
+    /// Repeats a listing until no move disturbs it. With a `key`, only the owner of that key is asked.
+    async fn merge(
         &self,
-        query: ListQuery,
-        level: ReadLevel,
+        selection: &Selection,
+        key: Option<&[u8]>,
         origin: &RequestOrigin,
-    ) -> Result<(ListResult, Vec<u64>), Fault> {
-        let begin = || Listing::new(query.clone(), self.raft.store.ownership().as_deref());
-        let (mut listing, mut pages, mut timeout_reason) = (begin(), Vec::new(), Reason::Deadline);
+    ) -> Result<Page, Fault> {
+        let mut timeout_reason = Reason::Deadline;
         loop {
-            match listing.step(std::mem::take(&mut pages), self.raft.store.ownership().is_some()) {
-                ListStep::Fetch(queries) => {
-                    let fetch = |(remote, query)| self.fetch_page(remote, query, level, origin);
-                    let fetches = try_join_all(queries.into_iter().map(fetch));
-                    let result = timeout_at(self.deadline.into(), fetches).await;
-                    pages = result.map_err(|_| Failure::from_reason(timeout_reason.clone()))??;
-                }
-                ListStep::Done(listed, digests) => return Ok((listed, digests)),
-                ListStep::Restart => {
-                    let (own, newest) =
-                        (self.raft.store.map_epoch(), self.newest_epoch.load(Ordering::Relaxed));
-                    let (pause, reason) = pause_before_restart(own, newest, self.time_left())?;
-                    sleep(pause).await;
-                    (listing, timeout_reason) = (begin(), reason);
-                }
+            let attempt = timeout_at(self.deadline.into(), self.try_merge(selection, key, origin));
+            if let Some(page) = attempt.await.map_err(|_| timeout_reason)?? {
+                return Ok(page);
             }
+            let (own, newest) =
+                (self.raft.store.map_epoch(), self.newest_epoch.load(Ordering::Relaxed));
+            let pause;
+            (pause, timeout_reason) = pause_before_restart(own, newest, self.time_left())?;
+            sleep(pause).await;
         }
     }
 
+    /// `None` if the listing has to start over.
+    async fn try_merge(
+        &self,
+        selection: &Selection,
+        key: Option<&[u8]>,
+        origin: &RequestOrigin,
+    ) -> Result<Option<Page>, Fault> {
+        let (query, ownership) = (selection.query.clone(), self.raft.store.ownership());
+        let owner = key.zip(ownership.as_deref()).and_then(|(key, it)| {
+            let (owner, _) = it.owner(it.shard_map().slot(key));
+            (owner.id != *it.cluster()).then(|| owner.clone())
+        });
+        let mut listing = match key.is_some() || selection.is_own_part {
+            true => Listing::of_cluster(query, ownership.as_deref(), owner.clone()),
+            false => Listing::new(query, ownership.as_deref()),
+        };
+        if let Some(separator) = selection.separator {
+            listing = listing.in_folders(separator);
+        }
+        let mut listing = listing.at(&selection.position)?;
+        let (mut pages, mut ttls) = (Vec::new(), HashMap::new());
+        let (listed, slot_digests) = loop {
+            let has_map = self.raft.store.ownership().is_some();
+            let requests = match listing.step(std::mem::take(&mut pages), has_map) {
+                ListStep::Fetch(requests) => requests,
+                ListStep::Done(listed, slot_digests) => break (listed, slot_digests),
+                ListStep::Restart => return Ok(None),
+            };
+            let fetch = |request| self.fetch_page(request, selection, origin);
+            let fetched = match try_join_all(requests.into_iter().map(fetch)).await {
+                Err(fault) if listing.is_overtaken(&fault) => return Ok(None),
+                fetched => fetched?,
+            };
+            for (page, of_page) in fetched {
+                ttls.extend(
+                    page.items.iter().zip(of_page).filter_map(|(it, ms)| Some((it.0.clone(), ms?))),
+                );
+                pages.push(page);
+            }
+        };
+        // An empty page is also what a former owner answers.
+        if let Some(key) = key.filter(|_| listed.count == 0)
+            && !self.has_served(owner.as_ref(), key, listed.revision).await
+        {
+            return Ok(None);
+        }
+        let items = listed.items.iter().filter(|_| selection.wants_ttls);
+        let ttls = items.map(|(key, _)| ttls.get(key).copied()).collect();
+        Ok(Some(Page { listed, ttls, position: listing.position(), slot_digests }))
+    }
+
+    /// Whether a cluster has owned a key since this revision. `None` stands for this node's own.
+    async fn has_served(&self, remote: Option<&Member>, key: &[u8], revision: u64) -> bool {
+        let (key, level) = (Bytes::copy_from_slice(key), ReadLevel::Stale { max_stale: None });
+        let request = Request::Get { key, revision: Some(revision), level };
+        // With no hops left, the request cannot follow the key.
+        let origin =
+            RequestOrigin { hops: HOPS_MAX, takes_references: true, ..RequestOrigin::of_node() };
+        let Some(member) = remote else {
+            return self.node.serve_request(request, self.deadline, origin).await.is_ok();
+        };
+        let answer = self.forward(member, &request, &origin, false).await;
+        matches!(answer.result, ForwardResult::Answered(Ok(_)))
+    }
+
+    /// The page, and its times to live if they are wanted.
     async fn fetch_page(
         &self,
-        remote: Option<Member>,
-        query: ListQuery,
-        level: ReadLevel,
+        PageRequest { remote, query, revision }: PageRequest,
+        &Selection { level, wants_ttls, .. }: &Selection,
         origin: &RequestOrigin,
-    ) -> Result<ListResult, Fault> {
-        let cluster = remote.as_ref().map(|it| it.id.clone()).or_else(|| self.own_name());
-        let revision = self.position.iter().find(|it| it.cluster == cluster).map(|it| it.number);
-        let range = query.range.clone();
-        let (request, began_at) = (Request::List { query, revision, level }, Instant::now());
+    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
         let Some(member) = remote else {
-            let page =
-                page_of(self.node.serve_request(request, self.deadline, origin.clone()).await?)?;
-            if self.ttls.is_some() {
-                self.keep_ttls(
-                    &page,
-                    self.node.ttls_of(&origin.client, &range, &page, self.deadline).await?,
-                );
-            }
-            return Ok(page);
+            let read = (query, revision, level);
+            return self.node.own_page(read, wants_ttls, self.deadline, origin.clone()).await;
         };
+        let (request, began_at) = (Request::List { query, revision, level }, Instant::now());
         let (page, ttls) = loop {
             let RemoteAnswer { result, epoch, ttls, .. } =
-                self.forward(&member, &request, origin).await;
+                self.forward(&member, &request, origin, wants_ttls).await;
             self.newest_epoch.fetch_max(epoch.unwrap_or(0), Ordering::Relaxed);
             match judge_page(&member.id, (result, epoch), (began_at.elapsed(), self.time_left())) {
-                ControlFlow::Break(page) => break (page?, ttls),
+                ControlFlow::Break(page) => break (page?, ttls.unwrap_or_default()),
                 ControlFlow::Continue(pause) => sleep(pause).await,
             }
         };
-        if self.ttls.is_some() {
-            let is_too_old = || {
-                Reason::invalid(format!(
-                    "`ttl` needs release 0.8.0 in cluster {}: upgrade it",
-                    member.id
-                ))
-            };
-            self.keep_ttls(
-                &page,
-                ttls.filter(|it| it.len() == page.items.len()).ok_or_else(is_too_old)?,
-            );
+        if wants_ttls && ttls.len() != page.items.len() {
+            let why = format!("`ttl` needs release 0.8.0 in cluster {}: upgrade it", member.id);
+            return Err(Reason::invalid(why).into());
         }
-        Ok(page)
-    }
-
-    fn keep_ttls(&self, page: &ListResult, ttls: Vec<Option<u64>>) {
-        let Some(kept) = &self.ttls else { return };
-        let items = page.items.iter().zip(ttls);
-        let expiring =
-            items.filter_map(|((key, it), ttl_ms)| Some(((key.clone(), it.mod_revision), ttl_ms?)));
-        kept.lock().unwrap_or_else(PoisonError::into_inner).extend(expiring);
+        Ok((page, ttls))
     }
 
     async fn forward(
@@ -264,13 +343,14 @@ impl<'a> Scatter<'a> {
         member: &Member,
         request: &Request,
         origin: &RequestOrigin,
+        wants_ttls: bool,
     ) -> RemoteAnswer {
         let (deadline, hops) = (self.deadline, origin.hops.saturating_add(1));
         let request = (origin.client.principal(), request);
         let remote = &self.node.sharding.remote_clusters;
-        match self.ttls {
-            Some(_) => remote.forward_with_ttls(member, request, deadline, hops).await,
-            None => {
+        match wants_ttls {
+            true => remote.forward_with_ttls(member, request, deadline, hops).await,
+            false => {
                 remote.forward(&member.id, &member.urls, request, deadline, deadline, hops).await
             }
         }

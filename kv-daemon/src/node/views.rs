@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_service::internal::rights::{Access, Modes, PrefixQuota, Principal, Role};
-use kv_service::internal::{Changes, LeasesOfOwner, View, Viewer, barrier};
+use kv_service::internal::{Changes, Fault, LeasesOfOwner, View, Viewer, barrier, page_of};
 use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, ListResult, ReadLevel, Reason, Request};
+use kv_service::request::{Failure, ListQuery, ListResult, ReadLevel, Reason, Request};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{SlotLoad, Store};
 
@@ -44,9 +44,26 @@ impl KvNode {
         viewer.view(store, range.clone())
     }
 
-    /// The time to live of each item in a page of this cluster's keys. It may take as long as a read at the
-    /// page's revision.
-    pub async fn ttls_of(
+    /// A page of this cluster's keys, and their times to live if they are wanted.
+    pub async fn own_page(
+        &self,
+        (query, revision, level): (ListQuery, Option<u64>, ReadLevel),
+        wants_ttls: bool,
+        deadline: Instant,
+        origin: RequestOrigin,
+    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
+        let ttl_reader = wants_ttls.then(|| (origin.client.clone(), query.range.clone()));
+        let request = Request::List { query, revision, level };
+        let page = page_of(self.serve_request(request, deadline, origin).await?)?;
+        let ttls = match ttl_reader {
+            Some((client, range)) => self.ttls_of(&client, &range, &page, deadline).await?,
+            None => Vec::new(),
+        };
+        Ok((page, ttls))
+    }
+
+    /// It may take as long as a read at the page's revision.
+    async fn ttls_of(
         &self,
         client: &Client,
         range: &KeyRange,

@@ -7,7 +7,7 @@ use hyper::header::HeaderName;
 use kv_client::pool::HttpResponse;
 
 static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
-static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
+pub static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReadDetails {

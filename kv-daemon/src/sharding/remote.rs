@@ -77,6 +77,9 @@ pub static VOUCHES_HEADER: HeaderName = HeaderName::from_static("kv-vouches");
 /// Present in a report if the node does not lead, and so cannot vouch.
 pub static FOLLOWS_HEADER: HeaderName = HeaderName::from_static("kv-follows");
 
+/// In a request with `cluster=`: a node has chosen that cluster as the owner, and its client wants the whole range.
+pub static FOR_OWNER: HeaderName = HeaderName::from_static("kv-for-owner");
+
 /// The kind of problem with which a cluster refuses a sender of another store.
 pub const NOT_IN_MAP: &str = "not-in-map";
 
@@ -370,8 +373,9 @@ impl RemoteClusters {
             {
                 outcome = Outcome::Unknown;
             }
-            // A second undo to a revision would also take back the writes that have followed the first.
-            if outcome == Outcome::Unknown && call.path_and_query.contains("/undo?") {
+            // A second undo, or delete of a range, would also take the writes that have followed the first.
+            let is_for_range = ["/undo?", "/kv?"].iter().any(|it| call.path_and_query.contains(it));
+            if outcome == Outcome::Unknown && is_for_range && !call.method.is_safe() {
                 self.prefer_url(&member.id, *position);
                 break;
             }
@@ -393,6 +397,8 @@ impl RemoteClusters {
         let is_unchanged = call.method.is_safe() || outcome == Outcome::NotApplied;
         let (head, body) =
             last.filter(|it| is_unchanged || it.status().is_success()).ok_or(outcome)?.into_parts();
+        // A watch counts as a connection of its client, and must not keep requests waiting.
+        let permit = (!call.path_and_query.contains("/watch?")).then_some(permit);
         // Until the body has arrived whole, the next request goes to another node.
         let (preferred, id) = (Arc::clone(&self.preferred_url_indexes), member.id.clone());
         let position = lock(&preferred).get(&id).copied().filter(|_| head.status.is_success());

@@ -50,6 +50,15 @@ impl Caller {
         response
     }
 
+    /// The backup of the cluster of this node, even if there are others.
+    #[track_caller]
+    pub fn own_backup(&self) -> Vec<u8> {
+        let send = || self.send("GET /backup", &["KV-Own-Part: 1"]);
+        let response = wait_for("a backup", || Some(send()).filter(|it| it.status < 503));
+        assert_eq!(response.status, 200, "{}", response.text());
+        response.body
+    }
+
     /// Sends the head of a request, and does not wait for the answer.
     pub fn begin(&self, line: &str, headers: &[&str]) -> Connection {
         let (mut connection, authorization) =

@@ -148,7 +148,7 @@ fn a_partial_backup_does_not_replace_that_of_another_cluster() {
     let dir = store.path("backups");
     let partial = dir.join("a/partial.backup");
     fs::create_dir_all(dir.join("a")).unwrap();
-    fs::write(&partial, store.get(0, "/backup").body).unwrap();
+    fs::write(&partial, store.get(0, "/backup?cluster=a").body).unwrap();
     let lost = relabel(&partial, |it| it.cluster = "lost".to_owned());
     store.clusters[1].kill(0);
     let output = kv_at(store.port(0), &format!("backup {} --keep 1", dir.display()));

@@ -418,7 +418,7 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     assert_eq!(kv_at_a(&["put", "color", "blue"]).code, Some(0));
     let url = format!("http://{b}");
     let warning = kv_at_a(&["carp", "add", "b", "--url", &url, "--dry-run"]).stderr;
-    assert!(warning.contains("a prefix by HTTP") && warning.contains("?scatter"), "{warning}");
+    assert!(warning.contains("a prefix by HTTP") && warning.contains("`position`"), "{warning}");
     kv_at_a(&["carp", "plan", "add", "b", "--url", &url, "--out", &second_file]);
     let apply_with_b = kv_at_a(&["carp", "apply", &second_file]);
     assert_eq!(apply_with_b.code, Some(0), "{apply_with_b:?}");

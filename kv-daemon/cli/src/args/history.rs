@@ -8,7 +8,7 @@ use kv_client::Revision;
 /// The option of the commands that read keys.
 #[derive(Debug, Default, Parser)]
 pub struct At {
-    /// Read the store as it was at this revision; with several clusters, as in a=12,b=7
+    /// Read the store as it was at this revision; with several clusters, one of each, as in a=12,b=7
     #[arg(long = "at", value_name = "REV", value_delimiter = ',')]
     pub position: Vec<Revision>,
 }
@@ -36,7 +36,7 @@ pub struct UndoArgs {
     /// The revisions, as `kv history` or a write prints them, with commas between them. With --to, the key
     #[arg(value_name = "REV|KEY", required_unless_present = "to")]
     pub operands: Vec<OsString>,
-    /// Take a key or a prefix back to how it was at this revision; with several clusters, as in a=12,b=7
+    /// Take a key or a prefix back to how it was at this revision; with several clusters, one of each, as in a=12,b=7
     #[arg(long, value_name = "REV", value_delimiter = ',')]
     pub to: Vec<Revision>,
     /// Only the keys that start with this prefix, or else with the last argument

@@ -8,6 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use carp::ownership::OWNERSHIP_BYTES_MAX;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use kv_service::backup::set::check_slots;
@@ -29,10 +30,12 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 const MANIFEST_FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 
-/// A verified backup of all clusters.
+/// A verified backup.
 pub struct Backup {
     pub files: Vec<(PathBuf, VerifiedBackup)>,
     pub pause_ms: Option<u64>,
+    /// Set if it is only the file of this one of several clusters.
+    pub part_of: Option<String>,
 }
 
 /// The verified backup of one cluster, in a file that is removed on drop.
@@ -116,7 +119,7 @@ pub fn store(
     if downloads.len() == 1 {
         let Download { file, verified, .. } = downloads.remove(0);
         rename_durably(file, path)?;
-        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms });
+        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms, part_of: None });
     }
     let list = |it: &Download| ListedFile {
         cluster: it.cluster.clone(),
@@ -141,7 +144,7 @@ pub fn store(
     }
     rename_durably(manifest_file, path)?;
     let _ = previous.map(fs::remove_dir_all);
-    Ok(Backup { files, pause_ms })
+    Ok(Backup { files, pause_ms, part_of: None })
 }
 
 /// Several files cannot be replaced in one step. So the set at `path`, if there is one, gets second
@@ -167,8 +170,19 @@ pub fn verify_with_progress(path: &Path, bar: &ProgressBar) -> Result<Backup, Cl
     let error = |why: String| CliError::file(path, why);
     let mut file = open(path)?;
     let Some(manifest) = Manifest::read(&mut file).map_err(error)? else {
-        let verified = backup::verify(bar.wrap_read(file)).map_err(|why| error(why.to_string()))?;
-        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms: None });
+        // A pipe can be read only once.
+        let mut head = Vec::new();
+        let head_bytes_max = 2 * OWNERSHIP_BYTES_MAX as u64;
+        file.by_ref()
+            .take(head_bytes_max)
+            .read_to_end(&mut head)
+            .map_err(|it| error(it.to_string()))?;
+        let verified = backup::verify(bar.wrap_read(head.chain(file)));
+        let verified = verified.map_err(|why| error(why.to_string()))?;
+        let ownership = read_ownership(&head[..]).map_err(|why| error(why.to_string()))?;
+        let part_of =
+            ownership.filter(|it| it.has_other_clusters()).map(|it| it.cluster().to_string());
+        return Ok(Backup { files: vec![(path.to_owned(), verified)], pause_ms: None, part_of });
     };
     let (mut files, mut ownerships) = (Vec::new(), Vec::new());
     for listed in &manifest.files {
@@ -183,7 +197,7 @@ pub fn verify_with_progress(path: &Path, bar: &ProgressBar) -> Result<Backup, Cl
         files.push((part.path, verified));
     }
     check_slots(&ownerships).map_err(|why| error(format!("the set is not whole: {why}")))?;
-    Ok(Backup { files, pause_ms: manifest.pause_ms })
+    Ok(Backup { files, pause_ms: manifest.pause_ms, part_of: None })
 }
 
 /// The files that a manifest lists, or the single backup itself.

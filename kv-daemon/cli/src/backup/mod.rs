@@ -47,7 +47,15 @@ pub async fn run(session: &Session, args: BackupArgs) -> Result<(), CliError> {
                 format!("this is a directory; for its files, see kv backup{list}"),
             ));
         }
-        return print_summary(session, &file, &files::verify(&file)?);
+        let backup = files::verify(&file)?;
+        print_summary(session, &file, &backup)?;
+        return backup.part_of.map_or(Ok(()), |name| {
+            let why = format!(
+                "this file is intact, but has only the keys of {name}, one of several clusters; verify the \
+                 manifest of its set, or save all clusters with kv backup FILE"
+            );
+            Err(CliError::file(&file, why))
+        });
     }
     if let Some(dir) = args.list {
         return catalog::list(session, &dir);

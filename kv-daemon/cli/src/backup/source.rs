@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
-use kv_client::headers::{CLUSTER, STORE_ID};
+use kv_client::headers::{CLUSTER, OWN_PART, STORE_ID};
 use kv_client::internal::backup_from;
 use kv_client::json::status::ClusterStatus;
 use kv_client::{BackupStream, Client, Error, HttpRequest, ServerUrl, problem_from_response};
@@ -166,7 +166,9 @@ impl Sources {
 async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<Source, Error> {
     let client = session.client.for_server(server)?;
     // A linearizable read shows that the node has a leader, and is not far behind.
-    let reply = client.request_to_server(server, HttpRequest::get("/kv?limit=1&keys")).await?;
+    let mut read = HttpRequest::get("/kv?limit=1&keys");
+    read.headers.insert(&OWN_PART, 1.into());
+    let reply = client.request_to_server(server, read).await?;
     let problem = problem_from_response(&reply);
     match problem.status {
         200 => {}

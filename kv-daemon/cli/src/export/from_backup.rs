@@ -11,7 +11,6 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressBarIter};
 use jiff::Timestamp;
 use kv_service::backup::BackupInfo;
-use kv_service::backup::set::check_slots;
 use kv_service::internal::{BackupKey, BackupKeys};
 
 use super::marks::Mark;
@@ -41,8 +40,7 @@ pub fn export(
         if *terminal::IS_STDOUT { ProgressBar::hidden() } else { progress_bar(session, size) };
     let sources = backup.files.iter().map(|(path, it)| Source::open(path, &it.info, prefix, &bar));
     let sources = sources.collect::<Result<Vec<_>, _>>()?;
-    let partial =
-        check_slots(&Vec::from_iter(sources.iter().map(|it| it.keys.ownership.clone()))).is_err();
+    let partial = backup.part_of.is_some();
 
     let mut out = BufWriter::with_capacity(256 << 10, Stdout::default());
     Mark::Begin { prefix: escaped(prefix), partial }.write(&mut out)?;

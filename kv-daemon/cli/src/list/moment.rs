@@ -3,7 +3,7 @@
 //! The client does that by itself for one range of one cluster. Several clusters, or several ranges, need a
 //! position.
 
-use carp::ClusterName;
+use kv_client::headers::SEVERAL_CLUSTERS;
 use kv_client::internal::history::{self, clusters_of, current_position};
 use kv_client::internal::{PageDetails, next_page_with_details};
 use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, ReadLevel, Revision};
@@ -20,7 +20,7 @@ pub struct Moment<'a> {
     is_stale: bool,
     /// The position of `--at`.
     given: &'a [Revision],
-    /// The revisions of the clusters that `given` does not name.
+    /// The position that the list has chosen, if none is given.
     pinned: Vec<Revision>,
     /// Whether the last page came from a store without a shard map.
     had_revision: bool,
@@ -52,13 +52,9 @@ impl<'a> Moment<'a> {
             && 1 < clusters_of(&self.session.client, &self.range).await?.len())
     }
 
-    /// Adds the present revisions to the position. Returns whether that has changed it.
+    /// Chooses the present position, unless one is given. Returns whether it has.
     pub async fn pin(&mut self) -> Result<bool, Error> {
-        let client = &self.session.client;
-        let given = history::resolve(client, self.given, &self.range).await?;
-        let is_given =
-            |cluster: &Option<ClusterName>| given.iter().any(|it| it.cluster == *cluster);
-        if clusters_of(client, &self.range).await?.iter().all(is_given) {
+        if !self.given.is_empty() {
             return Ok(false);
         }
         // Only leaders know the present revisions, and a stale read must work without them.
@@ -66,8 +62,7 @@ impl<'a> Moment<'a> {
             self.session.print_warning(STALE);
             return Ok(false);
         }
-        self.pinned = current_position(client, &self.range).await?;
-        self.pinned.retain(|it| !is_given(&it.cluster));
+        self.pinned = current_position(&self.session.client, &self.range).await?;
         Ok(true)
     }
 
@@ -78,7 +73,14 @@ impl<'a> Moment<'a> {
         limit: u32,
     ) -> Result<(ListPage, PageDetails), Error> {
         let mut result = next_page_with_details(listing, limit).await;
-        let has_moved = matches!(result, Err(Error::InvalidRequest(_))) && self.has_moved().await;
+        let has_moved = match &result {
+            // A cluster has joined.
+            Err(Error::InvalidRequest(it)) if it.kind == SEVERAL_CLUSTERS => {
+                !self.pinned.is_empty()
+            }
+            Err(Error::InvalidRequest(_)) => self.has_moved().await,
+            _ => false,
+        };
         if has_moved {
             self.pinned.clear();
             let unused = self.session.client.list(ListOptions::default());

@@ -111,7 +111,10 @@ async fn warn_of_neighbors(session: &Session, prefix: &[u8]) {
 
 /// For a command that copies the keys with this prefix.
 pub async fn note_uncopied(session: &Session, prefix: &[u8]) {
-    if rights::quotas(&session.client, None, prefix).await.is_ok_and(|it| !it.is_empty()) {
+    // All clusters have the same quotas.
+    let clusters = clusters_of(&session.client, &KeyRange::default()).await.unwrap_or_default();
+    let cluster = clusters.first().and_then(Option::as_ref);
+    if rights::quotas(&session.client, cluster, prefix).await.is_ok_and(|it| !it.is_empty()) {
         session.print_note("quotas are not copied; kv quota list shows them");
     }
 }

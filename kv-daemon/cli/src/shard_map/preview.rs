@@ -13,12 +13,11 @@ use crate::output::{self, Table, count_with_noun, format_bytes};
 use crate::session::Session;
 
 const SEVERAL_CLUSTERS_WARNING: &str = "warning: with several clusters, the keys of a transaction or \
-    a lease need the same {tag}. A program that lists, deletes or watches a prefix by HTTP then covers only \
-    the keys of the cluster that it asks: it has to list and delete with `?scatter`, and to watch every \
-    cluster (docs/http-api.md). Clients of etcd's API can then no longer watch a prefix without a tag, \
-    and read or delete one only with the metadata `scatter: true`. Their leases and locks work only at a \
-    node of the key's cluster, or with the metadata `lease-key`. Kubernetes cannot work that way \
-    (docs/etcd.md)";
+    a lease need the same {tag}, and a revision alone no longer names a state of all keys: a program that \
+    lists and watches a prefix by HTTP needs the `position` of the list (docs/http-api.md). Clients of \
+    etcd's API can then no longer watch a prefix without a tag, and read or delete one only with the \
+    metadata `scatter: true`. Their leases and locks work only at a node of the key's cluster, or with the \
+    metadata `lease-key`. Kubernetes cannot work that way (docs/etcd.md)";
 
 /// What a change would do.
 pub struct Preview {

@@ -60,22 +60,22 @@ pub const DELETE_KEY: Operation = Operation::new("DELETE", "delete_key", "Delete
     .returns(&[(200, json::<DeletedKeys>()), (204, None), (307, None)]);
 
 pub const LIST_KEYS: Operation = Operation::new("GET", "list_keys", "List keys in order")
-    .with(&[RANGE, LIST, CONSISTENCY, ROUTING, CLUSTER_NAME, PARTIAL])
+    .with(&[RANGE, LIST, CONSISTENCY, OF_CLUSTER, ROUTING, CLUSTER_NAME])
     .returns(&[(200, json::<ReceivedPage>()), (200, NDJSON)]);
 
 pub const DELETE_KEYS: Operation =
     Operation::new("DELETE", "delete_keys", "Delete a range of keys")
-        .with(&[RANGE, RANGE_DELETE, IDEMPOTENCY, ROUTING, PARTIAL])
+        .with(&[RANGE, RANGE_DELETE, OF_CLUSTER, IDEMPOTENCY, ROUTING])
         .returns(&[(200, json::<DeletedRange>())]);
 
 pub const RUN_TRANSACTION: Operation =
     Operation::new("POST", "run_transaction", "Read and write several keys atomically")
-        .with(&[IDEMPOTENCY, ROUTING, WRITTEN_IN, PARTIAL])
+        .with(&[IDEMPOTENCY, ROUTING, WRITTEN_IN])
         .takes(json::<Transaction>())
         .returns(&[(200, json::<TransactionResult>())]);
 
 pub const LIST_LEASES: Operation = Operation::new("GET", "list_leases", "List the ids of leases")
-    .with(&[LEASE_LIST, LEASES, OF_CLUSTER, ROUTING, PARTIAL])
+    .with(&[LEASE_LIST, LEASES, OF_CLUSTER, ROUTING])
     .returns(&[(200, json::<LeasePage>())]);
 
 pub const GRANT_LEASE: Operation = Operation::new("POST", "grant_lease", "Grant a lease")
@@ -89,7 +89,7 @@ pub const GET_LEASE: Operation = Operation::new("GET", "get_lease", "Show a leas
 
 pub const RENEW_LEASE: Operation = Operation::new("POST", "renew_lease", "Renew a lease")
     .path_suffix("/keepalive")
-    .with(&[LEASE_ID, LEASES, IDEMPOTENCY, ROUTING])
+    .with(&[LEASE_ID, LEASES, OF_CLUSTER, IDEMPOTENCY, ROUTING])
     .returns(&[(200, json::<LeaseJson>())]);
 
 pub const REVOKE_LEASE: Operation =
@@ -98,12 +98,12 @@ pub const REVOKE_LEASE: Operation =
         .returns(&[(200, json::<DeletedKeys>())]);
 
 pub const WATCH: Operation = Operation::new("GET", "watch", "Stream the changes of keys")
-    .with(&[RANGE, CHANGES, PARTIAL])
+    .with(&[RANGE, CHANGES, OF_CLUSTER])
     .returns(&[(200, WATCH_EVENTS)]);
 
 pub const GET_HISTORY: Operation =
     Operation::new("GET", "get_history", "List what recent revisions have changed")
-        .with(&[RANGE, HISTORY, OF_CLUSTER, PARTIAL])
+        .with(&[RANGE, HISTORY, OF_CLUSTER])
         .returns(&[(200, json::<HistoryPage>())]);
 
 pub const UNDO_REVISION: Operation = Operation::new("POST", "undo_revision", "Take revisions back")
@@ -112,7 +112,7 @@ pub const UNDO_REVISION: Operation = Operation::new("POST", "undo_revision", "Ta
 
 pub const GET_USAGE: Operation =
     Operation::new("GET", "get_usage", "Show the sizes of a folder and of its subfolders")
-        .with(&[USAGE, OF_CLUSTER, PARTIAL])
+        .with(&[USAGE, OF_CLUSTER])
         .returns(&[(200, json::<UsagePage>())]);
 
 pub const GET_INDEX: Operation =
@@ -217,7 +217,7 @@ pub const TAKE_SNAPSHOT: Operation = Operation::new("POST", "take_snapshot", "Ta
 
 // Generators drop a response unless they know one of its media types.
 pub const GET_BACKUP: Operation = Operation::new("GET", "get_backup", "Download a backup")
-    .with(&[BACKUP, OF_CLUSTER, PARTIAL])
+    .with(&[BACKUP, OF_CLUSTER])
     .returns(&[(200, BACKUP_FILE), (200, BYTES)]);
 
 pub const PAUSE_WRITES: Operation =

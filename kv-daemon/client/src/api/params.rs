@@ -107,6 +107,8 @@ pub const RANGE: &[Param] = &[
     query("end", TEXT, "only keys before this one"),
 ];
 
+const SCATTER: Param = query("scatter", FLAG, "cover all clusters, as is the default since 0.8.0");
+
 pub const LIST: &[Param] = &[
     query("separator", TEXT, "group keys into folders at this character, after the prefix"),
     query("reverse", FLAG, "list the keys in descending order"),
@@ -116,8 +118,18 @@ pub const LIST: &[Param] = &[
     query("count", FLAG, "return only the number of keys"),
     query("sizes", FLAG, "like `keys`, with the size of each value"),
     query("ttl", FLAG, "include the time to live of each key that expires"),
-    query("scatter", FLAG, "list the keys of all clusters"),
-    query("position", TEXT, "with `scatter`: read these clusters at a revision, as in `a=12,b=7`"),
+    query("position", TEXT, "read the keys as they were at the `position` of an earlier page"),
+    SCATTER,
+    header(
+        "KV-Own-Part",
+        NUMBER,
+        "1 for only the keys of the cluster that is asked; like `cluster`",
+    ),
+    response_header(
+        "KV-Position",
+        TEXT,
+        "the state that the list shows, as in the field `position`",
+    ),
 ];
 
 pub const HISTORY: &[Param] = &[
@@ -147,14 +159,23 @@ pub const USAGE: &[Param] = &[
     query("stale", FLAG, "use this node's own data, even without a leader"),
 ];
 
-pub const RANGE_DELETE: &[Param] =
-    &[query("all", FLAG, "delete all keys"), query("scatter", FLAG, "delete in all clusters")];
+pub const RANGE_DELETE: &[Param] = &[query("all", FLAG, "delete all keys"), SCATTER];
 
 pub const CHANGES: &[Param] = &[
     query("key", KEY, "only this key"),
-    query("from", NUMBER, "start at this revision, inclusive"),
+    query(
+        "from",
+        NUMBER,
+        "start at this revision, inclusive; refused for keys in several clusters",
+    ),
+    query("position", TEXT, "start after the `position` of a list, or the id of an event"),
     query("prev", FLAG, "include the previous record with each change"),
     query("ttl", FLAG, "include the time to live of each key that expires"),
+    header(
+        "Carp-Epoch",
+        NUMBER,
+        "the epoch of the client's map; a key or tag of another cluster gets 421",
+    ),
     header("Last-Event-ID", TEXT, "continue after this event"),
     response_header("KV-Cut-Off", NUMBER, "1 if the node has no leader; ask another node"),
 ];
@@ -217,11 +238,8 @@ pub const WRITTEN_IN: &[Param] = &[response_header(
 pub const CLUSTER_NAME: &[Param] =
     &[response_header("Carp-Cluster", TEXT, "the name of the cluster that answers")];
 
-pub const PARTIAL: &[Param] =
-    &[response_header("KV-Partial", NUMBER, "1 if the answer leaves out what other clusters have")];
-
 pub const OF_CLUSTER: &[Param] =
-    &[query("cluster", TEXT, "the cluster of the shard map that is to answer")];
+    &[query("cluster", TEXT, "only for this cluster of the shard map")];
 
 pub const BACKUP: &[Param] = &[
     header("KV-Backup-Set", TEXT, "a number that all files of one set share"),

@@ -66,17 +66,14 @@ pub struct DeletedKeys {
 pub struct DeletedRange {
     #[serde(flatten)]
     pub keys: DeletedKeys,
-    /// With `scatter`: the revision of each cluster that has deleted keys, such as `a=12,b=7`.
+    /// With several clusters: the revision of each cluster that has deleted keys, such as `a=12,b=7`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
-    /// True if other clusters may still have keys of the range, which `scatter` deletes; otherwise absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partial: Option<bool>,
 }
 
 impl DeletedRange {
     pub fn new(keys: DeletedKeys, position: Option<String>) -> DeletedRange {
-        DeletedRange { keys, position, partial: None }
+        DeletedRange { keys, position }
     }
 }
 
@@ -89,6 +86,7 @@ pub struct FolderPageJson {
     items: Vec<Value>,
     next: Option<String>,
     revision: u64,
+    pub position: String,
 }
 
 impl KeyJson {
@@ -110,16 +108,17 @@ impl FolderPageJson {
         revision: u64,
         with_value: bool,
         encoding: ValueEncoding,
-        ttl_ms_of: impl Fn(&[u8]) -> Option<u64>,
+        ttls: &[Option<u64>],
     ) -> Self {
-        let items = page.items.iter().map(|(key, record)| match record {
+        let items = page.items.iter().enumerate().map(|(index, (key, record))| match record {
             Some(record) => json!(WithTtl {
                 fields: ItemJson { key: Some(key), record, with_value, encoding },
-                ttl_ms: ttl_ms_of(key),
+                ttl_ms: ttls.get(index).copied().flatten(),
             }),
             None => json!(KeyJson::new(key)),
         });
         let next = page.next.as_deref().map(encode_cursor);
-        FolderPageJson { cluster: None, count: items.len(), items: items.collect(), next, revision }
+        let (count, position) = (items.len(), revision.to_string());
+        FolderPageJson { cluster: None, count, items: items.collect(), next, revision, position }
     }
 }

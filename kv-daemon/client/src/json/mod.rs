@@ -79,6 +79,8 @@ pub struct EventJson<'a> {
     pub event: &'a Event,
     /// Whether the record before the change is included.
     pub with_previous: bool,
+    /// Whether another event of the revision follows in the watch.
+    pub more: bool,
     /// How values are written.
     pub encoding: ValueEncoding,
 }
@@ -103,6 +105,9 @@ impl Serialize for EventJson<'_> {
             let encoding = self.encoding;
             let item = |record| ItemJson { key: None, record, with_value: true, encoding };
             map.serialize_entry("previous", &previous.as_ref().map(item))?;
+        }
+        if self.more {
+            map.serialize_entry("more", &true)?;
         }
         map.end()
     }
@@ -163,7 +168,7 @@ fn serialize_bytes_entry<M: SerializeMap>(
 
 impl Serialize for PageJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.serialize_with(&[], serializer)
+        self.serialize_with(&[], None, serializer)
     }
 }
 
@@ -171,6 +176,7 @@ impl<'a> PageJson<'a> {
     fn serialize_with<S: Serializer>(
         &self,
         ttls: &[Option<u64>],
+        position: Option<&str>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -186,6 +192,9 @@ impl<'a> PageJson<'a> {
         }
         map.serialize_entry("count", count)?;
         map.serialize_entry("revision", revision)?;
+        if let Some(position) = position {
+            map.serialize_entry("position", position)?;
+        }
         if let Some(cluster) = self.cluster {
             map.serialize_entry("cluster", cluster)?;
         }
@@ -268,23 +277,26 @@ pub fn parse_item(json: &str) -> Result<(Bytes, Bytes), String> {
 
 /// Reads an [`EventJson`]. `id` and `kind` are the `id` and `event` fields of the server-sent event
 /// that carried it.
-pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<Event> {
+/// Also returns the field `more`.
+pub(crate) fn parse_event(id: &str, kind: &str, json: &str) -> Option<(Event, bool)> {
     #[derive(Deserialize)]
-    struct PreviousField {
+    struct EventFields {
         previous: Option<ReceivedItem>,
+        #[serde(default)]
+        more: bool,
     }
     let id = id.parse().ok()?;
-    let PreviousField { previous } = serde_json::from_str(json).ok()?;
+    let EventFields { previous, more } = serde_json::from_str(json).ok()?;
     let previous = match previous {
         Some(item) => Some(item.into_record()?),
         None => None,
     };
     if kind == "put" {
         let (key, record) = serde_json::from_str::<ReceivedItem>(json).ok()?.decode()?;
-        return Some(Event { id, key, record: Some(record), previous });
+        return Some((Event { id, key, record: Some(record), previous }, more));
     }
     let key = serde_json::from_str::<keys::KeyJson>(json).ok()?.decode()?;
-    Some(Event { id, key, record: None, previous })
+    Some((Event { id, key, record: None, previous }, more))
 }
 
 /// The deserialized form of a [`PageJson`].
@@ -299,13 +311,13 @@ pub(crate) struct ReceivedPage {
     pub next: Option<String>,
     /// The number of items on this page; with `count`, the number of all matching keys.
     pub count: u64,
-    /// The revision of the store when the page was read.
+    /// The revision of the store when the page was read. For the keys of several clusters, use `position`.
     pub revision: u64,
-    /// The cluster that these keys come from. Set only if the shard map has several clusters.
+    /// The state that the page shows: `12`, or for several clusters `a=12,b=7`. A list or a watch takes it.
+    #[cfg_attr(feature = "schema", schemars(with = "String"))]
+    pub position: Option<String>,
+    /// Set if the page has only the keys of this one of several clusters, as asked for with `cluster`.
     pub cluster: Option<String>,
-    /// True if other clusters may have more keys of the range, which `scatter` lists; otherwise absent.
-    #[serde(rename = "partial")]
-    _partial: Option<bool>,
 }
 
 impl ReceivedItem {
@@ -363,10 +375,14 @@ mod tests {
                     record: record.map(|it| Record { mod_revision: 9, ..it.clone() }),
                     ..event
                 };
-                let json =
-                    EventJson { event: &event, with_previous: true, encoding: ValueEncoding::Text };
+                let json = EventJson {
+                    event: &event,
+                    with_previous: true,
+                    more: true,
+                    encoding: ValueEncoding::Text,
+                };
                 let json = serde_json::to_string(&json).unwrap();
-                assert_eq!(parse_event("9.2", kind, &json), Some(event), "{json}");
+                assert_eq!(parse_event("9.2", kind, &json), Some((event, true)), "{json}");
             }
         }
     }

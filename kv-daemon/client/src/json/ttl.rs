@@ -18,11 +18,12 @@ pub struct WithTtl<T> {
 pub struct PageWithTtls<'a> {
     pub page: PageJson<'a>,
     pub ttls: &'a [Option<u64>],
+    pub position: &'a str,
 }
 
 impl Serialize for PageWithTtls<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.page.serialize_with(self.ttls, serializer)
+        self.page.serialize_with(self.ttls, Some(self.position), serializer)
     }
 }
 

@@ -215,7 +215,8 @@ fn move_slots(site: &Site, change: &str) -> Result {
 fn revoke_moved_lease(site: &Site, via: &Node, id: u64) -> Result {
     let request = HttpRequest::new(Method::DELETE, format!("/leases/{id}?key=leases/{id}"));
     site.retry(|| match site.ask(via, request.clone())? {
-        (200 | 404, _) => Ok(()),
+        // With 409, it has not moved with the key.
+        (200 | 404 | 409, _) => Ok(()),
         (_, problem) => Err(format!("the lease {id} is not revoked: {problem}").into()),
     })
 }

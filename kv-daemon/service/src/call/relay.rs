@@ -14,7 +14,7 @@ use super::{
     Call, ForwardResult, HOPS_MAX, Intent, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step,
 };
 use crate::key_range::KeyRange;
-use crate::request::{ListQuery, ListShape, ReadLevel, Reason, Request};
+use crate::request::{LeaseAction, ListQuery, ListShape, ReadLevel, Reason, Request};
 use crate::store::command::{Command, Operation, routing_key};
 
 /// How long a node has not heard from a leader when it begins to probe. Most elections end sooner.
@@ -122,6 +122,7 @@ fn probe_for(request: &Request) -> Request {
 fn may_span_clusters(request: &Request) -> bool {
     match request {
         Request::List { .. } => true,
+        Request::Lease { action: LeaseAction::List { .. }, key, .. } => key.is_none(),
         Request::Transaction { command, .. } => Command::decode(command)
             .is_ok_and(|it| it.key_ranges().iter().any(|range| routing_key(range).is_none())),
         _ => false,

@@ -106,6 +106,20 @@ impl Viewer {
         Ok(LeasesOfOwner { store, owner })
     }
 
+    /// Those keys of a lease that the user may read; `None` if this cluster has no such lease.
+    pub fn keys_of_lease(
+        &self,
+        store: &SharedStore,
+        id: u64,
+    ) -> Result<Option<Vec<Bytes>>, Reason> {
+        let store = copy_of(store)?;
+        let access = self.access(&store)?;
+        Ok(store.leases.number_of(id).map(|number| {
+            let keys = store.leases.keys(number).map(|it| it.to_bytes());
+            keys.filter(|key| access.is_none_or(|it| it.allows(key, Modes::READ))).collect()
+        }))
+    }
+
     /// The quotas of those prefixes whose keys the user may all read.
     pub fn prefix_quotas(&self, store: &SharedStore) -> Result<Vec<PrefixQuota>, Reason> {
         let store = copy_of(store)?;
@@ -236,6 +250,11 @@ impl LeasesOfOwner {
 }
 
 impl Changes {
+    /// See [`Store::ownership`].
+    pub fn ownership(&self) -> Option<&Arc<Ownership>> {
+        self.view.ownership()
+    }
+
     /// See [`Store::oldest_revision`].
     pub fn oldest_revision(&self) -> u64 {
         self.view.store.oldest_revision()

@@ -87,7 +87,7 @@ pub(crate) fn adopted_map(
     if overrule(&mut map, ours) && !accepts_data_loss {
         return Err(format!(
             "the map of {from} gives slots to other owners, and their present ones would drop the keys. Save \
-             each cluster with GET /backup, and add --accept-data-loss"
+             each cluster with GET /backup?cluster=NAME, and add --accept-data-loss"
         ));
     }
     count_as_one_change(&mut map, ours.epoch().max(chosen.epoch()));

@@ -1,9 +1,10 @@
 //! Lists and deletes keys across all clusters of the shard map (scatter-gather), without IO.
 //!
 //! To list keys, a node asks each cluster for its keys, page by page, and merges the pages. Each
-//! page says which slots (groups of keys) it covers. If the pages do not cover each slot exactly
-//! once, because slots have moved in between, the listing starts over. So a listing that succeeds
-//! has every key exactly once. A listing fails if
+//! first page says which slots (groups of keys) it covers, and the further pages of a cluster are read at
+//! the revision of its first. If the pages do not cover each slot exactly once, because slots have moved
+//! in between, the listing starts over. So a listing that succeeds has every key exactly once, as it was
+//! at the listing's *position*: one revision of each cluster. A listing fails if
 //!
 //! - a cluster cannot be reached within [`LEADER_WAIT_MAX`], or answers with an error;
 //! - a cluster still has no shard map after that time, so it cannot say which slots it covers;
@@ -23,11 +24,14 @@ use crate::call::{ForwardResult, LEADER_WAIT_MAX};
 use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::request::{
-    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, ReadLevel, Reason,
-    Record, Request, TransactionResult,
+    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
+    Request, TransactionResult,
 };
 use crate::store::LIST_BYTES_MAX;
-use crate::store::command::{Command, Operation, routing_key};
+use crate::store::command::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, routing_key,
+};
+use crate::store::folders::Folding;
 
 /// The pause before a failed request to a cluster is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -35,12 +39,28 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const RESTART_PAUSE: Duration = Duration::from_millis(5);
 /// The smallest page that a cluster is asked for, unless the client wants fewer items.
 const PAGE_ITEMS_MIN: u32 = 16;
+/// The first page of a folder is small, because all of its keys may be in one subfolder.
+const FOLDER_ITEMS_FIRST: u32 = 64;
+/// Each large subfolder takes a round of requests. The page of a folder ends after this many.
+const FOLDER_ROUNDS_MAX: u32 = 200;
 
-/// One attempt to list a page of the keys of all clusters, in order.
+/// How a [`Reason::Invalid`] begins if its request would be right for one cluster.
+pub const SEVERAL_CLUSTERS: &str = "This store has several clusters";
+
+/// A revision of each cluster. A single one needs no name.
+pub type Position = Vec<(Option<ClusterName>, u64)>;
+
+/// One attempt to list a page of the keys of several clusters, in order.
 pub struct Listing {
     query: ListQuery,
     page_limit: u32,
     digest_of_all_slots: u64,
+    /// Whether it asks all clusters, or only one.
+    asks_all: bool,
+    /// Whether the client has chosen the revisions.
+    is_at_position: bool,
+    folding: Option<Folding>,
+    round_count: u32,
     /// This node's own cluster comes first.
     cursors: Vec<Cursor>,
     listed: Option<ListResult>,
@@ -51,19 +71,34 @@ pub struct Listing {
 struct Cursor {
     /// The cluster to ask; `None` for this node's own cluster.
     remote: Option<Member>,
+    /// `None` without a shard map.
+    name: Option<ClusterName>,
+    /// False for a cluster that the map does not list. It has no keys, and is no part of a position.
+    is_member: bool,
     /// Items that were received but are not in the list yet.
     items: VecDeque<(Bytes, Record)>,
-    /// What the next page begins after, in list order; `None` if there are no more pages.
-    next_page: Option<Option<Bytes>>,
+    /// `None` if there are no more pages.
+    next_page: Option<ListQuery>,
+    /// The revision of all its pages, once that is known.
+    revision: Option<u64>,
     /// A hash of the set of slots that the first page covered; see [`ListResult::slots_digest`].
     slots_digest: u64,
 }
 
+/// A page that a [`Listing`] needs.
+pub struct PageRequest {
+    /// `None` stands for this node's own cluster; the answers of the others go through [`judge_page`].
+    pub remote: Option<Member>,
+    /// Which keys.
+    pub query: ListQuery,
+    /// `None` for the present.
+    pub revision: Option<u64>,
+}
+
 /// What the driver of a [`Listing`] does next.
 pub enum ListStep {
-    /// Fetch these pages at once, and pass them to the next step in this order. `None` stands for this
-    /// node's own cluster; the answers of the others go through [`judge_page`].
-    Fetch(Vec<(Option<Member>, ListQuery)>),
+    /// Fetch these pages at once, and pass them to the next step in this order.
+    Fetch(Vec<PageRequest>),
     /// The list, and for each cluster a digest of the set of slots that it served.
     Done(ListResult, Vec<u64>),
     /// The pages do not cover each slot exactly once; see [`pause_before_restart`].
@@ -71,21 +106,99 @@ pub enum ListStep {
 }
 
 impl Listing {
-    /// `ownership` is `None` without a shard map. The first step takes no pages.
+    /// Lists the keys of all clusters. `ownership` is `None` without a shard map. The first step takes no pages.
     pub fn new(query: ListQuery, ownership: Option<&Ownership>) -> Listing {
         let others = ownership.iter().flat_map(|it| it.other_clusters()).cloned().map(Some);
-        let cursors = Vec::from_iter([None].into_iter().chain(others).map(|remote| Cursor {
-            remote,
-            items: VecDeque::new(),
-            next_page: Some(query.after.clone()),
-            slots_digest: 0,
-        }));
+        Listing::of_clusters(query, ownership, [None].into_iter().chain(others).collect(), true)
+    }
+
+    /// Lists what one cluster has; `None` stands for this node's own.
+    pub fn of_cluster(
+        query: ListQuery,
+        ownership: Option<&Ownership>,
+        remote: Option<Member>,
+    ) -> Listing {
+        Listing::of_clusters(query, ownership, vec![remote], false)
+    }
+
+    fn of_clusters(
+        query: ListQuery,
+        ownership: Option<&Ownership>,
+        remotes: Vec<Option<Member>>,
+        asks_all: bool,
+    ) -> Listing {
         // Ask each cluster for twice its expected share of the items, so that most lists need only
         // one page per cluster. For a limit of 100 and 4 clusters, each is asked for 50 items.
-        let double_share = (2 * query.limit).div_ceil(cursors.len() as u32);
+        let double_share = (2 * query.limit).div_ceil(remotes.len() as u32);
         let page_limit = double_share.max(PAGE_ITEMS_MIN).min(query.limit);
-        let digest_of_all_slots = ownership.map_or(0, Ownership::digest_of_all_slots);
-        Listing { query, page_limit, digest_of_all_slots, cursors, listed: None, value_bytes: 0 }
+        let cursors = Vec::from_iter(remotes.into_iter().map(|remote| Cursor {
+            name: remote.as_ref().map(|it| &it.id).or(ownership.map(Ownership::cluster)).cloned(),
+            is_member: !asks_all || remote.is_some() || ownership.is_none_or(Ownership::is_member),
+            remote,
+            items: VecDeque::new(),
+            next_page: Some(ListQuery { limit: page_limit, ..query.clone() }),
+            revision: None,
+            slots_digest: 0,
+        }));
+        Listing {
+            query,
+            page_limit,
+            digest_of_all_slots: ownership.map_or(0, Ownership::digest_of_all_slots),
+            asks_all,
+            is_at_position: false,
+            folding: None,
+            round_count: 0,
+            cursors,
+            listed: None,
+            value_bytes: 0,
+        }
+    }
+
+    /// Lists each subfolder as one item; see [`FolderPage::of_list`](crate::store::folders::FolderPage::of_list).
+    #[must_use]
+    pub fn in_folders(mut self, separator: u8) -> Listing {
+        let folding = *self.folding.insert(Folding::new(&self.query.range, separator));
+        for query in self.cursors.iter_mut().filter_map(|it| it.next_page.as_mut()) {
+            query.limit = query.limit.min(FOLDER_ITEMS_FIRST);
+            if let Some(after) = query.after.take() {
+                folding.continue_after(query, after);
+            }
+        }
+        self
+    }
+
+    /// Lists the keys as they were. The position has to name each cluster that is asked, unless it is empty.
+    pub fn at(mut self, position: &Position) -> Result<Listing, Reason> {
+        let mut members = Vec::from_iter(self.cursors.iter_mut().filter(|it| it.is_member));
+        match (&position[..], &mut members[..]) {
+            ([], _) => return Ok(self),
+            ([(None, revision)], [only]) => only.revision = Some(*revision),
+            _ => {
+                for (name, revision) in position {
+                    let Some(name) = name else {
+                        return Err(several_clusters(
+                            "and each has its own revisions: give the `position` of a list, such as a=12,b=7",
+                        ));
+                    };
+                    let why = match members.iter_mut().find(|it| it.name.as_ref() == Some(name)) {
+                        Some(cursor) => match cursor.revision.replace(*revision) {
+                            Some(_) => "is not the only revision of its cluster",
+                            None => continue,
+                        },
+                        None if self.asks_all => "names no cluster of the shard map",
+                        None => continue,
+                    };
+                    return Err(Reason::invalid(format!("`{name}={revision}` {why}")));
+                }
+            }
+        }
+        if let Some(missing) = members.iter().find(|it| it.revision.is_none()) {
+            let name = missing.name.as_ref().map_or("", ClusterName::as_str);
+            return Err(several_clusters(&format!(
+                "and the position has no revision of {name}: add one, or list the keys anew"
+            )));
+        }
+        Ok(Listing { is_at_position: true, ..self })
     }
 
     /// Takes the pages of the last [`ListStep::Fetch`], and whether this cluster has a shard map by now.
@@ -100,18 +213,43 @@ impl Listing {
             // key in list order may be on that page.
             let used_up = self.cursors.iter().filter(|it| it.items.is_empty());
             let fetches = Vec::from_iter(used_up.filter_map(|cursor| {
-                let (after, limit) = (cursor.next_page.clone()?, self.page_limit);
-                Some((cursor.remote.clone(), ListQuery { after, limit, ..self.query.clone() }))
+                let (query, revision) = (cursor.next_page.clone()?, cursor.revision);
+                Some(PageRequest { remote: cursor.remote.clone(), query, revision })
             }));
-            if !fetches.is_empty() {
+            if !fetches.is_empty() && !self.end_long_folder() {
+                self.round_count += 1;
                 return ListStep::Fetch(fetches);
             }
-            if !self.take_next_item() {
+            if !fetches.is_empty() || !self.take_next_item() {
                 break;
             }
         }
         let digests = self.cursors.iter().map(|cursor| cursor.slots_digest).collect();
-        ListStep::Done(self.listed.take().expect("every cluster has a first page"), digests)
+        let mut listed = self.listed.take().expect("every cluster has a first page");
+        if let [(_, revision)] = self.position()[..] {
+            listed.revision = revision;
+        }
+        ListStep::Done(listed, digests)
+    }
+
+    /// Whether to start over after a page has failed like this. The revision that the listing has chosen may lie
+    /// before a move by now, or ahead of the next node that answers.
+    pub fn is_overtaken(&self, fault: &Fault) -> bool {
+        let Fault::Failure(Failure { reason, .. }) = fault else { return false };
+        match reason {
+            Reason::Compacted { .. } | Reason::FutureRevision { .. } => !self.is_at_position,
+            reason => *reason == Reason::Moving,
+        }
+    }
+
+    /// After [`ListStep::Done`]: the revisions at which the keys were as listed.
+    pub fn position(&self) -> Position {
+        let members = Vec::from_iter(self.cursors.iter().filter(|it| it.is_member));
+        let name_of = |cursor: &Cursor| cursor.name.clone().filter(|_| 1 < members.len());
+        let mut position =
+            Vec::from_iter(members.iter().filter_map(|it| Some((name_of(it), it.revision?))));
+        position.sort();
+        position
     }
 
     /// Returns whether the pages so far cover each slot exactly once.
@@ -125,11 +263,14 @@ impl Listing {
         let used_up =
             self.cursors.iter_mut().filter(|it| it.items.is_empty() && it.next_page.is_some());
         for (cursor, page) in used_up.zip(pages) {
-            if !are_first && page.slots_digest != cursor.slots_digest {
-                return false;
+            // No cluster reads a revision from before its last move, so further pages have the same slots.
+            if are_first {
+                (cursor.slots_digest, cursor.revision) = (page.slots_digest, Some(page.revision));
             }
-            cursor.slots_digest = page.slots_digest;
-            (cursor.items, cursor.next_page) = (page.items.into(), page.next.map(Some));
+            cursor.add_page(page, self.folding, self.page_limit);
+        }
+        if !self.asks_all {
+            return true;
         }
         // If each slot is covered exactly once, the digests add up to the digest of all slots.
         let digests = self.cursors.iter().map(|cursor| cursor.slots_digest);
@@ -145,7 +286,15 @@ impl Listing {
         };
         let with_items = self.cursors.iter_mut().filter(|cursor| !cursor.items.is_empty());
         let Some(cursor) = with_items.min_by(compare_first_keys) else { return false };
-        self.value_bytes += cursor.items[0].1.value.len();
+        // Several clusters may have keys of one subfolder.
+        if cursor
+            .items
+            .pop_front_if(|it| listed.items.last().is_some_and(|last| last.0 == it.0))
+            .is_some()
+        {
+            return true;
+        }
+        self.value_bytes += cursor.items[0].1.value_length();
         let is_full =
             listed.items.len() == self.query.limit as usize || LIST_BYTES_MAX < self.value_bytes;
         if is_full && let Some((last_key, _)) = listed.items.last() {
@@ -156,6 +305,72 @@ impl Listing {
         listed.count += 1;
         true
     }
+
+    /// Ends the page of a folder before its limit, if it has taken too many rounds.
+    fn end_long_folder(&mut self) -> bool {
+        let is_long = self.folding.is_some() && FOLDER_ROUNDS_MAX <= self.round_count;
+        let Some(listed) = self.listed.as_mut().filter(|_| is_long) else { return false };
+        listed.next = listed.items.last().map(|(key, _)| key.clone());
+        listed.next.is_some()
+    }
+}
+
+impl Cursor {
+    fn add_page(&mut self, page: ListResult, folding: Option<Folding>, page_limit: u32) {
+        let (mut items, query) = (page.items, self.next_page.take());
+        self.next_page =
+            query.zip(page.next).map(|(query, last)| ListQuery { after: Some(last), ..query });
+        if let Some(folding) = folding {
+            for (key, record) in &mut items {
+                if let Some(subfolder) = folding.subfolder_of(key) {
+                    *key = subfolder;
+                    record.take_reference();
+                    record.value = Bytes::new();
+                }
+            }
+            items.dedup_by(|a, b| a.0 == b.0);
+            if let Some((query, (last, _))) = self.next_page.as_mut().zip(items.last()) {
+                folding.continue_after(query, last.clone());
+                // The keys inside of subfolders are fetched in vain.
+                query.limit = (2 * items.len() as u32).max(PAGE_ITEMS_MIN).min(page_limit);
+            }
+        }
+        self.items = items.into();
+    }
+}
+
+/// Refuses a request that only one cluster could answer. `rest` goes on after a comma, and says what to do.
+pub fn several_clusters(rest: &str) -> Reason {
+    Reason::invalid(format!("{SEVERAL_CLUSTERS}, {rest}"))
+}
+
+/// Whether a cluster with this ownership has all keys of a range.
+pub fn has_whole_range(ownership: Option<&Ownership>, range: &KeyRange) -> bool {
+    ownership.is_none_or(|it| {
+        !it.has_other_clusters() || routing_key(range).is_some_and(|key| it.serves(key))
+    })
+}
+
+/// A transaction that fails with [`RANGE_NEEDS_TAG`](crate::internal::RANGE_NEEDS_TAG) unless its ranges cover
+/// all of their keys, whatever map this node has seen. `ranges` are those of `command`.
+///
+/// With several clusters, the store limits a lone range to its own keys, but refuses a transaction with
+/// two. So a lone range is joined by an empty one, which needs the same right and has no result.
+pub fn whole_or_refused(mut command: Command, ranges: &[KeyRange]) -> Request {
+    if let [range] = ranges
+        && routing_key(range).is_none()
+    {
+        // An empty end would mean no bound.
+        let start = range.start.clone().max(Bytes::from_static(b"\0"));
+        let keys = KeyOrRange::Range(KeyRange { end: start.clone(), start });
+        if command.only_reads() {
+            let predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
+            command.compares.push(Compare { keys, predicate });
+        } else {
+            command.otherwise.push(Operation::Delete(keys));
+        }
+    }
+    command.into_request()
 }
 
 /// The request that lists a range at its only owner; `None` if the range may span several slots. Unlike
@@ -166,12 +381,9 @@ pub fn list_at_owner(query: &ListQuery) -> Option<Request> {
     Some(Command { then, ..Command::default() }.into_request())
 }
 
-/// What the result of [`list_at_owner`] means; `None` if a [`Listing`] may still succeed. That needs no
-/// leaders if it may be stale, and is not bound by the limits of a transaction.
-pub fn page_of_owner(
-    result: Result<Answer, Fault>,
-    level: ReadLevel,
-) -> Option<Result<ListResult, Fault>> {
+/// What the result of [`list_at_owner`] means; `None` if a [`Listing`] may still succeed, which is not bound by
+/// the limits of a transaction.
+pub fn page_of_owner(result: Result<Answer, Fault>) -> Option<Result<ListResult, Fault>> {
     match result {
         Ok(Answer::Transaction(mut result)) => match result.operations.pop()? {
             OperationResult::Listed(page) => Some(Ok(*page)),
@@ -182,7 +394,7 @@ pub fn page_of_owner(
             reason: Reason::TooManyKeys | Reason::TooLarge { .. },
             ..
         })) => None,
-        Err(fault) => (level == ReadLevel::Linearizable).then_some(Err(fault)),
+        Err(fault) => Some(Err(fault)),
     }
 }
 
@@ -306,11 +518,15 @@ impl RangeDelete {
         cluster: &ClusterName,
         result: ForwardResult,
     ) -> Result<(), Failure> {
-        let ForwardResult::Answered(Ok(answer)) = result else {
-            let reason = Reason::Unreachable { cluster: cluster.clone() };
-            return Err(Failure { reason, outcome: Some(Outcome::Unknown) });
+        let reason = match result {
+            ForwardResult::Answered(Ok(answer)) => return self.count(&answer).map(drop),
+            ForwardResult::Answered(Err(Failure {
+                reason: reason @ (Reason::TooManyKeys | Reason::NoSpace | Reason::Invalid { .. }),
+                ..
+            })) => reason,
+            _ => Reason::Unreachable { cluster: cluster.clone() },
         };
-        self.count(&answer).map(drop)
+        Err(Failure { reason, outcome: Some(Outcome::Unknown) })
     }
 
     /// Returns the revision of the answer.

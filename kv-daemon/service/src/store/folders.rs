@@ -11,7 +11,7 @@ use super::record::{Key, StoredRecord};
 use super::{LIST_BYTES_MAX, Store, remaining_range};
 use crate::key_range::KeyRange;
 use crate::reference::Records;
-use crate::request::{ListQuery, ListShape, Record};
+use crate::request::{ListQuery, ListResult, ListShape, Record};
 
 /// One page of the content of a folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,9 +22,56 @@ pub struct FolderPage {
     pub next: Option<Bytes>,
 }
 
+impl FolderPage {
+    /// The page of a list that has the keys and the subfolders of `range` as its items.
+    #[doc(hidden)]
+    pub fn of_list(listed: ListResult, range: &KeyRange, separator: u8) -> FolderPage {
+        let folding = Folding::new(range, separator);
+        let items = listed.items.into_iter().map(|(key, record)| {
+            let record = folding.subfolder_of(&key).is_none().then_some(record);
+            (key, record)
+        });
+        FolderPage { items: items.collect(), next: listed.next }
+    }
+}
+
 impl Records for FolderPage {
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
         self.items.iter_mut().filter_map(|(_, record)| record.as_mut()).for_each(visit);
+    }
+}
+
+/// How the keys of a range are grouped into subfolders.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Folding {
+    prefix_len: usize,
+    separator: u8,
+}
+
+impl Folding {
+    pub fn new(range: &KeyRange, separator: u8) -> Folding {
+        assert!(separator.is_ascii(), "a separator is an ASCII character");
+        Folding { prefix_len: range.common_prefix().len(), separator }
+    }
+
+    /// The subfolder that a key is listed as. That of a subfolder is the subfolder itself.
+    pub fn subfolder_of(self, key: &[u8]) -> Option<Bytes> {
+        let offset = key.get(self.prefix_len..)?.iter().position(|byte| *byte == self.separator)?;
+        Some(Bytes::copy_from_slice(&key[..=self.prefix_len + offset]))
+    }
+
+    /// Makes `query` select the keys after an item of the folder.
+    pub fn continue_after(self, query: &mut ListQuery, item: Bytes) {
+        match self.subfolder_of(&item) {
+            // In ascending order, jump past all keys of the subfolder. In descending order,
+            // setting `after` to `a/b/` is enough, because keys such as `a/b/1` are greater.
+            Some(folder) if !query.reverse => {
+                let start = KeyRange::with_prefix(&folder).end;
+                query.range.start = start.max(query.range.start.clone());
+                query.after = None;
+            }
+            _ => query.after = Some(item),
+        }
     }
 }
 
@@ -32,27 +79,9 @@ impl Store {
     /// Reads one page of a folder. The separator is an ASCII character. The work depends on the
     /// size of the page, and not on the number of keys in the subfolders.
     pub fn list_folder(&self, query: &ListQuery, separator: u8) -> FolderPage {
-        assert!(separator.is_ascii(), "a separator is an ASCII character");
-        let prefix_len = query.range.common_prefix().len();
-        let subfolder_of = |key: &[u8]| {
-            let separator_offset =
-                key.get(prefix_len..)?.iter().position(|byte| *byte == separator)?;
-            Some(Bytes::copy_from_slice(&key[..=prefix_len + separator_offset]))
-        };
-        let mut remaining_query = query.clone();
-        let continue_after =
-            |remaining_query: &mut ListQuery, item: Bytes| match subfolder_of(&item) {
-                // In ascending order, jump past all keys of the subfolder. In descending order,
-                // setting `after` to `a/b/` is enough, because keys such as `a/b/1` are greater.
-                Some(folder) if !remaining_query.reverse => {
-                    let start = KeyRange::with_prefix(&folder).end;
-                    remaining_query.range.start = start.max(remaining_query.range.start.clone());
-                    remaining_query.after = None;
-                }
-                _ => remaining_query.after = Some(item),
-            };
+        let (folding, mut remaining_query) = (Folding::new(&query.range, separator), query.clone());
         if let Some(after) = remaining_query.after.take() {
-            continue_after(&mut remaining_query, after);
+            folding.continue_after(&mut remaining_query, after);
         }
         let (mut page, mut value_bytes) = (FolderPage::default(), 0);
         loop {
@@ -60,7 +89,7 @@ impl Store {
             let Some((key, stored)) = self.range_now(&range).records(query.reverse).next() else {
                 return page;
             };
-            let (item, record) = match subfolder_of(key.as_bytes()) {
+            let (item, record) = match folding.subfolder_of(key.as_bytes()) {
                 Some(folder) => (folder, None),
                 None if query.shape == ListShape::Items => {
                     (key.to_bytes(), Some(StoredRecord::to_record(stored)))
@@ -74,7 +103,7 @@ impl Store {
                 return page;
             }
             page.items.push((item.clone(), record));
-            continue_after(&mut remaining_query, item);
+            folding.continue_after(&mut remaining_query, item);
         }
     }
 }

@@ -2,14 +2,17 @@
 
 use std::ops::ControlFlow;
 
-use carp::{Change, ShardMap};
+use carp::{Change, ClusterName, ShardMap};
 
 use super::ownership::{map_after, map_of, set_map_command, to_cluster_name};
 use super::*;
 use crate::call::ForwardResult;
-use crate::internal::{ListStep, Listing, RangeDelete};
+use crate::internal::{ListStep, Listing, Position, RangeDelete};
+use crate::key_range::KeyRange;
 use crate::request::{Answer, ListResult, Outcome};
 use crate::store::Store;
+use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::folders::FolderPage;
 
 fn store_of(cluster: &str, map: &ShardMap) -> Store {
     let mut store = Store::default();
@@ -21,22 +24,107 @@ fn store_of(cluster: &str, map: &ShardMap) -> Store {
     store
 }
 
-/// `None` for a restart.
-fn list(query: ListQuery, a: &Store, b: &Store) -> Option<ListResult> {
-    let mut listing = Listing::new(query, a.ownership().map(|it| &**it));
+fn begin(query: &ListQuery, a: &Store) -> Listing {
+    Listing::new(query.clone(), a.ownership().map(|it| &**it))
+}
+
+/// Carries out a listing, and calls `after_round` with `b` after each round of pages. `None` for a restart.
+fn run(
+    mut listing: Listing,
+    (a, mut b): (&Store, Store),
+    mut after_round: impl FnMut(&mut Store),
+) -> Option<(ListResult, Position)> {
     let mut pages = Vec::new();
     loop {
         pages = match listing.step(pages, true) {
-            ListStep::Fetch(queries) => Vec::from_iter(queries.iter().map(|(remote, query)| {
-                let store = if remote.is_some() { b } else { a };
+            ListStep::Fetch(requests) => Vec::from_iter(requests.iter().map(|it| {
+                let store = if it.remote.is_some() { &b } else { a };
                 ListResult {
                     slots_digest: store.ownership().unwrap().slots_digest(),
-                    ..store.list(query)
+                    ..store.list_at(&it.query, it.revision.unwrap_or(store.revision())).unwrap()
                 }
             })),
-            ListStep::Done(listed, _) => return Some(listed),
+            ListStep::Done(listed, _) => return Some((listed, listing.position())),
             ListStep::Restart => return None,
         };
+        after_round(&mut b);
+    }
+}
+
+fn list(query: ListQuery, a: &Store, b: &Store) -> Option<ListResult> {
+    Some(run(begin(&query, a), (a, b.clone()), |_| {})?.0)
+}
+
+fn position_of(text: &[(&str, u64)]) -> Position {
+    text.iter().map(|(name, revision)| (ClusterName::new(*name), *revision)).collect()
+}
+
+#[test]
+fn a_page_that_takes_several_rounds_shows_the_keys_as_they_were_at_its_position() {
+    let map = map_of(&["a", "b"]);
+    let (a, b) = (store_of("a", &map), store_of("b", &map));
+    let query = ListQuery { limit: 1000, ..ListQuery::default() };
+    let more_keys = (100..300).map(|it| encode_as_command(&put(&format!("k{it}"), "v")));
+    let b = more_keys.fold(b, |mut b, command| {
+        b.apply(&command);
+        b
+    });
+    let (before, mut round_count) = (list(query.clone(), &a, &b).unwrap(), 0);
+    let delete_all = |b: &mut Store| {
+        round_count += 1;
+        let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"k")))];
+        b.apply(&Command { then, ..Command::default() }.encode());
+    };
+    // A folder begins with small pages.
+    let listing = begin(&query, &a).in_folders(b'/');
+    let (listed, position) = run(listing, (&a, b.clone()), delete_all).unwrap();
+    assert!(1 < round_count);
+    assert_eq!(listed.items, before.items);
+    assert_eq!(position, position_of(&[("a", a.revision()), ("b", b.revision())]));
+}
+
+#[test]
+fn a_position_needs_one_revision_of_each_cluster() {
+    let a = store_of("a", &map_of(&["a", "b"]));
+    let query = ListQuery { limit: 1, ..ListQuery::default() };
+    let is_taken = |text: &[(&str, u64)]| begin(&query, &a).at(&position_of(text)).is_ok();
+    assert!(is_taken(&[("b", 0), ("a", 3)]));
+    assert!(!is_taken(&[("", 3)]));
+    assert!(!is_taken(&[("a", 3)]));
+    assert!(!is_taken(&[("a", 3), ("a", 4), ("b", 3)]));
+    assert!(!is_taken(&[("a", 3), ("b", 3), ("c", 3)]));
+}
+
+#[test]
+fn the_folders_of_several_clusters_are_those_of_one() {
+    let map = map_of(&["a", "b"]);
+    let mut stores = [store_of("a", &map), store_of("b", &map), Store::default()];
+    // More large subfolders than a page has rounds, between keys and small subfolders.
+    let keys = (0..230).flat_map(|folder| {
+        let key_count = if folder % 20 == 0 { 1 } else { 70 };
+        let keys = (0..key_count).map(move |it| format!("d/{folder}/{it}"));
+        keys.chain((folder % 50 == 0).then(|| format!("d/{folder}")))
+    });
+    for key in keys {
+        stores.iter_mut().for_each(|it| drop(it.apply(&encode_as_command(&put(&key, "v")))));
+    }
+    let ([a, b, whole], range) = (&stores, KeyRange::with_prefix(b"d/"));
+    let essence = |page: FolderPage| page.items.into_iter().map(|it| (it.0, it.1.is_some()));
+    for (limit, reverse) in [(1, false), (7, true), (1000, false), (1000, true)] {
+        let mut query = ListQuery { range: range.clone(), limit, reverse, ..ListQuery::default() };
+        let expected = whole.list_folder(&ListQuery { limit: 1000, ..query.clone() }, b'/');
+        let mut found = Vec::new();
+        loop {
+            let listing = begin(&query, a).in_folders(b'/');
+            let page =
+                FolderPage::of_list(run(listing, (a, b.clone()), |_| {}).unwrap().0, &range, b'/');
+            query.after.clone_from(&page.next);
+            found.extend(essence(page));
+            if query.after.is_none() {
+                break;
+            }
+        }
+        assert_eq!(found, Vec::from_iter(essence(expected)), "{limit}, {reverse}");
     }
 }
 

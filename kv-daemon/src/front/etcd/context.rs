@@ -31,6 +31,7 @@ use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
 use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof};
+use kv_service::internal::several_clusters;
 use kv_service::internal::{Fault, Purpose};
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
@@ -286,12 +287,12 @@ impl Context {
         let origin = RequestOrigin { takes_references: true, ..self.origin() };
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
-        let fault = match answer.await {
+        let mut fault = match answer.await {
             Ok(answer) => return Ok(answer),
             Err(fault) => fault,
         };
         if is_transaction {
-            Box::pin(leases::explain_if_elsewhere(self, &fault)).await?;
+            fault = Box::pin(leases::explain_if_elsewhere(self, fault)).await?;
         }
         Err(status_from_failure(fault))
     }
@@ -314,11 +315,15 @@ impl Context {
             .map_err(status_from_reason)
     }
 
-    /// The whole store, if the client is an administrator.
-    pub async fn whole_store(&self, level: ReadLevel) -> Result<Store, Status> {
+    /// The whole store, if the client is an administrator. With several clusters, `advice` ends the refusal.
+    pub async fn whole_store(&self, level: ReadLevel, advice: &str) -> Result<Store, Status> {
         let store =
             self.shared.node.whole_store(&self.client, level, Instant::now() + REQUEST_TIMEOUT);
-        store.await.map_err(status_from_reason)
+        let store = store.await.map_err(status_from_reason)?;
+        match store.ownership().is_some_and(|it| it.has_other_clusters()) {
+            true => Err(status_from_reason(several_clusters(advice))),
+            false => Ok(store),
+        }
     }
 
     /// Refuses the client before work that would be refused at its end.
@@ -345,8 +350,7 @@ impl Context {
     }
 
     pub fn spans_clusters(&self, range: &KeyRange) -> bool {
-        let ownership = || self.shared.node.raft().and_then(|it| it.ownership());
-        routing_key(range).is_none() && ownership().is_some_and(|it| it.has_other_clusters())
+        routing_key(range).is_none() && self.shared.node.ownership_if_sharded().is_some()
     }
 
     /// Reserves memory within the limits of this connection.

@@ -6,7 +6,7 @@ use crate::connection::body::BodyError;
 use crate::node::access;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
-use kv_service::internal::{Fault, RANGE_NEEDS_TAG};
+use kv_service::internal::{Fault, RANGE_NEEDS_TAG, SEVERAL_CLUSTERS};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
@@ -72,6 +72,9 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
         Reason::Invalid { why } if why == RANGE_NEEDS_TAG => several_clusters_error([].iter()),
+        Reason::Invalid { why } if why.starts_with(SEVERAL_CLUSTERS) => {
+            Status::new(Code::FailedPrecondition, why)
+        }
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
             "a transaction, a delete or a lease may cover at most 100,000 keys (50,000 with \

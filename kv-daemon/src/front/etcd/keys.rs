@@ -78,7 +78,9 @@ pub async fn compact(
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
     let revision = u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?;
-    let view = context.whole_store(ReadLevel::Linearizable).await;
+    let advice =
+        "and each has its own revisions: let --history-age and --history-bytes compact them";
+    let view = context.whole_store(ReadLevel::Linearizable, advice).await;
     let (mut oldest_revision, current_revision) =
         view.map(|store| (store.oldest_revision(), store.revision()))?;
     if current_revision < revision {

@@ -2,31 +2,31 @@
 //! store uses milliseconds and unsigned ids.
 //!
 //! A lease lives in the cluster of the node that granted it, unless the metadata `lease-key` named a key
-//! of another one. Its id then leads to that cluster.
+//! of another one. `node::leases` finds it from any node.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use carp::Ownership;
 use futures_util::FutureExt;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::{status_from_failure, unexpected_answer};
+use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
+use crate::node::leases::LeaseError;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use kv_service::internal::sharding::{key_in_lease_id, lease_id_for};
+use kv_service::internal::sharding::lease_id_for;
 use kv_service::internal::{Fault, renewal_without_keys};
-use kv_service::request::{
-    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Reason, Request, TTL_MS_RANGE,
-};
+use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS_RANGE};
 use raft_core::node::random_bits;
 
 /// How many leases of one keep-alive stream are renewed at a time. For a renewal, the leader must
@@ -99,11 +99,12 @@ pub async fn keep_alive(mut call: Call<'_>) -> Result<(), Status> {
             let Ok(reservation) = call.context.reserve(RENEWAL_BYTES) else { break };
             reservations.push(reservation);
         }
-        let responses =
-            try_join_all(requests.into_iter().map(|it| renew(&call.context, it))).await?;
+        let mut results = join_all(requests.into_iter().map(|it| renew(&call.context, it))).await;
         drop(reservations);
-        for response in responses {
-            call.send(response).await?;
+        // A lease whose cluster is silent ends the stream, but the others are answered first.
+        results.sort_by_key(Result::is_err);
+        for result in results {
+            call.send(result?).await?;
         }
     }
 }
@@ -124,13 +125,34 @@ pub async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let lease = renew_or_show(&context, LeaseAction::Show { id: request.id as u64 }).await?;
     let (header, id) = (context.response_header(), request.id);
-    let Some(LeaseInfo { ttl_ms, left_ms, keys, .. }) = lease else {
+    let Some(LeaseInfo { ttl_ms, left_ms, keys, key_count, .. }) = lease else {
         // In this response, a TTL of -1 tells the client that the lease does not exist.
         return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
     };
-    let keys = if request.keys { keys } else { Vec::new() };
+    let keys = match request.keys {
+        true if (keys.len() as u64) < key_count => all_keys(&context, id as u64).await?,
+        true => keys,
+        false => Vec::new(),
+    };
     let (ttl, granted_ttl) = (ms_to_seconds(left_ms.unwrap_or(ttl_ms)), ms_to_seconds(ttl_ms));
     Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
+}
+
+/// The answer about a lease names only its first keys. The others are read from this node's own store.
+async fn all_keys(context: &Arc<Context>, id: u64) -> Result<Vec<Bytes>, Status> {
+    let (node, client) = (Arc::clone(&context.shared.node), context.client.clone());
+    let reading =
+        async move { node.keys_of_lease(&client, id, Instant::now() + REQUEST_TIMEOUT).await };
+    let keys = context.run_in_background(reading).await.map_err(status_from_reason)?;
+    let selects_this_cluster =
+        context.lease_key.as_ref().zip(ownership(context)).is_none_or(|(key, it)| it.serves(key));
+    keys.filter(|_| selects_this_cluster).ok_or_else(|| {
+        let why = format!(
+            "lease {id:016x} has just ended, or only a node of its own cluster can list all of its keys; \
+             kv lease show {id} works at any node"
+        );
+        Status::new(Code::FailedPrecondition, why)
+    })
 }
 
 pub async fn list(
@@ -173,43 +195,38 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
     if matches!(action, Revoke { id: 0 } | Renew { id: 0 } | Show { id: 0 }) {
         return Err(Status::LEASE_NOT_FOUND);
     }
-    let request = |key| match action {
+    let key = context.lease_key.clone();
+    let request = match action {
         Renew { id } => renewal_without_keys(id, key),
-        _ => Request::Lease { action: action.clone(), key, idempotency_key: None },
+        action => Request::Lease { action, key, idempotency_key: None },
     };
-    let (node, deadline) = (&context.shared.node, Instant::now() + REQUEST_TIMEOUT);
-    let mut key = context.lease_key.clone();
-    loop {
-        let result = node.serve_request(request(key.clone()), deadline, context.origin()).await;
-        let key_in_id = result.as_ref().err().and_then(missing_lease).and_then(key_in_lease_id);
-        if key.is_some() || key_in_id.is_none() || ownership(context).is_none() {
-            return result.map_err(status_from_failure);
-        }
-        key = key_in_id;
-    }
-}
-
-/// Fails with the reason if a write has missed its lease because that lives in another cluster.
-pub async fn explain_if_elsewhere(context: &Context, fault: &Fault) -> Result<(), Status> {
-    let Some(id) = missing_lease(fault).filter(|_| ownership(context).is_some()) else {
-        return Ok(());
-    };
-    if run_action(context, LeaseAction::Show { id }).await.is_err() {
-        return Ok(());
-    }
-    Err(Status::new(
-        Code::FailedPrecondition,
-        format!(
-            "lease {id:016x} and the key belong to different clusters; grant the lease at a node of the \
-             key's cluster, or with the key in the metadata `lease-key`"
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let answer = context.shared.node.serve_lease(request, deadline, context.origin()).await;
+    answer.map_err(|error| match error {
+        LeaseError::Fault(fault) => status_from_failure(fault),
+        LeaseError::Elsewhere { id, cluster } => Status::new(
+            Code::FailedPrecondition,
+            format!(
+                "lease {id:016x} belongs to cluster {}; ask one of its nodes, or name one of the lease's \
+                 keys in the metadata `lease-key`",
+                cluster.id
+            ),
         ),
-    ))
+    })
 }
 
-fn missing_lease(fault: &Fault) -> Option<u64> {
-    match fault {
-        Fault::Failure(Failure { reason: Reason::NoLease { id }, .. }) => Some(*id),
-        _ => None,
+/// Returns the fault of a write, unless it has missed a lease that lives in another cluster.
+pub async fn explain_if_elsewhere(context: &Context, fault: Fault) -> Result<Fault, Status> {
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    match context.shared.node.explain_missing_lease(&context.client, fault, deadline).await {
+        LeaseError::Fault(fault) => Ok(fault),
+        LeaseError::Elsewhere { id, .. } => Err(Status::new(
+            Code::FailedPrecondition,
+            format!(
+                "lease {id:016x} and the key belong to different clusters; grant the lease at a node of the \
+                 key's cluster, or with the key in the metadata `lease-key`"
+            ),
+        )),
     }
 }
 

@@ -222,15 +222,13 @@ async fn serve(
 ) -> Result<Result<Answer, Fault>, Status> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let result = context.shared.node.serve_request(request, deadline, origin).await;
-    if let Err(fault) = &result {
-        if let Fault::Failure(it) = fault
-            && let Some(refusal) = Refusal::of(&it.reason)
-        {
-            return Err(status_from_refusal(refusal));
-        }
-        Box::pin(super::leases::explain_if_elsewhere(&context, fault)).await?;
+    let Err(fault) = result else { return Ok(result) };
+    if let Fault::Failure(it) = &fault
+        && let Some(refusal) = Refusal::of(&it.reason)
+    {
+        return Err(status_from_refusal(refusal));
     }
-    Ok(result)
+    Box::pin(super::leases::explain_if_elsewhere(&context, fault)).await.map(Err)
 }
 
 async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderResponse, Status> {

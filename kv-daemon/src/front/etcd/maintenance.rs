@@ -33,6 +33,9 @@ use kv_service::store::pins::Pinned;
 /// background thread. The 100 bytes are for the response's header.
 const BLOB_BYTES_MAX: usize = SHORT_MESSAGE_BYTES_MAX - 100;
 
+const INSTEAD_OF_HASH: &str =
+    "and a hash would cover only one: to compare the nodes of a cluster, use kv check consistency";
+
 pub async fn status(
     context: Arc<Context>,
     _: StatusRequest,
@@ -99,7 +102,8 @@ pub async fn alarm(context: Arc<Context>, request: AlarmRequest) -> Result<Alarm
 pub async fn hash(context: Arc<Context>, _: HashRequest) -> Result<HashResponse, Status> {
     let task_context = Arc::clone(&context);
     let compute = async move {
-        let store = task_context.whole_store(ReadLevel::Stale { max_stale: None }).await?;
+        let store =
+            task_context.whole_store(ReadLevel::Stale { max_stale: None }, INSTEAD_OF_HASH).await?;
         let header = task_context.response_header_at(store.revision());
         Ok(HashResponse { header, hash: store.digest() as u32 })
     };
@@ -110,7 +114,7 @@ pub async fn hash_kv(
     context: Arc<Context>,
     request: HashKvRequest,
 ) -> Result<HashKvResponse, Status> {
-    let store = context.whole_store(ReadLevel::Stale { max_stale: None }).await?;
+    let store = context.whole_store(ReadLevel::Stale { max_stale: None }, INSTEAD_OF_HASH).await?;
     let revision = convert::if_positive(request.revision).unwrap_or(store.revision());
     if store.revision() < revision {
         return Err(Status::FUTURE_REVISION);
@@ -153,7 +157,7 @@ async fn checksum(view: Pinned<Store>, revision: u64, reader: ValueReader) -> Re
 /// returns.
 pub async fn snapshot(mut call: Call<'_>) -> Result<(), Status> {
     let (context, deadline) = (&call.context, Instant::now() + REQUEST_TIMEOUT);
-    let backup = context.shared.backup(&context.client, None, deadline).await;
+    let backup = context.shared.backup(&context.client, (None, false), deadline).await;
     let (revision, _, pieces) = backup.map_err(status_from_failure)?;
     let (header, mut pieces) = (call.context.response_header_at(revision), pin!(pieces));
     // The size of the file is unknown, so `remaining_bytes` counts what is encoded already. One piece is

@@ -23,12 +23,10 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
-use kv_service::internal::ResultOf;
-use kv_service::key_range::KeyRange;
+use kv_service::internal::{ResultOf, whole_or_refused};
 use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record, Request};
 use kv_service::store::command::{
-    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
-    routing_key,
+    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
 };
 use kv_service::store::query::Query;
 
@@ -90,25 +88,11 @@ pub async fn txn(
     execution.await
 }
 
-/// A request that fails unless its ranges cover all of their keys, whatever map this node has seen.
-///
-/// With several clusters, the store limits a lone range to its own keys, but refuses a transaction with
-/// two. So a lone range is joined by an empty one, which needs the same right and has no result.
-pub fn request_for_whole_store(context: &Context, mut command: Command) -> Result<Request, Status> {
+/// A request that fails unless its ranges cover all of their keys.
+pub fn request_for_whole_store(context: &Context, command: Command) -> Result<Request, Status> {
     let ranges = command.key_ranges();
     ranges.iter().try_for_each(|range| context.check_one_cluster(range))?;
-    if let [range] = &ranges[..]
-        && routing_key(range).is_none()
-    {
-        let keys = KeyOrRange::Range(KeyRange { end: range.start.clone(), ..range.clone() });
-        if command.only_reads() {
-            let predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
-            command.compares.push(Compare { keys, predicate });
-        } else {
-            command.otherwise.push(Operation::Delete(keys));
-        }
-    }
-    Ok(command.into_request())
+    Ok(whole_or_refused(command, &ranges))
 }
 
 fn count_operations(request: &TxnRequest) -> usize {

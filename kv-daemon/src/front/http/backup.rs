@@ -1,4 +1,4 @@
-//! `GET /backup`: sends the whole store of this cluster as a file. `kv_service::backup` defines
+//! `GET /backup`: sends all keys of one cluster as a file. `kv_service::backup` defines
 //! the file format. `/backup/pause` lets the files of several clusters show the same moment.
 
 use kv_client::headers::{BACKUP_SET, PAUSED_AT, REVISION};
@@ -7,7 +7,6 @@ use warp::http::HeaderValue;
 use warp::http::header::{CONTENT_TYPE, ETAG};
 
 use super::condition;
-use super::partial::OwnedBefore;
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::node::admin::backup::{pause_writes, resume_writes};
@@ -17,16 +16,16 @@ static BACKUP_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/
 pub async fn backup(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let set = context.headers.get(&BACKUP_SET).and_then(|it| it.to_str().ok()?.parse().ok());
-    let owned = OwnedBefore::now(context.node);
+    let scope = (set, context.is_about_cluster());
     let (revision, paused_at, pieces) =
-        context.api.shared.backup(&context.client, set, context.deadline).await?;
+        context.api.shared.backup(&context.client, scope, context.deadline).await?;
     let mut response = warp::reply::stream(pieces).into_response();
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, BACKUP_CONTENT_TYPE.clone());
     headers.insert(ETAG, condition::etag(revision));
     headers.insert(&REVISION, HeaderValue::from(revision));
     headers.extend(paused_at.map(|index| (PAUSED_AT.clone(), index.0.into())));
-    Ok(owned.after_request(context.node, true).mark(response))
+    Ok(response)
 }
 
 /// `POST /backup/pause`.

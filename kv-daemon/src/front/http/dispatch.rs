@@ -316,11 +316,18 @@ fn dispatch<'a>(
         super::history::refuse_body_of_undo(&context)?;
     }
     if let Some(name) = cluster {
-        context.names_cluster = true;
+        context.names_cluster = !relay::is_for_owner(headers);
         let request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
         if let Some(response) = relay::to_cluster(&context, &name, request)? {
-            return Ok(response);
+            return Ok(match route.path {
+                "/watch" => super::watch::of_other_cluster(context, response),
+                _ => response,
+            });
         }
+    } else if matches!(route.path, "/history" | "/usage")
+        && let Some(response) = relay::to_owner(&context, path, query)?
+    {
+        return Ok(response);
     }
     let writes_key = matches!(*method, Method::PUT | Method::DELETE) && route.path == "/kv/{key}";
     if writes_key

@@ -14,7 +14,6 @@ use warp::http::header::CONTENT_LENGTH;
 
 use super::json_body::JsonBody;
 use super::lists::{take_key_or_range, take_limit};
-use super::partial::OwnedBefore;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::front::large_values::LargeValues;
@@ -34,9 +33,8 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let before = context.params.take_number("before")?;
     let limit = take_limit(&mut context, REVISIONS_DEFAULT)? as usize;
     context.refuse_unknown_params_and_conditions()?;
-    let owned = OwnedBefore::now(context.node);
     let changes = changes_in(&mut context, range.clone()).await?;
-    let partial = owned.after_read(context.node, &range);
+    context.require_whole(changes.ownership(), &range, "kv history")?;
     let cluster = context.require_serving()?.ownership().map(|it| it.cluster().clone());
     let page = context.api.shared.run_in_background(async move {
         let (summaries, next) = changes.summarize(before, limit);
@@ -53,7 +51,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let times = context.require_serving()?.revision_times();
     page.items.iter_mut().for_each(|it| it.made_at = times.time_of(it.revision));
     drop(times);
-    Ok(partial.mark(context.json_with_values(&page, LargeValues::default())?))
+    context.json_with_values(&page, LargeValues::default())
 }
 
 /// `POST /undo`.
@@ -63,14 +61,8 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let changes = changes_in(&mut context, range).await?;
-    // Only now is the node sure to have its shard map.
-    let ownership = context.require_serving()?.ownership();
-    let is_unclear = !context.names_cluster && ownership.is_some_and(|it| it.has_other_clusters());
-    if is_unclear && matches!(scope, UndoScope::After(_)) {
-        let why =
-            "`to` needs `cluster=NAME`: send it for each cluster, with a revision of that one";
-        return Err(bad_param(why.to_owned()));
-    }
+    // Whatever the range, a revision may be one of a former owner.
+    context.require_whole(changes.ownership(), &KeyRange::default(), "kv undo")?;
     let shared = &context.api.shared;
     // Like a stream, an undo keeps old values alive.
     let permit = context.api.ndjson_permits.take(context.client.principal(), 1);

@@ -20,7 +20,7 @@ use crate::front::http::json_body::JsonBody;
 use crate::front::http::negotiation::{accepts, prefers};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
-use crate::front::http::{download, upload, watch};
+use crate::front::http::{download, leases, upload, watch};
 use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
 use crate::node::{KvNode, RequestOrigin};
@@ -43,7 +43,7 @@ use kv_service::units::parse_duration;
 pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
-static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
+pub static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 
 /// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or uses the `/api/v1` prefix.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
@@ -60,7 +60,8 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     match (wait, wait_index) {
         (None, None) => {}
         (Some(wait), Some(wait_index)) => {
-            Box::pin(watch::wait_for_change(&mut context, &key, wait_index, &wait)).await?;
+            Box::pin(watch::wait_for_change(&mut context, (&key, level), wait_index, &wait))
+                .await?;
         }
         _ => return Err(bad_param("give both `wait` and `index`, or neither".to_owned())),
     }
@@ -301,10 +302,11 @@ async fn write_by_transaction(
     let transaction = transaction_of(&request, &key, with_previous, expiry);
     let answer = match &request {
         Request::Put { value, .. } if SMALL_VALUE_BYTES_MAX < value.len() => {
-            serve_in_background(&context, transaction, origin).await?
+            serve_in_background(&context, transaction, origin).await
         }
-        _ => context.node.serve_request(transaction, context.deadline, origin).await?,
+        _ => context.node.serve_request(transaction, context.deadline, origin).await,
     };
+    let answer = leases::explain(context.node, &context.client, answer, context.deadline).await?;
     transaction_response(context, &key, answer, with_previous).await
 }
 

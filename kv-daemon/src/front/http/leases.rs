@@ -1,19 +1,24 @@
 //! `/leases`: grants, renews, shows and revokes leases. A lease is an expiry timer that several
 //! keys share. A client keeps the keys alive by renewing the lease.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::parse_ttl;
-use super::partial::OwnedBefore;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error, parse_json};
-use kv_client::headers::REVISION;
+use crate::node::KvNode;
+use crate::node::client::Client;
+use crate::node::leases::LeaseError;
+use kv_client::headers::{LEASE_ELSEWHERE, REVISION};
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use kv_service::internal::owners::{OWNERS_LEVEL, owner_of_lease};
-use kv_service::internal::parse_lease_id;
 use kv_service::internal::rights::Role;
+use kv_service::internal::{Fault, parse_lease_id};
+use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, ReadLevel, Request};
 
 /// The size limit for the body of `POST /leases`.
@@ -34,8 +39,7 @@ pub async fn grant(mut context: RequestContext<'_>) -> Result<Response, HttpErro
 /// `GET /leases`
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let after = context.params.take_number("after")?.unwrap_or(0);
-    let (node, pretty) = (context.node, context.pretty);
-    let owned = OwnedBefore::now(node);
+    let pretty = context.pretty;
     let ids = match context.params.take_text("user")? {
         Some(user) => list_of_user(context, user, after).await?,
         None => match run_action(context, LeaseAction::List { after }).await? {
@@ -45,8 +49,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     };
     // The client passes `next` as `?after=` to get the next page.
     let next = ids.last().copied().filter(|_| ids.len() == LIST_ITEMS_MAX as usize);
-    let response = reply::json(StatusCode::OK, &LeasePage { leases: ids, next }, pretty);
-    Ok(owned.after_request(node, true).mark(response))
+    Ok(reply::json(StatusCode::OK, &LeasePage { leases: ids, next }, pretty))
 }
 
 async fn list_of_user(
@@ -61,6 +64,8 @@ async fn list_of_user(
     }
     context.refuse_unknown_params_and_conditions()?;
     let leases = context.node.leases_of(&context.client, user, context.deadline).await?;
+    let ownership = context.node.ownership_if_sharded();
+    context.require_whole(ownership.as_ref(), &KeyRange::default(), "kv lease list --user")?;
     let ids = context.api.shared.run_in_background(async move {
         leases.ids_after(after).map(|it| Vec::from_iter(it.take(LIST_ITEMS_MAX as usize)))
     });
@@ -126,7 +131,38 @@ async fn run_action(
     context.refuse_unknown_params_and_conditions()?;
     let (origin, idempotency_key) = (context.origin()?, context.idempotency_key()?);
     let request = Request::Lease { action, key, idempotency_key };
-    Ok(context.node.serve_request(request, context.deadline, origin).await?)
+    if context.is_about_cluster() {
+        return Ok(context.node.serve_request(request, context.deadline, origin).await?);
+    }
+    let answer = context.node.serve_lease(request, context.deadline, origin).await;
+    answer.map_err(|error| {
+        problem_of(error, "To use it, name one of its keys in `?key=`, or in --key for kv.")
+    })
+}
+
+/// The answer to a write that may attach a key to a lease.
+pub async fn explain(
+    node: &KvNode,
+    client: &Client,
+    result: Result<Answer, Fault>,
+    deadline: Instant,
+) -> Result<Answer, HttpError> {
+    let Err(fault) = result else { return Ok(result?) };
+    let advice = "It cannot hold this key. Grant a lease for the key with POST /leases?key=KEY, or with \
+        kv lease grant TTL --key KEY, and give all keys of one lease the same {tag}.";
+    Err(problem_of(Box::pin(node.explain_missing_lease(client, fault, deadline)).await, advice))
+}
+
+fn problem_of(error: LeaseError, advice: &str) -> HttpError {
+    match error {
+        LeaseError::Fault(fault) => fault.into(),
+        LeaseError::Elsewhere { id, cluster } => Problem::new(
+            StatusCode::CONFLICT,
+            LEASE_ELSEWHERE,
+            "the lease belongs to another cluster",
+            format!("Lease {id} lives in cluster {}. {advice}", cluster.id),
+        ),
+    }
 }
 
 fn parse_id(text: &str) -> Result<u64, HttpError> {

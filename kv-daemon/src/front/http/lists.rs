@@ -1,64 +1,56 @@
-//! Handlers of `/kv`: list keys in order (in pages, grouped into folders, or streamed as NDJSON),
-//! and delete a range of keys.
+//! Handlers of `/kv`: list keys in order (in pages, or grouped into folders), and delete a range of keys. Both
+//! cover all clusters. Where this cluster has all the keys, it answers alone.
 
-use std::io;
+use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
-use carp::{ClusterName, Ownership};
-use futures_util::stream;
+use carp::ClusterName;
 use serde_json::{Value, json};
-use warp::Reply;
-use warp::http::header::CONTENT_TYPE;
 use warp::http::{HeaderValue, StatusCode};
 
-use super::json_body::{form_of, json_length};
 use super::keys::{add_freshness_headers, take_read_level};
+use super::ndjson;
 use super::negotiation::accepts;
-use super::partial::{OwnedBefore, Partial};
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
-use crate::connection::body::with_reservation;
-use crate::front::large_values::{LargeValues, Pieces};
-use crate::front::shared::{Shared, cancelled, unreadable};
+use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
-use crate::node::client::Client;
-use crate::node::scatter::Scatter;
-use crate::node::watches::MEMORY_RETRY_INTERVAL;
+use crate::node::scatter::{Page, Scatter, Selection};
 use crate::node::{KvNode, RequestOrigin};
 use kv_client::Revision;
-use kv_client::headers::{CLUSTER, REVISION};
-use kv_client::internal::{PageWithTtls, WithTtl, format_position, parse_position};
+use kv_client::headers::{POSITION, REVISION};
+use kv_client::internal::{PageWithTtls, format_position, parse_position};
 use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
-use kv_client::json::{ItemJson, PageJson, decode_cursor};
-use kv_service::internal::{Fault, View, deleted_count_and_revision, page_of};
+use kv_client::json::{PageJson, decode_cursor};
+use kv_service::internal::{
+    Fault, Position, RANGE_NEEDS_TAG, View, deleted_count_and_revision, has_whole_range,
+    whole_or_refused,
+};
 use kv_service::key_range::KeyRange;
 use kv_service::params::Params;
 use kv_service::request::{
     Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Reason,
-    Request,
 };
-use kv_service::store::command::{Command, KeyOrRange, Operation, routing_key};
-use kv_service::store::pins::Pinned;
+use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_service::store::folders::FolderPage;
 
-static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
+/// Which state a list shows.
+pub struct Provenance {
+    /// Set if the list has only the part of one of several clusters.
+    pub cluster: Option<ClusterName>,
+    position: String,
+    revision: u64,
+    level: ReadLevel,
+}
 
-/// The maximum number of lines in one chunk of an NDJSON response. Between chunks, other tasks get
-/// to run.
-const LINES_PER_CHUNK: u32 = 1000;
-/// A chunk ends with the line that reaches this size.
-const CHUNK_BYTES: usize = 256 << 10;
-
-/// `GET /kv`: one page of this cluster's keys, in order. With `?scatter`, the page has the keys of
-/// all clusters that share the shard map.
+/// `GET /kv`: one page of the keys, in order.
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let level = take_read_level(&mut context)?;
-    let revision = context.params.take_number("rev")?;
-    let wants_all_clusters = context.params.take_flag("scatter")?;
-    let position = take_position(&mut context, wants_all_clusters)?;
+    let (is_own_part, origin) = take_scope(&mut context)?.split(&context)?;
+    let position = take_position(&mut context)?;
     let separator = take_separator(&mut context)?;
     let wants_sizes = context.params.take_flag("sizes")?;
     let wants_ttls = context.params.take_flag("ttl")?;
@@ -67,101 +59,106 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let query = take_list_query(&mut context, limit.filter(|_| !wants_ndjson))?;
     context.refuse_unknown_params_and_conditions()?;
     context.require_range(query.range.clone(), Modes::READ).await?;
-    let origin = context.origin()?;
-    if wants_all_clusters && revision.is_some() {
-        return Err(bad_param(
-            "each cluster has its own revisions; with `scatter`, give a `position`".to_owned(),
-        ));
-    }
-    if wants_sizes && (query.shape != ListShape::Items || wants_ndjson || separator.is_some()) {
+    let is_plain_page = !wants_ndjson && separator.is_none();
+    if wants_sizes && (query.shape != ListShape::Items || !is_plain_page) {
         return Err(bad_param(
             "`sizes` cannot be used with `keys`, `count`, `separator` or NDJSON".to_owned(),
         ));
     }
-    if wants_ndjson || separator.is_some() {
-        if wants_all_clusters || revision.is_some() || query.shape == ListShape::Count {
-            return Err(bad_param(
-                "`scatter`, `rev` and `count` cannot be used with `separator` or NDJSON".to_owned(),
-            ));
-        }
-        return match (separator, wants_ndjson) {
-            (None, _) => Box::pin(stream_ndjson(context, query, limit, level, wants_ttls)).await,
-            (Some(separator), false) => {
-                Box::pin(list_folder(context, query, separator, level, wants_ttls)).await
-            }
-            (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
-        };
+    if query.shape == ListShape::Count && !is_plain_page {
+        return Err(bad_param("`count` cannot be used with `separator` or NDJSON".to_owned()));
     }
-    let owned = OwnedBefore::now(context.node);
-    let local_range = (!wants_all_clusters).then(|| query.range.clone());
-    let (listed, ttls) = if wants_all_clusters {
-        let origin = RequestOrigin { takes_references: wants_sizes, ..origin };
-        let scatter = Scatter::new(context.node, context.deadline, origin).await?;
-        match wants_ttls {
-            true => scatter.at(position)?.list_with_ttls(query, level).await?,
-            false => (scatter.at(position)?.list(query, level).await?, Vec::new()),
+    let selection = Selection { query, level, position, separator, wants_ttls, is_own_part };
+    let origin = RequestOrigin { takes_references: true, ..origin };
+    match (separator, wants_ndjson) {
+        (None, false) => list_page(context, selection, wants_sizes, origin).await,
+        (None, true) => Box::pin(ndjson::respond(context, selection, limit, origin)).await,
+        (Some(separator), false) => {
+            Box::pin(list_folder(context, selection, separator, origin)).await
         }
-    } else {
-        let ttl_range = wants_ttls.then(|| query.range.clone());
-        let request = Request::List { query, revision, level };
-        let origin = RequestOrigin { takes_references: true, ..origin };
-        match revision {
-            None => own_page(context.node, request, ttl_range, context.deadline, origin).await?,
-            Some(_) => {
-                // It may be slow, and a request with a body is still on its connection's thread.
-                let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
-                let serving =
-                    async move { own_page(&node, request, ttl_range, deadline, origin).await };
-                context.api.shared.run_on_list_thread(serving).await?
-            }
-        }
-    };
-    let ownership = if wants_all_clusters { None } else { ownership_if_sharded(context.node) };
-    let (cluster, revision) = (ownership.as_deref().map(Ownership::cluster), listed.revision);
-    let partial = local_range.map(|it| owned.after_read(context.node, &it)).unwrap_or_default();
-    let mut response = if wants_sizes {
-        let page = page_with_sizes(listed, &ttls, cluster);
-        context.json_with_values(&partial.mark_body(page), LargeValues::default())?
-    } else {
-        let (listed, large_values) = context.load(listed).await?;
-        let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
-        context.json_with_values(
-            &partial.mark_body(PageWithTtls { page, ttls: &ttls }),
-            large_values,
-        )?
-    };
-    add_freshness_headers(context.node, response.headers_mut(), level, revision);
-    Ok(partial.mark(response))
+        (Some(_), true) => Err(bad_param("`separator` cannot be used with NDJSON".to_owned())),
+    }
 }
 
-/// A page of this cluster's keys. With the range of the request as `ttl_range`, also their times to live.
-async fn own_page(
-    node: &KvNode,
-    request: Request,
-    ttl_range: Option<KeyRange>,
-    deadline: Instant,
+async fn list_page(
+    context: RequestContext<'_>,
+    selection: Selection,
+    wants_sizes: bool,
     origin: RequestOrigin,
-) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
-    let ttl_reader = ttl_range.map(|range| (origin.client.clone(), range));
-    let page = page_of(node.serve_request(request, deadline, origin).await?)?;
-    let ttls = match ttl_reader {
-        Some((client, range)) => node.ttls_of(&client, &range, &page, deadline).await?,
-        None => Vec::new(),
+) -> Result<Response, HttpError> {
+    let (node, deadline) = (context.node, context.deadline);
+    let own_page = own_page_if_enough(&context, &selection, origin.clone());
+    let page = match own_page.await? {
+        Some(page) => page,
+        None => Box::pin(Scatter::new(node, deadline, origin).await?.page(&selection)).await?,
     };
-    Ok((page, ttls))
+    let provenance = Provenance::of_page(&context, &selection, &page);
+    let (cluster, position, ttls) = (provenance.cluster.as_ref(), &provenance.position, &page.ttls);
+    let response = if wants_sizes {
+        let page = page_with_sizes(page.listed, ttls, &provenance);
+        context.json_with_values(&page, LargeValues::default())?
+    } else {
+        let (listed, large_values) = context.load(page.listed).await?;
+        let page = PageJson { list_result: &listed, cluster, encoding: context.encoding };
+        context.json_with_values(&PageWithTtls { page, ttls, position }, large_values)?
+    };
+    Ok(provenance.add_to(node, response))
+}
+
+/// A page of this cluster's keys; `None` if the client needs more than that.
+fn own_page_if_enough<'a>(
+    context: &RequestContext<'a>,
+    selection: &Selection,
+    origin: RequestOrigin,
+) -> impl Future<Output = Result<Option<Page>, Fault>> + use<'a> {
+    let (shared, deadline, selection) = (&context.api.shared, context.deadline, selection.clone());
+    async move {
+        let Selection { query, level, position, wants_ttls, is_own_part, .. } = selection;
+        let revision = match position[..] {
+            _ if !is_own_part && shared.node.ownership_if_sharded().is_some() => return Ok(None),
+            [] => None,
+            [(None, revision)] => Some(revision),
+            _ => return Ok(None),
+        };
+        let (node, read) = (Arc::clone(&shared.node), (query, revision, level));
+        let reading = async move { node.own_page(read, wants_ttls, deadline, origin).await };
+        let (listed, ttls) = match revision {
+            None => reading.await?,
+            // It may be slow, and a request with a body is still on its connection's thread.
+            Some(_) => shared.run_on_list_thread(reading).await?,
+        };
+        // The map may have changed meanwhile.
+        let is_whole =
+            shared.node.raft().and_then(|it| it.ownership()).is_none_or(|it| {
+                !it.has_other_clusters() && it.slots_digest() == listed.slots_digest
+            });
+        Ok((is_own_part || is_whole).then(|| Page::of_one_cluster(listed, ttls)))
+    }
+}
+
+/// The present keys of this cluster; `None` if the client needs more than that.
+pub async fn view_if_enough(
+    context: &mut RequestContext<'_>,
+    Selection { query, level, position, is_own_part, .. }: &Selection,
+) -> Result<Option<View>, HttpError> {
+    let is_enough = |ownership: Option<&Arc<_>>| {
+        *is_own_part || has_whole_range(ownership.map(Arc::as_ref), &query.range)
+    };
+    if !position.is_empty() || !is_enough(context.node.ownership_if_sharded().as_ref()) {
+        return Ok(None);
+    }
+    let store = context.view(&query.range, *level).await?;
+    Ok(is_enough(store.ownership()).then_some(store))
 }
 
 /// The page without its values, none of which has to be read from a file.
-fn page_with_sizes(
-    mut listed: ListResult,
-    ttls: &[Option<u64>],
-    cluster: Option<&ClusterName>,
-) -> Value {
+fn page_with_sizes(mut listed: ListResult, ttls: &[Option<u64>], provenance: &Provenance) -> Value {
     let sizes = Vec::from_iter(listed.items.iter().map(|(_, record)| record.value_length()));
     listed.items.iter_mut().for_each(|(_, record)| drop(record.take_reference()));
     let list_result = &ListResult { shape: ListShape::Keys, ..listed };
+    let (cluster, position) = (provenance.cluster.as_ref(), &provenance.position);
     let page = PageJson { list_result, cluster, encoding: ValueEncoding::Text };
-    let mut page = json!(PageWithTtls { page, ttls });
+    let mut page = json!(PageWithTtls { page, ttls, position });
     for (index, bytes) in sizes.into_iter().enumerate() {
         page["items"][index]["bytes"] = bytes.into();
     }
@@ -172,155 +169,78 @@ fn page_with_sizes(
 /// the one folder `a/`. In the JSON, a folder is an item that has only a key.
 async fn list_folder(
     mut context: RequestContext<'_>,
-    query: ListQuery,
+    selection: Selection,
     separator: u8,
-    level: ReadLevel,
-    wants_ttls: bool,
+    origin: RequestOrigin,
 ) -> Result<Response, HttpError> {
-    let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_view(&store, &query.range);
-    let (page, large_values) = context.load(store.list_folder(&query, separator)).await?;
-    let with_value = query.shape == ListShape::Items;
-    let ttl_ms_of = |key: &[u8]| wants_ttls.then(|| store.present_ttl_ms(key)).flatten();
-    let mut body =
-        FolderPageJson::new(&page, store.revision(), with_value, context.encoding, ttl_ms_of);
-    body.cluster = ownership_if_sharded(context.node).map(|it| it.cluster().clone());
-    let mut response = context.json_with_values(&partial.mark_body(body), large_values)?;
-    add_freshness_headers(context.node, response.headers_mut(), level, store.revision());
-    Ok(partial.mark(response))
-}
-
-/// `Accept: application/x-ndjson`: streams all keys of a range, as of the start of the request,
-/// with one JSON object per line.
-async fn stream_ndjson(
-    mut context: RequestContext<'_>,
-    query: ListQuery,
-    limit: Option<u64>,
-    level: ReadLevel,
-    wants_ttls: bool,
-) -> Result<Response, HttpError> {
-    // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
-    // keeps deleted values in memory until the last line is sent.
-    let permit = context.api.ndjson_permits.take(context.client.principal(), 1);
-    let permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
-    let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_view(&store, &query.range);
-    let (revision, encoding) = (store.revision(), context.encoding);
-    let view = store.without_history().pin(context.require_serving()?.pins(), |view| view);
-    let (shared, lines_left) = (Arc::clone(&context.api.shared), limit.unwrap_or(u64::MAX));
-    let client = context.client.clone();
-    let lines = Lines {
-        shared,
-        client,
-        view,
-        query,
-        lines_left,
-        encoding,
-        wants_ttls,
-        chunk: Pieces::default(),
+    let Selection { query, wants_ttls, .. } = &selection;
+    let (provenance, page, ttls) = match view_if_enough(&mut context, &selection).await? {
+        Some(store) => {
+            let page = store.list_folder(query, separator);
+            let items = page.items.iter().filter(|_| *wants_ttls);
+            let ttls = items.map(|(key, _)| store.present_ttl_ms(key)).collect();
+            (Provenance::of_view(&context, &selection, &store), page, ttls)
+        }
+        None => {
+            let scatter = Scatter::new(context.node, context.deadline, origin).await?;
+            let page = scatter.page(&selection).await?;
+            let provenance = Provenance::of_page(&context, &selection, &page);
+            (provenance, FolderPage::of_list(page.listed, &query.range, separator), page.ttls)
+        }
     };
-    let chunks = stream::try_unfold((lines, permit), |(mut lines, permit)| async move {
-        tokio::task::yield_now().await;
-        io::Result::Ok(lines.next_piece().await?.map(|piece| (piece, (lines, permit))))
-    });
-    let mut response = warp::reply::stream(chunks).into_response();
-    response.headers_mut().insert(CONTENT_TYPE, NDJSON.clone());
-    if let Some(ownership) = ownership_if_sharded(context.node) {
-        let cluster = HeaderValue::from_str(ownership.cluster().as_str());
+    let (page, large_values) = context.load(page).await?;
+    let with_value = query.shape == ListShape::Items;
+    let mut body =
+        FolderPageJson::new(&page, provenance.revision, with_value, context.encoding, &ttls);
+    (body.cluster, body.position) = (provenance.cluster.clone(), provenance.position.clone());
+    Ok(provenance.add_to(context.node, context.json_with_values(&body, large_values)?))
+}
+
+impl Provenance {
+    pub fn of_view(
+        context: &RequestContext<'_>,
+        selection: &Selection,
+        store: &View,
+    ) -> Provenance {
+        Provenance::new(context, selection, store.revision(), &[(None, store.revision())])
+    }
+
+    pub fn of_page(context: &RequestContext<'_>, selection: &Selection, page: &Page) -> Provenance {
+        Provenance::new(context, selection, page.listed.revision, &page.position)
+    }
+
+    fn new(
+        context: &RequestContext<'_>,
+        selection: &Selection,
+        revision: u64,
+        position: &[(Option<ClusterName>, u64)],
+    ) -> Provenance {
+        let cluster = own_name_if(selection.is_own_part, context.node);
+        let position = Vec::from_iter(position.iter().map(|(name, number)| Revision {
+            cluster: name.as_ref().or(cluster.as_ref()).cloned(),
+            number: *number,
+        }));
+        Provenance {
+            cluster,
+            position: format_position(&position),
+            revision,
+            level: selection.level,
+        }
+    }
+
+    pub fn add_to(self, node: &KvNode, mut response: Response) -> Response {
+        let position = HeaderValue::try_from(self.position).expect("names are visible ASCII");
+        response.headers_mut().insert(&POSITION, position);
+        add_freshness_headers(node, response.headers_mut(), self.level, self.revision);
         response
-            .headers_mut()
-            .insert(&CLUSTER, cluster.expect("the name of a cluster is visible ASCII"));
-    }
-    add_freshness_headers(context.node, response.headers_mut(), level, revision);
-    Ok(partial.mark(response))
-}
-
-/// What an NDJSON response has not sent yet.
-struct Lines {
-    shared: Arc<Shared>,
-    client: Client,
-    view: Pinned<View>,
-    query: ListQuery,
-    lines_left: u64,
-    encoding: ValueEncoding,
-    wants_ttls: bool,
-    /// The rest of the lines that are being sent.
-    chunk: Pieces,
-}
-
-impl Lines {
-    /// `None` at the end.
-    async fn next_piece(&mut self) -> io::Result<Option<Bytes>> {
-        loop {
-            let piece = self.chunk.next().await.map_err(|fault| unreadable("a list", &fault))?;
-            if piece.is_some() || self.lines_left == 0 {
-                return Ok(piece);
-            }
-            self.chunk = self.next_chunk().await?;
-        }
-    }
-
-    /// Waits until there is memory for the next lines, and encodes them.
-    async fn next_chunk(&mut self) -> io::Result<Pieces> {
-        self.query.limit = self.lines_left.min(LINES_PER_CHUNK.into()) as u32;
-        let view = self.view.with(|view| view.clone()).ok_or_else(|| cancelled("a list"))?;
-        let mut page = view.list(&self.query);
-        let ttls = Vec::from_iter(
-            page.items
-                .iter()
-                .map(|it| self.wants_ttls.then(|| view.present_ttl_ms(&it.0)).flatten()),
-        );
-        drop(view);
-        // Load only the values that this chunk can take.
-        let (item_count, mut value_bytes) = (page.items.len(), 0);
-        page.items.retain(|(_, record)| {
-            let fits = value_bytes < CHUNK_BYTES;
-            value_bytes += record.value_length();
-            fits
-        });
-        let loaded = LargeValues::take(&self.shared.node, page, form_of(self.encoding)).await;
-        let (page, large_values) = loaded.map_err(|fault| unreadable("a list", &fault))?;
-        let (with_value, encoding) = (self.query.shape == ListShape::Items, self.encoding);
-        let (mut items, mut bytes) = (Vec::new(), 0);
-        for ((key, record), ttl_ms) in page.items.iter().zip(ttls) {
-            let item = WithTtl {
-                fields: ItemJson { key: Some(key), record, with_value, encoding },
-                ttl_ms,
-            };
-            bytes += json_length(&item) + 1;
-            items.push(item);
-            self.query.after = Some(key.clone());
-            if CHUNK_BYTES <= bytes {
-                break;
-            }
-        }
-        let is_last = page.next.is_none() && items.len() == item_count;
-        self.lines_left = if is_last { 0 } else { self.lines_left - items.len() as u64 };
-        let reserve = async {
-            loop {
-                match self.shared.response_budget.reserve(self.client.principal(), bytes as u64) {
-                    Ok(memory) => return memory,
-                    Err(_) => tokio::time::sleep(MEMORY_RETRY_INTERVAL).await,
-                }
-            }
-        };
-        // Responses that nobody reads give up their memory after one `write_timeout`.
-        let memory = tokio::time::timeout(2 * self.shared.limits.write_timeout, reserve).await?;
-        let mut chunk = Vec::with_capacity(bytes);
-        for item in items {
-            serde_json::to_writer(&mut chunk, &item)?;
-            chunk.push(b'\n');
-        }
-        Ok(large_values.insert_into(with_reservation(chunk.into(), memory)))
     }
 }
 
-/// `DELETE /kv?prefix=`: deletes a range of keys in this cluster. With `?scatter`, it deletes the
-/// range in all clusters.
+/// `DELETE /kv?prefix=`: deletes a range of keys.
 pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let range = take_key_range(&mut context)?;
     let wants_all_keys = context.params.take_flag("all")?;
-    let wants_all_clusters = context.params.take_flag("scatter")?;
+    let scope = take_scope(&mut context)?;
     context.refuse_unknown_params_and_conditions()?;
     // Deleting all keys requires `?all`, so that an accidentally empty prefix does not delete
     // everything.
@@ -331,35 +251,77 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         ));
     }
     let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
-    let request = Command { then, ..Command::default() }.into_request();
-    let request = request.with_idempotency_key(context.idempotency_key()?);
+    let (command, key) = (Command { then, ..Command::default() }, context.idempotency_key()?);
+    let request = command.clone().into_request().with_idempotency_key(key.clone());
     context.require_range(range.clone(), Modes::WRITE).await?;
-    let (node, deadline, origin) = (context.node, context.deadline, context.origin()?);
+    let (node, deadline, (is_own_part, origin)) =
+        (context.node, context.deadline, scope.split(&context)?);
+    let in_one_step = match scope {
+        // The keys of a tag that another cluster owns are not those of the cluster that was named.
+        Scope::Cluster => {
+            let map_epoch = origin.map_epoch.or(context.names_cluster.then_some(NonZeroU64::MIN));
+            let origin = RequestOrigin { map_epoch, ..origin.clone() };
+            Some(node.serve_request(request.clone(), deadline, origin).await)
+        }
+        Scope::Store if node.ownership_if_sharded().is_none() => {
+            let request = whole_or_refused(command, std::slice::from_ref(&range));
+            let serving =
+                node.serve_request(request.with_idempotency_key(key), deadline, origin.clone());
+            Some(serving.await).filter(|result| {
+                !matches!(result, Err(Fault::Failure(Failure { reason: Reason::Invalid { why }, .. })) if why == RANGE_NEEDS_TAG)
+            })
+        }
+        Scope::Store | Scope::Scatter => None,
+    };
     let mut position = Vec::new();
-    let owned = OwnedBefore::now(node);
-    let (deleted, revision) = if wants_all_clusters {
-        Scatter::new(node, deadline, origin).await?.delete(&range, request, &mut position).await?
-    } else {
-        let answer = node.serve_request(request, deadline, origin).await?;
-        deleted_count_and_revision(&answer).ok_or_else(internal_error)?
+    let (deleted, revision) = match in_one_step {
+        Some(answer) => deleted_count_and_revision(&answer?).ok_or_else(internal_error)?,
+        None => {
+            let scatter = Scatter::new(node, deadline, origin).await?;
+            scatter.delete(&range, request, &mut position).await?
+        }
     };
     let position = (!position.is_empty()).then(|| format_position(&position));
-    let mut body = DeletedKeys { deleted, revision, ..DeletedKeys::default() };
-    if !wants_all_clusters && let Some(ownership) = ownership_if_sharded(node) {
-        body.cluster = Some(ownership.cluster().clone());
-    }
-    let partial = owned.after_request(node, !wants_all_clusters && routing_key(&range).is_none());
-    let body = partial.mark_body(DeletedRange::new(body, position));
+    let cluster = own_name_if(is_own_part, node);
+    let body =
+        DeletedRange::new(DeletedKeys { cluster, deleted, revision, previous: None }, position);
     let mut response = reply::json(StatusCode::OK, &body, context.pretty);
     response.headers_mut().insert(&REVISION, HeaderValue::from(revision));
-    Ok(partial.mark(response))
+    Ok(response)
 }
 
-/// Which keys this cluster owns according to the shard map; `None` if the map has no other cluster,
-/// or there is no map.
-fn ownership_if_sharded(node: &KvNode) -> Option<Arc<Ownership>> {
-    let ownership = node.raft()?.ownership()?;
-    ownership.has_other_clusters().then_some(ownership)
+/// The name with which an answer says that it has only the part of this cluster.
+fn own_name_if(is_own_part: bool, node: &KvNode) -> Option<ClusterName> {
+    Some(is_own_part.then(|| node.ownership_if_sharded())??.cluster().clone())
+}
+
+/// Whose keys a request is about.
+#[derive(Clone, Copy, PartialEq)]
+enum Scope {
+    Store,
+    /// The same, asked for with `scatter`, as a node of 0.7.0 needs it. Such a request is never redirected.
+    Scatter,
+    Cluster,
+}
+
+impl Scope {
+    /// Whether the request is about this cluster alone, and its origin.
+    fn split(self, context: &RequestContext<'_>) -> Result<(bool, RequestOrigin), HttpError> {
+        let origin = context.origin()?;
+        let map_epoch = origin.map_epoch.filter(|_| self != Scope::Scatter);
+        Ok((self == Scope::Cluster, RequestOrigin { map_epoch, ..origin }))
+    }
+}
+
+fn take_scope(context: &mut RequestContext<'_>) -> Result<Scope, HttpError> {
+    match context.params.take_flag("scatter")? {
+        true if context.names_cluster => {
+            Err(bad_param("give `scatter` or `cluster`, not both".to_owned()))
+        }
+        true => Ok(Scope::Scatter),
+        false if context.is_about_cluster() => Ok(Scope::Cluster),
+        false => Ok(Scope::Store),
+    }
 }
 
 /// Takes the parameters `prefix`, `start` and `end`, and returns the keys that satisfy all three.
@@ -433,13 +395,15 @@ pub fn take_separator(context: &mut RequestContext<'_>) -> Result<Option<u8>, Ht
     }
 }
 
-fn take_position(
-    context: &mut RequestContext<'_>,
-    wants_all_clusters: bool,
-) -> Result<Vec<Revision>, HttpError> {
-    match context.params.take_text("position")? {
-        None => Ok(Vec::new()),
-        Some(_) if !wants_all_clusters => Err(bad_param("`position` needs `scatter`".to_owned())),
-        Some(text) => parse_position(&text).map_err(|why| bad_param(format!("`position`: {why}"))),
-    }
+/// Takes `rev` or `position`. The result is empty for the present.
+fn take_position(context: &mut RequestContext<'_>) -> Result<Position, HttpError> {
+    let text = match (context.params.take_number("rev")?, context.params.take_text("position")?) {
+        (revision, None) => return Ok(Vec::from_iter(revision.map(|it| (None, it)))),
+        (None, Some(text)) => text,
+        (Some(_), Some(_)) => {
+            return Err(bad_param("give `rev` or `position`, not both".to_owned()));
+        }
+    };
+    let position = parse_position(&text).map_err(|why| bad_param(format!("`position`: {why}")))?;
+    Ok(position.into_iter().map(|it| (it.cluster, it.number)).collect())
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use kv_client::internal::rights::PrefixQuota;
 use kv_client::json::keys::KeyJson;
 use kv_service::internal::rights::Change;
+use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
 use kv_service::units::parse_size;
 
@@ -17,7 +18,12 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     context.refuse_unknown_params_and_conditions()?;
     let mut quotas = context.node.prefix_quotas(&context.client, context.deadline).await?;
     quotas.retain(|it| it.prefix.starts_with(&prefix) || prefix.starts_with(&it.prefix));
-    let cluster = context.require_serving()?.ownership().map(|it| it.cluster().clone());
+    let ownership = context.require_serving()?.ownership();
+    // All clusters have the same quotas, but each counts only its own keys.
+    if !quotas.is_empty() {
+        context.require_whole(ownership.as_ref(), &KeyRange::default(), "kv quota list")?;
+    }
+    let cluster = ownership.map(|it| it.cluster().clone());
     Ok(context.json(&Vec::from_iter(quotas.iter().map(|it| PrefixQuota {
         prefix: KeyJson::new(&it.prefix),
         cluster: cluster.clone(),

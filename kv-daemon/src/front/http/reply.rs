@@ -17,7 +17,7 @@ use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
 use kv_service::internal::rights::mask_tokens;
-use kv_service::internal::{Fault, Unready};
+use kv_service::internal::{Fault, RANGE_NEEDS_TAG, SEVERAL_CLUSTERS, Unready, several_clusters};
 use kv_service::params::{BadParam, KeyError};
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 use raft_core::internal::Shortage;
@@ -376,11 +376,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             StatusCode::NOT_FOUND,
             "no-lease",
             "there is no such lease",
-            format!(
-                "Lease {id} has ended or was never granted. If several clusters share the shard \
-                 map, a lease belongs to one of them: give its keys the same {{tag}}, and name one \
-                 of them in each request about it (`?key=`, or `--key` in kv)."
-            ),
+            format!("Lease {id} has ended or was never granted."),
         ),
         Reason::LeaseExists { id } => Problem::new(
             StatusCode::CONFLICT,
@@ -478,6 +474,16 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
+        Reason::Invalid { why } if why == RANGE_NEEDS_TAG => problem_of(several_clusters(
+            "and a transaction runs in one: give its range a prefix with a {tag}, or use GET /kv and \
+             DELETE /kv, as kv list and kv delete --prefix do",
+        )),
+        Reason::Invalid { why } if why.starts_with(SEVERAL_CLUSTERS) => Problem::new(
+            StatusCode::BAD_REQUEST,
+            "several-clusters",
+            "the answer would cover only one of several clusters",
+            format!("{why}."),
+        ),
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
         Reason::KeyNotFound => Problem::invalid("The transaction updates a key that does not exist."),
         Reason::DuplicateKey { key } => Problem::invalid(format!(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use carp::Ownership;
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use warp::http::header::{
@@ -29,14 +30,15 @@ use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::written_in::WrittenIn;
-use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY};
+use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY, OWN_PART};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
-use kv_service::internal::{Fault, SharedLimit, View};
+use kv_service::internal::{Fault, SharedLimit, View, has_whole_range, several_clusters};
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::reference::Records;
-use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel};
+use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel, Reason};
+use kv_service::store::command::routing_key;
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -84,7 +86,7 @@ pub struct RequestContext<'a> {
     pub client: Client,
     /// Set for a write whose response names its cluster.
     pub written_in: Option<WrittenIn>,
-    /// Whether the query has `cluster=`.
+    /// Whether the client has chosen a cluster with `cluster=`.
     pub names_cluster: bool,
     /// The body; read it with [`RequestContext::read_body`].
     pub body_stream: Pin<&'a mut BodyStream<'a>>,
@@ -124,9 +126,42 @@ impl<'a> RequestContext<'a> {
         Box::pin(async move { Ok(node.require_range(&client, &range, modes).await?) })
     }
 
+    /// Whether the request asks for what this cluster has, and not for the whole store.
+    pub fn is_about_cluster(&self) -> bool {
+        self.names_cluster || self.wants_own_part()
+    }
+
+    /// Refuses to answer from a cluster with this ownership, unless it has all of `range` or was asked for its
+    /// part. `command` is the one of `kv` that asks all clusters.
+    pub fn require_whole(
+        &self,
+        ownership: Option<&Arc<Ownership>>,
+        range: &KeyRange,
+        command: &str,
+    ) -> Result<(), HttpError> {
+        if self.is_about_cluster() || has_whole_range(ownership.map(Arc::as_ref), range) {
+            return Ok(());
+        }
+        // A request about one key or tag was sent to its owner.
+        if routing_key(range).is_some() {
+            return Err(Reason::Moving.into());
+        }
+        let members = ownership.iter().flat_map(|it| it.shard_map().members());
+        let names = Vec::from_iter(members.map(|it| it.id.as_str())).join(", ");
+        let advice = format!(
+            "and this request is about one: use {command}, or send it with `cluster=NAME` for each of {names}"
+        );
+        Err(several_clusters(&advice).into())
+    }
+
     /// What the client may do; `None` if that is everything.
     pub fn access(&self) -> Result<Option<Arc<Access>>, HttpError> {
         Ok(self.node.access_of(&self.client)?)
+    }
+
+    /// Whether the request is only about this cluster, although others may have more of its keys.
+    pub fn wants_own_part(&self) -> bool {
+        self.headers.contains_key(&OWN_PART)
     }
 
     /// The parts of the node that exist once the Raft node has started.

@@ -126,7 +126,7 @@ pub static ROUTES: &[Route] = &[
     .accesses_keys(),
     Route::new(
         "/watch",
-        "changes as they happen: ?key= ?prefix= ?from=",
+        "changes as they happen: ?key= ?prefix= ?position=",
         &[(api::WATCH, |it| Box::pin(watch::watch(it)))],
     )
     .accesses_keys(),
@@ -254,7 +254,7 @@ pub static ROUTES: &[Route] = &[
     .default_timeout(TIMEOUT_MAX),
     Route::new(
         "/backup",
-        "all keys of this cluster as a file",
+        "all keys of one cluster as a file",
         &[(api::GET_BACKUP, |it| Box::pin(backup::backup(it)))],
     )
     .accesses_keys()

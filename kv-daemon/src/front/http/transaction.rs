@@ -8,7 +8,7 @@ use bytes::Bytes;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::json_body::{JsonBody, form_of};
-use super::partial::OwnedBefore;
+use super::leases;
 use super::reply::{Problem, Response};
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::large_values::LargeValues;
@@ -18,9 +18,9 @@ use kv_client::headers::REVISION;
 use kv_client::json::ValueEncoding;
 use kv_client::json::transaction::parse_with_encoding;
 use kv_client::json::transaction_result::TransactionResultJson;
-use kv_service::internal::ResultOf;
+use kv_service::internal::{ResultOf, whole_or_refused};
 use kv_service::request::Answer;
-use kv_service::store::command::{TRANSACTION_BYTES_MAX, routing_key};
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
 /// Bodies above this size are parsed on a background thread. Parsing 1 MiB of JSON takes about
 /// 10 ms, which would block the connection's thread for too long.
@@ -55,14 +55,13 @@ async fn parse_and_execute(
     let command = parse_with_encoding(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
     let ranges = command.key_ranges();
-    let is_local = ranges.iter().any(|range| routing_key(range).is_none());
+    let request = whole_or_refused(command, &ranges).with_idempotency_key(idempotency_key);
     let logged_range = ranges.into_iter().min_by_key(|it| it.single_key().is_some());
-    let request = command.into_request().with_idempotency_key(idempotency_key);
     let (is_write, origin) =
         (request.is_write(), RequestOrigin { takes_references: true, ..origin });
     let client = origin.client.clone();
-    let owned = OwnedBefore::now(&shared.node);
-    let answer = shared.node.serve_request(request.clone(), deadline, origin).await?;
+    let answer = shared.node.serve_request(request.clone(), deadline, origin).await;
+    let answer = leases::explain(&shared.node, &client, answer, deadline).await?;
     let Answer::Transaction(result) = answer else { return Err(internal_error()) };
     let loaded =
         LargeValues::take(&shared.node, ResultOf(request, result), form_of(encoding)).await;
@@ -77,5 +76,5 @@ async fn parse_and_execute(
     if let Some(range) = logged_range {
         response.extensions_mut().insert(range);
     }
-    Ok(owned.after_request(&shared.node, is_local).mark(response))
+    Ok(response)
 }

@@ -13,6 +13,7 @@ use raft_core::node::random_bits;
 use warp::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 
 use super::keys::serve_in_background;
+use super::leases;
 use super::request::{HttpError, RequestContext, internal_error};
 use crate::connection::body::{Body, BodyError, declared_length, read_part};
 use crate::front::shared::Shared;
@@ -66,7 +67,8 @@ pub async fn write(
     let mut part = parts.next(context).await?;
     if part.bytes.len() < PART_BYTES {
         context.deadline = Instant::now() + timeout;
-        return Ok(serve_in_background(context, request_with(part.bytes.clone()), origin).await?);
+        let answer = serve_in_background(context, request_with(part.bytes.clone()), origin).await;
+        return leases::explain(&shared.node, &client, answer, context.deadline).await;
     }
     let put = StreamedPut::begin(request.clone(), length, Layout::STANDARD, random_bits());
     let mut put = put.ok_or_else(internal_error)?;
@@ -84,7 +86,9 @@ pub async fn write(
         staged?;
         part = next?;
     }
-    let answer = shared.node.serve_request(put.finish(), Instant::now() + timeout, origin).await?;
+    let deadline = Instant::now() + timeout;
+    let answer = shared.node.serve_request(put.finish(), deadline, origin).await;
+    let answer = leases::explain(&shared.node, &client, answer, deadline).await?;
     cleanup.dismiss();
     Ok(put.answer(answer)?)
 }

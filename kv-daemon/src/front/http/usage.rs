@@ -10,7 +10,6 @@ use kv_service::request::{ListQuery, ListShape, ReadLevel};
 
 use super::keys::take_read_level;
 use super::lists::{take_cursor, take_key_range, take_limit, take_separator};
-use super::partial::Partial;
 use super::reply::Response;
 use super::request::{HttpError, RequestContext};
 use crate::front::large_values::LargeValues;
@@ -29,7 +28,7 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let level = take_read_level(&mut context)?;
     context.refuse_unknown_params_and_conditions()?;
     let store = context.view(&query.range, level).await?;
-    let partial = Partial::of_view(&store, &query.range);
+    context.require_whole(store.ownership(), &query.range, "kv du")?;
     let raft = context.require_serving()?;
     let history_bytes = raft.totals()?.history_bytes;
     let quotas = Vec::from_iter(context.node.quota.meters().map(|(flag, meter)| {
@@ -67,5 +66,5 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
         }
     });
     let page = page.await;
-    Ok(partial.mark(context.json_with_values(&page, LargeValues::default())?))
+    context.json_with_values(&page, LargeValues::default())
 }

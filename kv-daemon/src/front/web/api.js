@@ -36,7 +36,10 @@ export async function request(method, path, options = {}) {
 const exact = (_, value, parsed) =>
   (Number.isInteger(value) && !Number.isSafeInteger(value) ? parsed?.source ?? value : value);
 
-export const get = async path => JSON.parse(await (await request("GET", path)).text(), exact);
+export const get = async (path, headers) =>
+  JSON.parse(await (await request("GET", path, { headers })).text(), exact);
+/** Like `get`, for what the cluster of this node has. */
+export const getOwnPart = path => get(path, { "KV-Own-Part": "1" });
 export const send = (method, path, body) => request(method, path, { body: JSON.stringify(body) });
 
 /** Yields the name and data of each server-sent event. Unlike `EventSource`, it sends the token. */

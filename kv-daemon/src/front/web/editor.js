@@ -80,7 +80,7 @@ export async function update() {
   if (checkedRevision === storeVersion() || current.isBusy || current.revision == null) return;
   checkedRevision = storeVersion();
   const [checked, key] = [current, encodeKey(current.key)];
-  const page = await get(`kv?keys&stale&start=${key}&end=${key}%00${isSharded() ? "&scatter" : ""}`)
+  const page = await get(`kv?keys&stale&start=${key}&end=${key}%00`)
     .catch(() => null);
   if (checked !== current || current.isBusy || wantedKey !== current.key) return;
   // A missing key counts as deleted, unless this node is known to lag behind.

@@ -1,13 +1,13 @@
 // Lists, counts and deletes the keys of a folder, in all clusters, and shows the folder that is open.
 
-import { encodeKey, get, keyOfItem, keyText, request } from "./api.js";
+import { encodeKey, get, getOwnPart, keyOfItem, keyText, request } from "./api.js";
 import { confirmUndo, element as changes, rememberAction } from "./changes.js";
 import { getFromAll } from "./clusters.js";
 import { button, confirmDanger, count, DANGER, el, show, size, sum } from "./dom.js";
 import { isSharded, live } from "./live.js";
 import { caller, endsAfter, followCaller, isKey, isPrefix, mayReadAll, mayWriteAll, partsBelow } from "./rights.js";
 
-const [SCATTER_KEYS, SCATTER_ROUNDS_MAX, COUNT_MS, PAGE_PARTS] = [500, 20, 5000, 100];
+const [RANGE_KEYS, RANGE_ROUNDS_MAX, COUNT_MS, PAGE_PARTS] = [500, 20, 5000, 100];
 
 export const element = el("section.card.folder", { hidden: true });
 
@@ -21,7 +21,6 @@ changes.addEventListener("undone", ({ detail }) => {
   update();
 });
 
-const rangeOf = prefix => `prefix=${encodeKey(prefix)}${isSharded() ? "&scatter" : ""}`;
 const itemOf = listed => ({ key: keyOfItem(listed), revision: listed.revision });
 
 /**
@@ -31,43 +30,43 @@ const itemOf = listed => ({ key: keyOfItem(listed), revision: listed.revision })
 export async function list({ prefix, range }, separator, start, limit) {
   await followCaller();
   const isWhole = mayReadAll(prefix);
-  async function listIn(scatter) {
-    if (!isWhole && !range) return listReadable(prefix, start, scatter);
-    if (!isWhole || scatter) return listAndFold(prefix, range, separator, start, limit, scatter);
-    const page = await get(`kv?keys&stale&limit=${limit}&prefix=${encodeKey(prefix)}`
+  async function listWith(read) {
+    if (!isWhole && !range) return listReadable(prefix, start, read);
+    if (!isWhole) return listAndFold(prefix, range, separator, start, limit, read);
+    const page = await read(`kv?keys&stale&limit=${limit}&prefix=${encodeKey(prefix)}`
       + `&start=${encodeKey(start)}${separator && `&separator=${encodeKey(separator)}`}`);
     return { items: page.items.map(itemOf), hasMore: !!page.next };
   }
-  if (!isSharded()) return listIn("");
-  return listIn("&scatter").catch(async problem => ({ ...await listIn(""), problem }));
+  if (!isSharded()) return listWith(get);
+  return listWith(get).catch(async problem => ({ ...await listWith(getOwnPart), problem }));
 }
 
 /**
  * An item for each part of a folder that the caller may read. A prefix is a subfolder, and so is a
  * `range`. A key that does not exist has the revision -1.
  */
-async function listReadable(prefix, start, scatter) {
+async function listReadable(prefix, start, read) {
   const parts = partsBelow(prefix, caller.readable).filter(part => start <= part.start);
   const items = parts.slice(0, PAGE_PARTS).map(async part => {
     const key = part.start;
     if (!isKey(part)) return { key, range: isPrefix(part) ? null : part };
-    const page = await get(`kv?keys&stale&start=${encodeKey(key)}&end=${encodeKey(part.end)}${scatter}`);
+    const page = await read(`kv?keys&stale&start=${encodeKey(key)}&end=${encodeKey(part.end)}`);
     return { key, revision: page.items[0]?.revision ?? -1 };
   });
   return { items: await Promise.all(items), hasMore: PAGE_PARTS < parts.length };
 }
 
 /**
- * The server makes folders only of one cluster's keys, and below the prefix that all keys of a range
- * share. So this function skips over them itself.
+ * The server makes folders only below the prefix that all keys of a range share. So this function skips
+ * over them itself.
  */
-async function listAndFold(prefix, range, separator, start, limit, scatter) {
-  const [items, bounds] = [[], range ?? { start: "", end: "" }];
-  if (start < bounds.start) start = bounds.start;
-  for (let round = 0; round < SCATTER_ROUNDS_MAX && items.length < limit; round++) {
-    if (!endsAfter(bounds, start)) return { items, hasMore: false };
-    const page = await get(`kv?keys&stale&limit=${SCATTER_KEYS}&prefix=${encodeKey(prefix)}`
-      + `&start=${encodeKey(start)}&end=${encodeKey(bounds.end)}${scatter}`);
+async function listAndFold(prefix, range, separator, start, limit, read) {
+  const items = [];
+  if (start < range.start) start = range.start;
+  for (let round = 0; round < RANGE_ROUNDS_MAX && items.length < limit; round++) {
+    if (!endsAfter(range, start)) return { items, hasMore: false };
+    const page = await read(`kv?keys&stale&limit=${RANGE_KEYS}&prefix=${encodeKey(prefix)}`
+      + `&start=${encodeKey(start)}&end=${encodeKey(range.end)}`);
     for (const item of page.items.map(itemOf)) {
       const end = separator ? item.key.indexOf(separator, prefix.length) + 1 : 0;
       const key = item.key.slice(0, end);
@@ -114,7 +113,7 @@ async function confirmDelete(folder) {
   const text = `All keys that begin with ${keyText(folder.prefix)} will be deleted, also those in `
     + `its subfolders. That is ${count(folder.keyCount, "key")} now. It can be undone while the history has them.`;
   confirmDanger("Delete the folder", text, async () => {
-    const response = await request("DELETE", `kv?${rangeOf(folder.prefix)}`);
+    const response = await request("DELETE", `kv?prefix=${encodeKey(folder.prefix)}`);
     const { deleted, revision, position = `${revision}` } = await response.json();
     const steps = position.split(",").map(it => (it.includes("=") ? it.split("=") : [null, it]));
     if (deleted) rememberAction(steps);

@@ -38,7 +38,7 @@ let root = folderOf("");
 let rows = [];
 let [selected, problem, readRevision, readAt] = [null, null, null, 0];
 /** Why the keys of the other clusters are missing, if they are. */
-let scatterProblem = null;
+let clusterProblem = null;
 /** The address whose key or folder is shown, and that item while the tree has not reached it. */
 let [shownHash, sought] = ["#keys", null];
 /** The ranges that the caller was allowed to read when the tree was begun. */
@@ -138,7 +138,7 @@ async function read(folder, start, limit, isRefresh) {
   try {
     const page = await folders.list(folder, keyOfText(separator.value), start, limit);
     merge(folder, start, page, isRefresh && folder.wasRead);
-    scatterProblem = page.problem;
+    clusterProblem = page.problem;
   } catch (refusal) {
     failure = refusal;
   }
@@ -189,9 +189,9 @@ function draw() {
   const where = isSharded() ? "of all clusters" : `stored on ${live.status.id}`;
   const [which, none] = mayReadAll(root.prefix) ? ["", "No keys here."]
     : [" that you may read", "You may read no keys here."];
-  note.className = problem || scatterProblem ? "warn" : "dim";
+  note.className = problem || clusterProblem ? "warn" : "dim";
   note.textContent = problem?.message
-    ?? (scatterProblem ? `Only the keys of this cluster are shown. ${scatterProblem.message}`
+    ?? (clusterProblem ? `Only the keys of this cluster are shown. ${clusterProblem.message}`
       : root.isComplete && !rows.length ? none : `The keys ${where}${which}.`);
   for (const { folder, item } of visible) {
     if (!item && !folder.isReading) readMore(folder);

@@ -1,6 +1,6 @@
 // What the page knows about the cluster. `follow` keeps it up to date from `GET /events`.
 
-import { credentials, events, get } from "./api.js";
+import { credentials, events, getOwnPart } from "./api.js";
 import { sleep } from "./dom.js";
 
 const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
@@ -80,7 +80,7 @@ export async function followHealth(changed) {
 async function withoutQuotasOfOthers(health) {
   const problems = health.problems?.filter(it => it.code !== "prefix-quota");
   const isOfOthers = problems?.length < health.problems?.length && live.status?.leader
-    && await get("quotas").then(all => all.every(it => percentOf(it) < WARN_PERCENT), () => false);
+    && await getOwnPart("quotas").then(all => all.every(it => percentOf(it) < WARN_PERCENT), () => false);
   return isOfOthers ? { ...health, problems } : health;
 }
 

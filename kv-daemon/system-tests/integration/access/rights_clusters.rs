@@ -77,8 +77,7 @@ fn rights_reach_every_cluster() {
         assert!(caller.expect(200, "GET /kv?prefix=pay/&scatter").text().contains(&keys[1]));
         caller.expect(403, "GET /kv?prefix=other/&scatter");
         caller.expect(403, &format!("GET /kv/{foreign_key}"));
-        // A list cannot be relayed at all.
-        caller.expect(400, "GET /kv?prefix=other/&cluster=b");
+        caller.expect(403, "GET /kv?prefix=other/&cluster=b");
         assert!(!caller.expect(200, "GET /carp/stats?cluster=b").text().contains("other/"));
         caller.expect(403, "GET /backup?cluster=b");
     }
@@ -107,7 +106,7 @@ fn rights_reach_every_cluster() {
 
     // The backup has a token that is revoked later.
     let ((revoked, revocation), backup) = (root.new_token("pay"), store.path("backup"));
-    fs::write(&backup, root.expect(200, "GET /backup").body).unwrap();
+    fs::write(&backup, root.own_backup()).unwrap();
     root.expect(200, &revocation);
     store.clusters.iter_mut().for_each(Cluster::stop_all);
     let setup = store.clusters[1].node_setup_mut(0);

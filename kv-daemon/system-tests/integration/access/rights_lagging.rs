@@ -33,7 +33,7 @@ fn a_returning_node_asks_other_clusters_in_the_name_of_its_client() {
     let root = store.miss(|a| a.enable());
     // Each node of `a` has the rights.
     for port in store.clusters[0].ports() {
-        root.at(port).expect(200, "GET /kv?count");
+        root.at(port).expect(200, "GET /kv?count&cluster=a");
     }
     let line = format!("POST /carp/leases {map}");
     nobody.expect(401, &line);
@@ -75,7 +75,7 @@ fn only_a_token_of_the_file_ends_the_wait_for_a_lost_cluster() {
         let mut store = SecuredStore::with_nodes(1);
         let nobody = Caller::nobody(store.port(1));
         let admin = if has_rights_in_backup { nobody.enable() } else { nobody };
-        store.restore_b_alone(&admin.expect(200, "GET /backup").body);
+        store.restore_b_alone(&admin.own_backup());
         admin.expect(200, "GET /carp");
         for line in ["DELETE /carp/members/a?accept_data_loss", "POST /carp/attach"] {
             let refusal = wait_for("the cluster waits for the rights", || {

@@ -13,7 +13,7 @@ use self::Allowed::*;
 use crate::support::http::Response;
 use crate::support::one_node::OneNode;
 use crate::support::rights::{Caller, SecuredStore};
-use crate::support::{wait_for, wait_until};
+use crate::support::{interface, wait_for, wait_until};
 
 /// Most requests to a node in doubt wait for seconds.
 const REQUESTS_AT_ONCE: usize = 64;
@@ -239,28 +239,8 @@ fn every_route_and_method_has_a_row() {
         Some(_) => row.name.rsplit('.').next().unwrap().to_owned(),
         None => row.name.split('?').next().unwrap().to_owned(),
     };
-    let mut listed =
-        BTreeSet::from_iter(rows().map(short_name).filter(|it| !it.starts_with("HEAD")));
-    let openapi = Caller::nobody(node.port()).expect(200, "GET /openapi.json").json();
-    for (path, item) in openapi["paths"].as_object().unwrap() {
-        for method in item.as_object().unwrap().keys().filter(|it| *it != "parameters") {
-            assert!(
-                listed.remove(&format!("{} {path}", method.to_uppercase())),
-                "{method} {path} has no row"
-            );
-        }
-    }
-    let mut service = "";
-    for line in include_str!("../../../proto/etcd.proto").lines() {
-        match Vec::from_iter(line.trim().split([' ', '(']))[..] {
-            ["service", name, ..] => service = name,
-            ["rpc", name, ..] => {
-                assert!(listed.remove(&format!("{service}/{name}")), "{name} has no row")
-            }
-            _ => {}
-        }
-    }
-    assert_eq!(listed, BTreeSet::new());
+    let listed = BTreeSet::from_iter(rows().map(short_name).filter(|it| !it.starts_with("HEAD")));
+    assert_eq!(listed, interface::routes_and_calls(node.port()));
 }
 
 #[test]
@@ -291,7 +271,7 @@ fn a_restarted_node_lets_nobody_in_by_the_rights_of_its_snapshot() {
 fn a_restored_cluster_lets_nobody_in() {
     let mut store = SecuredStore::with_nodes(1);
     let admin = enable(&Caller::nobody(store.port(1)));
-    let backup = admin.expect(200, "GET /backup").body;
+    let backup = admin.own_backup();
     let callers = replace(&admin);
     store.restore_b_alone(&backup);
     check(State::Restored, store.port(1), &callers);
@@ -311,7 +291,7 @@ fn a_cluster_that_was_removed_from_the_map_goes_by_the_rights_of_the_store() {
     });
     for _ in 0..3 {
         let (next, revocation) = admin.new_token("ada");
-        next.at(b).expect(200, "GET /backup");
+        next.at(b).own_backup();
         admin.expect(200, &revocation);
         next.at(b).expect(401, "GET /history");
     }

@@ -75,8 +75,6 @@ fn with_several_clusters_a_position_names_the_moment() {
     let earlier = Vec::from_iter(earlier);
     assert_eq!(run(port, &format!("list app/ --at {}", earlier.join(","))), lines);
     assert_eq!(run(port, &format!("get app/07 --at {}", earlier.join(","))), "value");
-    let part = kv_ok(port, &format!("-q export app/ --at {}", earlier[0]), "");
-    assert!(part.stderr.contains("as they are now") && part.text().lines().count() < 40);
     for line in ["undo 3", "list --at 3"] {
         assert!(kv_at(port, line).stderr.contains("each cluster has its own revisions"));
     }

@@ -121,7 +121,7 @@ fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
 }
 
 fn back_up_b(store: &ShardedClusters) -> String {
-    fs::write(store.path("b.backup"), at(store, 1).expect(200, "GET /backup").body).unwrap();
+    fs::write(store.path("b.backup"), at(store, 1).own_backup()).unwrap();
     format!("--restore={}", store.path("b.backup").display())
 }
 

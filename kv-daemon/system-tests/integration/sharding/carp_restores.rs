@@ -19,7 +19,7 @@ pub(super) fn start(member_count: usize, nodes_per_cluster: usize) -> ShardedClu
 }
 
 pub(super) fn back_up(store: &ShardedClusters, node: &Caller) {
-    fs::write(store.path("backup"), node.expect(200, "GET /backup").body).unwrap();
+    fs::write(store.path("backup"), node.own_backup()).unwrap();
 }
 
 /// Starts a node with the last backup, by default at a new address.
@@ -219,7 +219,7 @@ fn a_backup_from_before_sharding_brings_back_the_keys_of_one_member() {
     ];
     let (mut node, _) = restore(&store, Some(a.port), &flags);
     node.wait_ready();
-    let kept = a.expect(200, "GET /leases").json()["leases"].take();
+    let kept = a.expect(200, "GET /leases?cluster=a").json()["leases"].take();
     for (key, lease) in keys.iter().zip(leases) {
         let due = if map.route(key.as_bytes()).member.id.as_str() == "a" { "old" } else { "new" };
         assert_eq!(kept.as_array().unwrap().contains(&lease.parse().unwrap()), due == "old");

@@ -314,13 +314,13 @@ fn check_transaction_routing(store: &ShardedClusters, map: &ShardMap) {
     for key in [&key_of_a, &key_of_b] {
         send_once(store.ports()[0], &Request::put(&format!("/kv/{key}"), b"v")).unwrap();
     }
-    let delete_in_a = send_once(store.ports()[0], &Request::new("DELETE", "/kv?prefix=t")).unwrap();
+    let delete_in_a =
+        send_once(store.ports()[0], &Request::new("DELETE", "/kv?prefix=t&cluster=a")).unwrap();
     assert_eq!(
         (&delete_in_a.json()["deleted"], &delete_in_a.json()["cluster"]),
         (&json!(1), &json!("a"))
     );
-    let delete_in_all =
-        send_once(store.ports()[8], &Request::new("DELETE", "/kv?prefix=t&scatter"));
+    let delete_in_all = send_once(store.ports()[8], &Request::new("DELETE", "/kv?prefix=t"));
     assert_eq!(
         delete_in_all.unwrap().json()["deleted"],
         1,

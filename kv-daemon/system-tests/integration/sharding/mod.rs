@@ -14,5 +14,6 @@ mod carp_successors;
 mod carp_three_clusters;
 mod cli_moves;
 mod http_forwarded;
-mod http_partial;
+mod http_watches;
 mod move_gate;
+mod whole_answers;

@@ -26,10 +26,10 @@ use crate::sharding::remote::{
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::codec::{decode_request, encode_result};
+use kv_service::internal::Fault;
 use kv_service::internal::rights::Refusal;
 use kv_service::internal::serving::Event;
 use kv_service::internal::sharding::Verdict;
-use kv_service::internal::{Fault, page_of};
 use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -153,13 +153,11 @@ async fn list(
     origin: RequestOrigin,
     ttls: &mut Option<Vec<Option<u64>>>,
 ) -> Result<Answer, Failure> {
-    let Request::List { query, .. } = &request else {
+    let Request::List { query, revision, level } = request else {
         return Err(Failure::from_reason(Reason::invalid("only a list has times to live")));
     };
-    let (client, range) = (origin.client.clone(), query.range.clone());
-    let page = page_of(node.serve_request(request, deadline, origin).await?)?;
-    *ttls =
-        Some(node.ttls_of(&client, &range, &page, deadline).await.map_err(Failure::from_reason)?);
+    let (page, of_page) = node.own_page((query, revision, level), true, deadline, origin).await?;
+    *ttls = Some(of_page);
     Ok(Answer::Listed(page))
 }
 

@@ -1,20 +1,62 @@
 //! `?cluster=NAME`: a request about a whole cluster, which any node of the store passes on to that
-//! cluster. It serves clients that reach only one address, as through a forwarded port.
+//! cluster. A request for the history or the size of one key or tag goes to its owner in the same way.
 
 use kv_client::ServerUrl;
-use kv_client::headers::{BACKUP_SET, CLUSTER, PAUSED_AT, REVISION};
+use kv_client::headers::{
+    BACKUP_SET, CLUSTER, CUT_OFF, IDEMPOTENCY_KEY, PAUSED_AT, POSITION, REVISION,
+};
+use kv_client::internal::is_part_from_old_node;
 use kv_client::pool::HttpRequest;
+use kv_service::key_range::KeyRange;
+use kv_service::params::Params;
 use kv_service::request::{Failure, Reason};
+use kv_service::store::command::routing_key;
 use warp::Reply as _;
-use warp::http::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
+use warp::http::header::{
+    ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
+    WWW_AUTHENTICATE,
+};
 use warp::http::{HeaderMap, HeaderName, StatusCode};
 
-use super::require_shard_map;
-use crate::front::http::partial::PARTIAL;
+use super::{require_ownership, require_shard_map};
+use crate::front::http::keys::CONSISTENCY;
+use crate::front::http::lists::key_range_in;
 use crate::front::http::reply::{Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::routes::ResponseFuture;
-use crate::sharding::remote::NOT_IN_MAP;
+use crate::front::http::watch::LAST_EVENT_ID;
+use crate::sharding::read_details::LAST_CONTACT;
+use crate::sharding::remote::{FOR_OWNER, NOT_IN_MAP};
+
+pub fn is_for_owner(headers: &HeaderMap) -> bool {
+    headers.contains_key(&FOR_OWNER)
+}
+
+/// Passes a read on to the cluster that owns its key or tag. `None` if it has neither, or this cluster owns it.
+pub fn to_owner<'a>(
+    context: &RequestContext<'a>,
+    path: &str,
+    query: &str,
+) -> Result<Option<ResponseFuture<'a>>, HttpError> {
+    let ownership = context.node.ownership_if_sharded().filter(|_| !context.wants_own_part());
+    let Some(ownership) = ownership else { return Ok(None) };
+    let mut params = Params::parse(query)?;
+    let range = match params.take("key") {
+        Some(key) => KeyRange::of_key(&key),
+        None => key_range_in(&mut params)?,
+    };
+    let Some(moved) = routing_key(&range).and_then(|key| ownership.redirect(key)) else {
+        return Ok(None);
+    };
+    let mut request = HttpRequest::get(format!("{path}?{query}"));
+    kv_client::internal::push_param(
+        &mut request.path_and_query,
+        "cluster",
+        moved.owner.as_str().as_bytes(),
+    );
+    request.headers.insert(&FOR_OWNER, 1.into());
+    to_cluster(context, moved.owner.as_str(), request)
+}
 
 /// Passes the request on to the cluster `name`. `None` if that is this cluster.
 pub fn to_cluster<'a>(
@@ -22,20 +64,33 @@ pub fn to_cluster<'a>(
     name: &str,
     mut request: HttpRequest,
 ) -> Result<Option<ResponseFuture<'a>>, HttpError> {
-    let ownership = require_shard_map(context);
+    // Only nodes send this header. A copy answers for itself only to a client that has come to it.
+    let is_from_node = context.headers.contains_key(&CLUSTER);
+    let ownership =
+        if is_from_node { require_shard_map(context) } else { require_ownership(context) };
     if ownership.as_ref().is_ok_and(|it| it.cluster().as_str() == name) {
         return Ok(None);
     }
-    // Only nodes send this header. The sender then tries the next address, and no request circles.
-    if context.headers.contains_key(&CLUSTER) {
+    // The sender then tries the next address, and no request circles.
+    if is_from_node {
         let (title, why) = ("another cluster answers here", format!("This is not cluster {name}."));
         return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_MAP, title, why));
     }
-    let Some(mut member) = ownership?.other_clusters().find(|it| it.id.as_str() == name).cloned()
+    let Some(mut member) =
+        require_shard_map(context)?.other_clusters().find(|it| it.id.as_str() == name).cloned()
     else {
         return Err(bad_param(format!("the shard map has no cluster `{name}`; see kv carp show")));
     };
-    request.headers = copy(context.headers, &[&AUTHORIZATION, &BACKUP_SET]);
+    let names = [
+        &ACCEPT,
+        &AUTHORIZATION,
+        &BACKUP_SET,
+        &IDEMPOTENCY_KEY,
+        &IF_MATCH,
+        &IF_NONE_MATCH,
+        &LAST_EVENT_ID,
+    ];
+    request.headers.extend(copy(context.headers, &names));
     // A token that has arrived encrypted never goes on in the clear.
     let tls = &context.node.tls;
     if request.headers.contains_key(AUTHORIZATION)
@@ -47,12 +102,15 @@ pub fn to_cluster<'a>(
     let (remote, deadline) = (&context.node.sharding.remote_clusters, context.deadline);
     let user = context.client.principal().clone();
     Ok(Some(Box::pin(async move {
-        let is_write = !request.method.is_safe();
+        let (is_write, is_for_owner) = (!request.method.is_safe(), is_for_owner(&request.headers));
         let (head, body) =
             remote.relay(&member, (&user, request), deadline).await.map_err(|outcome| Failure {
                 reason: Reason::Unreachable { cluster: member.id },
                 outcome: is_write.then_some(outcome),
             })?;
+        if is_for_owner && is_part_from_old_node(&head.headers) {
+            return Err(Reason::Moving.into());
+        }
         let mut response: Response = warp::reply::stream(body).into_response();
         *response.status_mut() = head.status;
         let names = [
@@ -62,7 +120,10 @@ pub fn to_cluster<'a>(
             &WWW_AUTHENTICATE,
             &REVISION,
             &PAUSED_AT,
-            &PARTIAL,
+            &POSITION,
+            &CONSISTENCY,
+            &LAST_CONTACT,
+            &CUT_OFF,
         ];
         *response.headers_mut() = copy(&head.headers, &names);
         Ok(response)

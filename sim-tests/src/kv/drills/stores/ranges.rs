@@ -3,10 +3,9 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
-use carp::Member;
 use kv_service::internal::{
-    Fault, ListStep, Listing, RangeDelete, deleted_count_and_revision, judge_page, list_at_owner,
-    page_of, page_of_owner, pause_before_restart,
+    Fault, ListStep, Listing, PageRequest, RangeDelete, deleted_count_and_revision, judge_page,
+    list_at_owner, page_of, page_of_owner, pause_before_restart,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ListResult, ListShape, Outcome, ReadLevel, Request};
@@ -90,8 +89,7 @@ impl Store {
 
     pub(super) async fn list(&self, via: &Cluster, query: &ListQuery) -> Result<ListResult, Fault> {
         if let Some(request) = list_at_owner(query)
-            && let Some(page) =
-                page_of_owner(via.serve(request, 0).await.map_err(Fault::from_wire), LEVEL)
+            && let Some(page) = page_of_owner(via.serve(request, 0).await.map_err(Fault::from_wire))
         {
             return page;
         }
@@ -108,33 +106,38 @@ impl Store {
             (begin(), Vec::new(), self.world.now() + REQUEST_TIMEOUT / 10);
         loop {
             match listing.step(std::mem::take(&mut pages), via.store.ownership().is_some()) {
-                ListStep::Fetch(queries) => {
-                    for (member, query) in queries {
-                        pages.push(self.fetch_page(via, member, query, deadline).await?);
+                ListStep::Fetch(requests) => {
+                    let fetching = async {
+                        for request in requests {
+                            pages.push(self.fetch_page(via, request, deadline).await?);
+                        }
+                        Ok::<(), Fault>(())
+                    };
+                    match fetching.await {
+                        Ok(()) => continue,
+                        Err(fault) if listing.is_overtaken(&fault) => pages.clear(),
+                        Err(fault) => return Err(fault),
                     }
                 }
                 ListStep::Done(listed, digests) => return Ok((listed, digests)),
-                ListStep::Restart => {
-                    let (newest, time_left) =
-                        (self.map().epoch().0, deadline.since(self.world.now()));
-                    self.world
-                        .sleep(pause_before_restart(via.store.map_epoch(), newest, time_left)?.0)
-                        .await;
-                    listing = begin();
-                }
+                ListStep::Restart => {}
             }
+            let (newest, time_left) = (self.map().epoch().0, deadline.since(self.world.now()));
+            self.world
+                .sleep(pause_before_restart(via.store.map_epoch(), newest, time_left)?.0)
+                .await;
+            listing = begin();
         }
     }
 
     pub(super) async fn fetch_page(
         &self,
         via: &Cluster,
-        member: Option<Member>,
-        query: ListQuery,
+        PageRequest { remote, query, revision }: PageRequest,
         deadline: Time,
     ) -> Result<ListResult, Failure> {
-        let (world, request) = (&self.world, Request::List { query, revision: None, level: LEVEL });
-        let Some(member) = member else { return page_of(via.serve(request, 0).await?) };
+        let (world, request) = (&self.world, Request::List { query, revision, level: LEVEL });
+        let Some(member) = remote else { return page_of(via.serve(request, 0).await?) };
         let began_at = world.now();
         loop {
             let result = via.forward(&member, request.clone(), 1).await;

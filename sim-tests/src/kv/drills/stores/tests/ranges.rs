@@ -3,7 +3,7 @@
 use std::ops::ControlFlow::Break;
 
 use kv_service::call::ForwardResult;
-use kv_service::internal::{Fault, RangeDelete, judge_page, page_of_owner};
+use kv_service::internal::{Fault, PageRequest, RangeDelete, judge_page, page_of_owner};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Failure, ListQuery, Outcome, Reason, Request};
 
@@ -54,11 +54,12 @@ fn a_list_fails_with_a_reason_that_its_client_can_act_on() -> Checked {
             page,
             Break(Err(Failure { reason: Reason::FutureRevision { .. }, .. }))
         );
-        let page = page_of_owner(Err(Reason::TooManyKeys.into()), LEVEL);
+        let page = page_of_owner(Err(Reason::TooManyKeys.into()));
         ensure_matches!("a list that exceeds a transaction", page, None);
 
         let emptied = store.outsider(member.id, store.access, None);
-        let page = store.fetch_page(via, Some(emptied.member()), query, store.world.now()).await;
+        let request = PageRequest { remote: Some(emptied.member()), query, revision: None };
+        let page = store.fetch_page(via, request, store.world.now()).await;
         ensure_matches!(
             "a list at an emptied cluster",
             page,
