@@ -11,6 +11,7 @@
 //! | `settle` | waiting until a cluster, or a sharded store, has come to rest |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `etcd`, `range_streams` | a blocking gRPC client, and a real etcd process to compare against; calls of `RangeStream` |
+//! | `interface` | the names of all routes, and of all calls of etcd's API |
 //! | `rights` | clients with a token, and their users and roles |
 //! | `pages`, `transcript` | running the commands and the requests of a page of the manual |
 //! | `releases` | opening the data that a release has stored |
@@ -34,6 +35,7 @@ pub mod events;
 pub mod fake_server;
 pub mod files;
 pub mod http;
+pub mod interface;
 pub mod kv;
 pub mod members;
 pub mod one_node;

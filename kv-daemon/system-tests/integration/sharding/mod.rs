@@ -13,6 +13,7 @@ mod carp_ring;
 mod carp_successors;
 mod carp_three_clusters;
 mod cli_moves;
+mod every_route;
 mod http_forwarded;
 mod http_watches;
 mod move_gate;
