@@ -13,6 +13,8 @@ mod skip;
 use std::path::PathBuf;
 
 use proc_macro::TokenStream;
+// Only its features are needed (see `Cargo.toml`).
+use syn as _;
 
 use checkout::{Checkout, DIGITS};
 
