@@ -87,7 +87,10 @@ async fn follow(
                 session.print_warning(format!("{error}; trying again"));
                 continue;
             }
-            Ok(Some(Err(error))) => return Err(error.into()),
+            Ok(Some(Err(error))) => {
+                note.take_if(|_| error == kv_client::Error::Compacted);
+                return Err(error.into());
+            }
             Ok(None) => return Ok(()),
             Err(_) => continue,
         };

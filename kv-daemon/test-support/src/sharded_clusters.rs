@@ -42,8 +42,11 @@ pub struct ShardingLayout {
 }
 
 impl ShardedClusters {
+    /// Returns once the store has settled: until all clusters know its id, they refuse to answer for each other.
     pub fn start(layout: ShardingLayout) -> ShardedClusters {
-        ShardedClusters::start_with(layout, |_| {})
+        let mut sharded = ShardedClusters::start_with(layout, |_| {});
+        sharded.settle();
+        sharded
     }
 
     /// Starts the clusters, and waits until every node of each cluster in the map has that map.

@@ -130,10 +130,10 @@ impl Store {
         self.knows_owners().then(|| Owner::new(who, access))
     }
 
-    /// Appends the owners to a snapshot; nothing if there are none.
+    /// Appends the owners to a snapshot. Nothing if there are none, unless gaps follow: what precedes those can look like the mark.
     pub(super) fn put_owners(&self, out: &mut Vec<u8>) {
         let stored = (self.leases.owners.to_stored(), self.saved_answers.owners.to_stored());
-        if !stored.0.is_empty() || !stored.1.is_empty() {
+        if !stored.0.is_empty() || !stored.1.is_empty() || !self.gaps().is_empty() {
             out.push(OWNERS_MARK);
             codec::encode(&stored, out);
         }

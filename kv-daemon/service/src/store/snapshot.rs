@@ -28,7 +28,7 @@
 //! | 4 | length of the ownership, which says which keys this cluster owns (0 without a shard map) |
 //! | 4 | length of the leases, answers and moves (0 if there are none) |
 //! | n | the `carp::Ownership` as JSON |
-//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode; from level 8 on, followed by the holders of leases; from level 9 on, by the byte 0 and the owners of leases and answers, if there are any; from level 6 on, by the ids and keys of departed leases, if there are any |
+//! | n | the leases, the answers for retries, and the moves of slots ([`Extras`]) in bincode; from level 8 on, followed by the holders of leases; from level 9 on, by the byte 0 and the owners of leases and answers, if there are any; from level 6 on, by the ids and keys of departed leases, if there are any; from level 11 on, by the last gap and the former members (`moves::gaps`), if there are any. The owners and the departed leases then precede them even if they are empty |
 //! | | the records, in strictly ascending order of their keys |
 //! | | the changes, the newest first |
 //!
@@ -401,7 +401,7 @@ fn put_extras(out: &mut Vec<u8>, store: &Store) {
         codec::encode(moves, out);
         store.put_holders(out);
         store.put_owners(out);
-        store.put_departed_leases(out);
+        store.put_departures(out);
     }
 }
 
@@ -476,7 +476,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
     );
     store.put_holders(&mut out);
     store.put_owners(&mut out);
-    store.put_departed_leases(&mut out);
+    store.put_departures(&mut out);
     put_version(&mut out, store);
     put_ownership(&mut out, store);
     for (key, stored) in map {

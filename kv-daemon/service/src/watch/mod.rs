@@ -91,6 +91,11 @@ impl Watch {
         // A range has a routing key if all its keys are in one slot. Only the watch of such a range
         // follows a move. Any other watch reports just the changes made in this cluster.
         let Some((key, ownership)) = routing_key(&self.range).zip(store.ownership()) else {
+            let gap_revision = store.gaps().last_gap_revision;
+            if self.next_id.revision < gap_revision {
+                let oldest_revision = gap_revision.max(store.oldest_revision());
+                return Err(Interruption::Compacted(Compacted { oldest_revision }));
+            }
             return self.read_changes(store);
         };
         let (is_served, boundary) = (ownership.serves(key), store.boundary_of(key));
@@ -123,12 +128,11 @@ impl Watch {
     /// A client takes the only cluster of a store for all of it. So a watch of several slots cannot begin there
     /// before the last of them has arrived: their earlier changes have left with another cluster.
     pub(crate) fn check_start(&self, store: &Store) -> Result<(), Interruption> {
-        let is_whole_store = store.ownership().is_some_and(|it| !it.has_other_clusters());
+        if store.ownership().is_none_or(|it| it.has_other_clusters()) {
+            return Ok(());
+        }
         let oldest_revision = store.last_move_revision_in(&self.range);
-        match is_whole_store
-            && routing_key(&self.range).is_none()
-            && self.next_id.revision < oldest_revision
-        {
+        match self.next_id.revision < oldest_revision && routing_key(&self.range).is_none() {
             true => Err(Interruption::Compacted(Compacted { oldest_revision })),
             false => Ok(()),
         }

@@ -1,5 +1,5 @@
 //! What a node tells a [merger](super::merger) beside the events of its cluster: when slots have last
-//! moved here, and which clusters there are.
+//! moved here, and which clusters there are and were.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,9 @@ pub struct ShardNotice {
     pub moved_at: u64,
     /// The name of the sender's cluster, and its map.
     pub map: Option<(ClusterName, Members)>,
+    /// The clusters that have left the map. No slot has come from one after its revision.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub former_members: BTreeMap<ClusterName, u64>,
 }
 
 /// What a watch needs of a shard map.
@@ -55,7 +58,8 @@ impl ShardNotices {
                 let state = (moved_at, ownership.map(|it| it.shard_map().epoch()));
                 (self.sent.replace(state) != Some(state)).then(|| {
                     let map = ownership.map(|it| (it.cluster().clone(), it.shard_map().into()));
-                    ShardNotice { moved_at, map }
+                    let former_members = BTreeMap::clone(&store.gaps().former_members);
+                    ShardNotice { moved_at, map, former_members }
                 })
             })
         };

@@ -138,7 +138,8 @@ impl Subscription {
         last_revision: u64,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> Result<WatchStep, WatchEnd> {
-        if !self.has_begun {
+        // Another cluster can come and go while a client reads slowly. Only a merger is told of that.
+        if !self.has_begun || !self.options.reports_moves {
             store.with_store(|it| self.watch.check_start(it)).map_err(WatchEnd::Interrupted)?;
             self.has_begun = true;
         }

@@ -363,7 +363,10 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             StatusCode::GONE,
             "compacted",
             "the revision is too old",
-            format!("The history begins at revision {oldest}; read the current state and continue from there."),
+            match oldest {
+                0 => "The history of a cluster is gone, or the clusters have changed; read the current state and continue from there.".to_owned(),
+                _ => format!("The history begins at revision {oldest}; read the current state and continue from there."),
+            },
         )
         .with_fields(ProblemFields { oldest_revision: Some(oldest), ..Default::default() }),
         Reason::FutureRevision { current } => Problem::new(

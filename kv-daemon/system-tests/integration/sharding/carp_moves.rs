@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use kv_client::headers::CLUSTER;
 use kv_client::{
     Client, Error, ListOptions, MapChange, Observer, Precondition, PutOptions, Settings,
-    WatchOptions,
+    WatchOptions, Watcher,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId, Expiry, ReadLevel};
@@ -35,7 +35,6 @@ fn three_clusters_become_four_and_three_again_under_load() {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 1, nodes_per_cluster: 3, slot_bits: 12 };
     let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
     let add = Change::Add(sharded.member(3));
     let planned_map = sharded.map_after(add.clone());
     let fixed_keys: Vec<String> =
@@ -111,7 +110,6 @@ fn clients_of_a_single_cluster_follow_its_keys_to_another_one() {
     let layout =
         ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 9 };
     let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
     let range_watch = Watch::start(&sharded, KeyRange::with_prefix(load::KEY_PREFIX.as_bytes()));
     let key_watch = Watch::start(&sharded, KeyRange::of_key(load::key_name(0).as_bytes()));
     let load = ClientLoad::start(&sharded, 2);
@@ -145,8 +143,7 @@ fn a_watch_that_is_behind_gets_the_changes_of_a_moved_key_in_order() {
     const VERSION_COUNT: u64 = 60;
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
+    let sharded = ShardedClusters::start(layout);
     let drain = Change::Drain(to_cluster_name("b"));
     let key = find_moving_key(&sharded.map_after(drain.clone()), "key/");
     let write = |value_bytes| sharded.write_keys(std::slice::from_ref(&key), value_bytes);
@@ -178,22 +175,23 @@ fn a_watch_that_is_behind_gets_the_changes_of_a_moved_key_in_order() {
 /// When a lost cluster is forgotten (removed from the map), its keys disappear without delete
 /// events. So a watch has to report an error.
 #[test]
-fn a_watch_reports_an_error_and_continues_when_a_cluster_is_forgotten() {
+fn a_watch_ends_when_a_cluster_is_forgotten_and_a_new_one_has_its_keys() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
     let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
     let key = find_moving_key(&sharded.map_after(Change::Drain(to_cluster_name("b"))), "key/");
     let from = Some(EventId { revision: 1, number: 0 });
     let options = WatchOptions { from, ..WatchOptions::default() };
     let mut watcher = sharded.runtime.block_on(sharded.new_client().watch(options));
     sharded.clusters[1].kill(0);
     sharded.wait_for_moves(sharded.start_change(MapChange::Forget(to_cluster_name("b"))));
-    let mut next_event =
-        || sharded.runtime.block_on(async { timeout(TIMEOUT, watcher.next()).await });
-    assert_eq!(next_event(), Ok(Some(Err(Error::Compacted))));
+    let next_event = |watcher: &mut Watcher| {
+        sharded.runtime.block_on(async { timeout(TIMEOUT, watcher.next()).await })
+    };
+    assert_eq!(next_event(&mut watcher), Ok(Some(Err(Error::Compacted))));
+    let mut watcher = sharded.runtime.block_on(sharded.new_client().watch(WatchOptions::default()));
     sharded.write_keys(std::slice::from_ref(&key), 1);
-    assert_eq!(next_event().unwrap().unwrap().unwrap().key, key);
+    assert_eq!(next_event(&mut watcher).unwrap().unwrap().unwrap().key, key);
 }
 
 /// Lists and counts the fixed keys of all clusters again and again. Each key must appear exactly

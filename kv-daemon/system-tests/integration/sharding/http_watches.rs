@@ -73,8 +73,7 @@ fn sorted(keys: impl IntoIterator<Item = String>) -> Vec<String> {
 
 fn start(member_count: usize, spare_count: usize) -> (ShardedClusters, Vec<Caller>) {
     let layout = ShardingLayout { member_count, spare_count, nodes_per_cluster: 1, slot_bits: 4 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let callers = store.ports().into_iter().map(Caller::nobody).collect();
     (store, callers)
 }
@@ -131,6 +130,40 @@ fn a_watch_of_a_prefix_goes_on_while_clusters_come_and_go() {
     assert_eq!(watch.next_keys(16), keys);
     let keys = write("last");
     assert_eq!(watch.resume(&at[0], target).next_keys(16), keys);
+}
+
+#[test]
+fn a_watch_ends_if_a_cluster_has_come_and_gone_or_has_returned() {
+    let (store, at) = start(2, 1);
+    let position = || at[0].expect(200, "GET /kv?prefix=app/").header("kv-position").to_owned();
+    let target = |position: &str| format!("/watch?prefix=app/&position={position}");
+    // The status may be sent before a cluster has told of its former members.
+    let assert_ends = |target: &str| {
+        let mut connection = at[0].begin(&format!("GET {target}&timeout=100s"), &[]);
+        let (status, _) = connection.read_head().unwrap();
+        let mut watch = Stream { connection, unread: String::new(), id: String::new() };
+        let mut names = std::iter::from_fn(|| watch.next()).map(|it| it.0).take(4);
+        assert!(status.contains(" 410 ") || names.any(|it| it == "compacted"), "{target}");
+    };
+    let before = position();
+    store.change_and_wait(Change::Add(store.member(2)));
+    let key = store.key_of(2, "app/");
+    let revision = put(&at[0], &key, "in c");
+    let during = position();
+    store.change_and_wait(Change::Drain(to_cluster_name("c")));
+    store.change_and_wait(Change::Remove(to_cluster_name("c")));
+    assert_ends(&target(&before));
+    assert_ends(&format!("/watch?key={key}&from={revision}"));
+
+    let mut watch = Stream::open(&at[0], &target(&position()), &[]);
+    put(&at[0], &key, "without c");
+    assert_eq!(watch.next_change()["value"], "without c");
+    store.change_and_wait(Change::Add(store.member(2)));
+    assert!(watch.next_change()["oldest_revision"].is_u64());
+    assert_ends(&target(&during));
+    let mut watch = Stream::open(&at[0], &target(&position()), &[]);
+    put(&at[0], &key, "with c");
+    assert_eq!(watch.next_change()["value"], "with c");
 }
 
 #[test]

@@ -120,23 +120,34 @@ impl Store {
         pinned
     }
 
-    /// Appends the departed leases to a snapshot; nothing if there are none.
-    pub(in crate::store) fn put_departed_leases(&self, out: &mut Vec<u8>) {
+    /// Appends the departed leases to a snapshot, and then the gaps. What is empty at the end is left out.
+    pub(in crate::store) fn put_departures(&self, out: &mut Vec<u8>) {
         let departed = Vec::from_iter(self.moves.departed_leases.iter());
-        if !departed.is_empty() {
+        let has_gaps = !self.moves.gaps.is_empty();
+        if has_gaps || !departed.is_empty() {
             codec::encode(&departed, out);
+        }
+        if has_gaps {
+            codec::encode(&self.moves.gaps, out);
         }
     }
 
-    pub(in crate::store) fn read_departed_leases(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub(in crate::store) fn read_departures(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.is_empty() {
             return Ok(());
         }
-        let departed: Vec<(u64, Key)> = codec::decode(bytes)?;
+        let (departed, rest): (Vec<(u64, Key)>, _) = codec::decode_start(bytes)?;
         if self.level < LEASE_MOVES_LEVEL || !departed.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(format!("{} bytes after the end", bytes.len()));
         }
         departed.into_iter().for_each(|(id, key)| drop(self.moves.departed_leases.insert(id, key)));
+        if !rest.is_empty() {
+            self.moves.gaps = codec::decode(rest)?;
+            if !self.moves.gaps.are_possible(self.level, self.moves.boundaries.last_move_revision())
+            {
+                return Err(format!("{} bytes after the end", rest.len()));
+            }
+        }
         Ok(())
     }
 }

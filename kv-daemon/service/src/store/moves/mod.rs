@@ -10,12 +10,14 @@
 //! - `leases`: which slots can only move together.
 //! - `boundaries`: both clusters remember at which revision a slot arrived or left, because the
 //!   slot's history stays with the source.
+//! - `gaps`: which changes of the members a watch cannot pass.
 //!
 //! No step adds or removes many keys at once, so other keys stay available throughout. In the log,
 //! a command is the byte 11, followed by a [`MoveCommand`] in the format of `store::codec`.
 
 pub(crate) mod boundaries;
 mod export;
+mod gaps;
 mod import;
 pub(crate) mod leases;
 mod piece;
@@ -34,6 +36,7 @@ use serde::{Deserialize, Serialize};
 
 use self::boundaries::Boundaries;
 use self::export::ChangedKeys;
+use self::gaps::Gaps;
 pub use self::import::ImportProgress;
 use self::import::OpenImport;
 pub(crate) use self::piece::with_values_taken;
@@ -95,6 +98,9 @@ pub(crate) struct Moves {
     /// The routing keys that leases got when they left, by id. A snapshot has them after this struct.
     #[serde(skip)]
     departed_leases: OrderedMap<u64, Key>,
+    /// A snapshot has them after the departed leases.
+    #[serde(skip)]
+    gaps: Gaps,
 }
 
 impl MoveCommand {
@@ -222,6 +228,8 @@ impl Store {
             self.revision += 1;
             self.moves.boundaries.add_departure(&departed_slots, self.revision);
         }
+        let has_got_lost_slots = released_at.is_none() && !arrived_slots.is_empty();
+        self.record_gaps(old_ownership.as_deref(), &next, has_got_lost_slots);
         let is_export_open = |to: &ClusterName, number| {
             next.open_exports().any(|(id, _)| id.to == *to && id.number == number)
         };

@@ -407,7 +407,7 @@ impl SnapshotDecoder {
                 self.store.saved_answers =
                     SavedAnswers::restore(extras.answers).map_err(|why| invalid_extras(&why))?;
                 let rest = self.store.read_owners(rest).map_err(|why| invalid_extras(&why))?;
-                self.store.read_departed_leases(rest).map_err(|why| invalid_extras(&why))?;
+                self.store.read_departures(rest).map_err(|why| invalid_extras(&why))?;
                 self.expect_record();
             }
             Field::RecordHead => {

@@ -4,6 +4,7 @@
 //!
 //! - The events of one revision of one cluster stay together, also across a resume.
 //! - The changes of each key come in order, also if the key moves.
+//! - A part fails before it passes slots that may have come from a cluster that the watch cannot follow.
 //! - Each part queues little. While it is full, its connection is not read.
 //!
 //! The order of a key rests on two facts. Its revisions rise through a move, and a source gives up a slot
@@ -17,7 +18,7 @@
 
 mod part;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use carp::{ClusterName, Epoch};
 
@@ -44,7 +45,7 @@ pub enum BadStart {
     NeedsPosition,
     /// There is no shard map.
     NeedsRevision,
-    /// A cluster of the position has left the map, and has taken its last changes along.
+    /// A cluster has left the map, and has taken along changes that may come after the position.
     ClusterHasLeft,
 }
 
@@ -68,6 +69,8 @@ pub struct Merger<T, E> {
     parts: BTreeMap<PartId, Part<T, E>>,
     /// The parts that have no connection yet.
     new_parts: Vec<PartId>,
+    /// The clusters that have left the map, and whose parts have ended.
+    former_members: BTreeSet<ClusterName>,
     /// The newest map that any server has shown.
     members: Option<Members>,
     /// Kept until a server has said whether there is a map.
@@ -83,8 +86,9 @@ impl<T, E> Merger<T, E> {
     /// # Errors
     /// The start does not fit the map.
     pub fn new(start: Start, map: Option<Option<Members>>) -> Result<Self, BadStart> {
-        let (parts, new_parts) = Default::default();
-        let mut merger = Merger { parts, new_parts, members: None, start: None, count: 0 };
+        let (parts, new_parts, former_members) = Default::default();
+        let mut merger =
+            Merger { parts, new_parts, former_members, members: None, start: None, count: 0 };
         match (map, &start) {
             (Some(Some(members)), _) => merger.begin(start, members)?,
             (_, Start::After(_)) => return Err(BadStart::NeedsRevision),
@@ -185,16 +189,38 @@ impl<T, E> Merger<T, E> {
     }
 
     /// # Errors
-    /// This is the first map that the watch sees, and its start does not fit.
+    /// This is the first map that the watch sees, and its start does not fit. Or a cluster has come and gone unseen,
+    /// or has returned.
     pub fn on_notice(&mut self, id: PartId, notice: ShardNotice) -> Result<(), BadStart> {
         self.note_move(id, notice.moved_at);
-        self.take_map(id, notice.map, Some(notice.moved_at))
+        // A node that lags still lists a cluster that has left.
+        let listed = notice.map.iter().flat_map(|(_, members)| members.urls.keys());
+        let mut sources = notice.former_members;
+        sources.extend(listed.map(|name| (name.clone(), notice.moved_at)));
+        let is_outside = notice.map.as_ref().is_some_and(|(own, it)| !it.urls.contains_key(own));
+        self.take_map(id, notice.map, Some(notice.moved_at))?;
+        let Some(last_id) = self.last_id(id) else { return Ok(()) };
+        // Until a cluster hears that it is added again, it offers the changes from before it left.
+        let part = &self.parts[&id];
+        let has_returned =
+            is_outside && 0 < notice.moved_at && matches!(part.membership, Membership::ListedAt(_));
+        if has_returned && !part.has_received_below(notice.moved_at) {
+            return Err(BadStart::ClusterHasLeft);
+        }
+        let is_missed =
+            |(name, moved_at)| last_id < end_of_revision(moved_at) && !self.has_followed(&name);
+        if sources.into_iter().any(is_missed) { Err(BadStart::ClusterHasLeft) } else { Ok(()) }
+    }
+
+    fn has_followed(&self, name: &ClusterName) -> bool {
+        self.former_members.contains(name)
+            || self.parts.values().any(|it| it.name.as_ref() == Some(name))
     }
 
     /// Like [`on_notice`](Merger::on_notice), with the map of a node that sends none.
     ///
     /// # Errors
-    /// The same.
+    /// The start does not fit the first map.
     pub fn on_map(
         &mut self,
         id: PartId,
@@ -357,7 +383,7 @@ impl<T, E> Merger<T, E> {
         };
         let ended = Vec::from_iter(self.parts.iter().filter(is_removable).map(|it| *it.0));
         if !ended.is_empty() {
-            self.parts.retain(|id, _| !ended.contains(id));
+            self.former_members.extend(ended.iter().filter_map(|id| self.parts.remove(id)?.name));
             self.follow_members(&Start::At(EventId::default()));
         }
     }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use kv_service::internal::merger::{
     Members, PartId, ShardNotice, ShardNotices, end_of_revision, id_before,
 };
-use kv_service::internal::{Subscription, Viewer, WatchOptions, WatchStep};
+use kv_service::internal::{Subscription, Viewer, WatchEnd, WatchOptions, WatchStep};
 use kv_service::request::{Event, EventId};
 use kv_service::store::shared::SharedStore;
-use kv_service::watch::Watch;
+use kv_service::watch::{Interruption, Watch};
 use raft_core::types::Time;
 
 use super::reader::{Cursors, Scene, SimulatedMerger, next_id};
@@ -43,11 +43,16 @@ enum Message {
     Notice(ShardNotice),
     Event(Event, Option<bool>),
     Progress(EventId),
+    Compacted,
 }
 
 impl Link {
     pub fn new(part: PartId) -> Link {
         Link { part, stream: None, is_silent_until: Time(0), answer: None }
+    }
+
+    pub fn disconnect(&mut self) {
+        self.stream = None;
     }
 
     /// Returns false if the link has ended.
@@ -96,7 +101,16 @@ impl Link {
             && let Some(message) = stream.in_flight.pop_front()
         {
             match message {
-                Message::Notice(notice) => merger.on_notice(part, notice).expect("the start fits"),
+                Message::Notice(notice) => {
+                    if let Err(why) = merger.on_notice(part, notice) {
+                        merger.on_failed(part, format!("{why:?}"));
+                        return false;
+                    }
+                }
+                Message::Compacted => {
+                    merger.on_failed(part, format!("{} lacks changes", cluster.name));
+                    return false;
+                }
                 Message::Event(event, more) => {
                     merger.on_event(part, event, Rc::clone(&cluster), more)
                 }
@@ -181,6 +195,9 @@ impl Stream {
                 self.ends_at = Some(now);
             }
             Ok(_) => {}
+            Err(WatchEnd::Interrupted(Interruption::Compacted(_))) => {
+                self.send(Message::Compacted, now)
+            }
             Err(end) => panic!("a watch with a whole history ends with {end:?}"),
         }
     }

@@ -1,6 +1,7 @@
 //! Clients watch a range of a store that grows, shrinks and moves its slots, while their connections lag
 //! and break, and they resume. Each gets every change once, those of a key in order, and revisions whole.
 
+mod gaps;
 mod link;
 mod reader;
 
@@ -27,6 +28,14 @@ const TAG_COUNT: u64 = 16;
 const TURN_COUNT: u64 = 6;
 
 pub(super) fn run(seed: u64) -> Checked {
+    run_story(seed, story)?;
+    run_story(seed, gaps::story)
+}
+
+fn run_story<F: Future<Output = Checked> + 'static>(
+    seed: u64,
+    story: fn(Rc<Store>) -> F,
+) -> Checked {
     let world = World::new(seed, false);
     // No watch here may end because its changes are gone.
     world.history_bytes_max.set(u64::MAX);
@@ -56,17 +65,23 @@ async fn story(store: Rc<Store>) -> Checked {
                 store.must(members(Change::Add(spare.member()))).await?;
             }
             4 if 2 < store.members().len() && member.name != store.coordinator().name => {
-                // A watch cannot know of a cluster that has both joined and left while it was away.
+                // A watch ends if a cluster has both joined and left while it was away.
                 let is_known = || readers.iter().all(|it| it.borrow().names(member.name.as_str()));
                 store.expect("the watches have the cluster", is_known).await?;
-                for change in [Change::Drain, Change::Remove] {
-                    store.must(members(change(member.name.clone()))).await?;
-                    store.settle().await?;
-                }
+                store.must(members(Change::Drain(member.name.clone()))).await?;
+                store.settle().await?;
+                scene.has_leaving_cluster.set(true);
+                store.must(members(Change::Remove(member.name.clone()))).await?;
+                store.settle().await?;
                 let is_dropped =
                     || !readers.iter().any(|it| it.borrow().names(member.name.as_str()));
                 store.expect("the positions have dropped the cluster", is_dropped).await?;
                 store.retire([member].iter());
+                let have_passed = || readers.iter().all(|it| it.borrow().has_passed_moves());
+                store.expect("the positions are after the removal", have_passed).await?;
+                scene.has_leaving_cluster.set(false);
+                // A watch that began at such a node would begin before the removal.
+                scene.replicas.borrow_mut().clear();
             }
             _ => {
                 let weight = [10, 100, 1000][world.below(3) as usize];
@@ -145,5 +160,5 @@ async fn write(store: Rc<Store>) -> Checked {
 
 #[test]
 fn a_merged_watch_has_each_change_once_and_in_order() -> Checked {
-    (0..24).try_for_each(|seed| run(seed).map_err(|why| format!("seed {seed}: {why}")))
+    (0..24).try_for_each(|seed| run_story(seed, story).map_err(|why| format!("seed {seed}: {why}")))
 }

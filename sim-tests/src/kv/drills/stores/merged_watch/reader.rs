@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::ClusterName;
 use kv_service::internal::merger::{
-    BadStart, Change, Members, Merger, Start, end_of_revision, format_id,
+    BadStart, Change, Members, Merger, Start, end_of_revision, format_id, parse_id,
 };
 use kv_service::request::{Event, EventId};
 use kv_service::store::shared::SharedStore;
@@ -30,6 +30,8 @@ pub(super) struct Scene {
     pub replicas: RefCell<BTreeMap<ClusterName, SharedStore>>,
     /// Whether the faults of connections and the resumes are over.
     pub is_calm: Cell<bool>,
+    /// While a cluster leaves, a position may be refused.
+    pub has_leaving_cluster: Cell<bool>,
 }
 
 /// For each cluster that a reader has reached, the change after which its next event is due.
@@ -45,11 +47,17 @@ pub(super) struct Reader {
     open_cluster: Option<ClusterName>,
     /// The clusters that have joined since the start, or were members then.
     clusters: BTreeMap<ClusterName, Rc<Cluster>>,
+    /// Whether it neither reads nor has connections.
+    pub is_away: bool,
+    /// Whether an error is right.
+    pub may_end: bool,
+    pub has_ended: bool,
 }
 
 impl Scene {
     pub fn new(store: Rc<Store>, has_old_nodes: bool) -> Scene {
-        Scene { store, has_old_nodes, replicas: RefCell::default(), is_calm: Cell::new(false) }
+        let (replicas, is_calm, has_leaving_cluster) = Default::default();
+        Scene { store, has_old_nodes, replicas, is_calm, has_leaving_cluster }
     }
 
     /// True once in so many times, until it is calm.
@@ -74,6 +82,9 @@ impl Reader {
             last_changes: BTreeMap::new(),
             open_cluster: None,
             clusters: BTreeMap::new(),
+            is_away: false,
+            may_end: false,
+            has_ended: false,
         }));
         let (world, running) = (Rc::clone(&scene.store.world), Rc::clone(&reader));
         scene.store.world.executor.spawn(async move {
@@ -91,6 +102,16 @@ impl Reader {
         position.split(',').any(|it| it.split('=').next() == Some(cluster))
     }
 
+    /// Whether its position is after the last move in each member.
+    pub fn has_passed_moves(&self) -> bool {
+        let position = self.merger.position().map(|it| it.to_string()).unwrap_or_default();
+        self.scene.store.members().iter().all(|it| {
+            let id =
+                position.split(',').find_map(|part| part.strip_prefix(&format!("{}=", it.name)));
+            Some(end_of_revision(it.store.last_move_revision())) <= id.and_then(parse_id)
+        })
+    }
+
     pub fn has_all(&self) -> bool {
         self.clusters.values().all(|it| self.due_event(it).is_none())
     }
@@ -98,13 +119,21 @@ impl Reader {
     fn tick(&mut self) -> Checked {
         let scene = Rc::clone(&self.scene);
         self.clusters.extend(scene.store.members().into_iter().map(|it| (it.name.clone(), it)));
+        if self.is_away || self.has_ended {
+            self.links.iter_mut().for_each(Link::disconnect);
+            return Ok(());
+        }
         self.links.extend(std::iter::from_fn(|| self.merger.take_new_part()).map(Link::new));
         self.links.retain_mut(|it| it.tick(&scene, &mut self.merger, &mut self.cursors));
         while !scene.strikes(20)
             && let Some(delivery) = self.merger.deliver()
         {
+            if delivery.is_err() && self.may_end {
+                self.has_ended = true;
+                break;
+            }
             self.check(delivery?)?;
-            if scene.strikes(100) {
+            if scene.strikes(100) && !scene.has_leaving_cluster.get() {
                 return self.resume();
             }
         }
@@ -135,7 +164,7 @@ impl Reader {
     }
 
     /// Begins anew with nothing but the text of the position.
-    fn resume(&mut self) -> Checked {
+    pub fn resume(&mut self) -> Checked {
         let members = self.scene.members();
         let after = |text: String| text.parse().map(Start::After);
         let start = match (self.merger.position(), self.merger.only_position(), &members) {
@@ -147,14 +176,10 @@ impl Reader {
         };
         match Merger::new(start, Some(members)) {
             Ok(merger) => (self.merger, self.links) = (merger, Vec::new()),
-            Err(BadStart::ClusterHasLeft) if self.clusters.keys().any(|it| self.has_left(it)) => {}
+            Err(BadStart::ClusterHasLeft) if self.may_end => self.has_ended = true,
             Err(why) => return Err(format!("a position is refused: {why:?}")),
         }
         Ok(())
-    }
-
-    fn has_left(&self, cluster: &ClusterName) -> bool {
-        self.names(cluster.as_str()) && self.scene.store.map().member(cluster).is_none()
     }
 }
 

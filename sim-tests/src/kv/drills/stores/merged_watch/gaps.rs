@@ -1,0 +1,120 @@
+//! The members change in a way that hides changes from a watch. It ends with an error, and a new one works.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use carp::Change;
+use kv_service::internal::sharding::Intent;
+use kv_service::key_range::KeyRange;
+use kv_service::request::EventId;
+use kv_service::watch::{Interruption, Watch};
+
+use super::reader::{Reader, Scene};
+use super::{Checked, Store, TAG_COUNT, copy_of, key_of, members, write};
+
+/// What happens to the cluster `x`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    ComesAndGoes,
+    ReturnsEmpty,
+    ReturnsWithHistory,
+    IsForgotten,
+}
+
+pub(super) async fn story(store: Rc<Store>) -> Checked {
+    use Fate::*;
+    let fates = [ComesAndGoes, ReturnsEmpty, ReturnsWithHistory, IsForgotten];
+    let fate = fates[store.world.below(4) as usize];
+    story_of(store, fate).await.map_err(|why| format!("{fate:?}: {why}"))
+}
+
+async fn story_of(store: Rc<Store>, fate: Fate) -> Checked {
+    let (world, scene) = (&store.world, Rc::new(Scene::new(Rc::clone(&store), false)));
+    let change = async |change| {
+        store.must(members(change)).await?;
+        store.settle().await
+    };
+    let [a, b, x] = ["a", "b", "x"].map(|it| scene.start_cluster(it));
+    world.executor.spawn(write(Rc::clone(&store)));
+    change(Change::Add(b.member())).await?;
+    let reader = Reader::spawn(&scene);
+    let catch_up = || store.expect("the watch is current", || reader.borrow().has_passed_moves());
+    catch_up().await?;
+    reader.borrow_mut().is_away = fate == Fate::ComesAndGoes;
+    change(Change::Add(x.member())).await?;
+    if fate != Fate::ComesAndGoes {
+        catch_up().await?;
+        reader.borrow_mut().is_away = fate == Fate::IsForgotten || world.below(2) == 0;
+    }
+    world.sleep(Duration::from_millis(300)).await;
+    let mut keys = (0..TAG_COUNT).map(|tag| key_of(tag, 0));
+    let key = keys.find(|key| x.store.ownership().is_some_and(|it| it.serves(key)));
+    let from = EventId { revision: x.store.revision(), number: 0 };
+
+    scene.has_leaving_cluster.set(true);
+    if fate == Fate::IsForgotten {
+        x.is_cut_off.set(true);
+        let forget = a.change_map(Intent::Forget(vec![x.name.clone()]), &store.first_map, false);
+        forget.await.map_err(|it| format!("x cannot be forgotten: {it:?}"))?;
+        x.is_cut_off.set(false);
+        let has_left = || x.store.ownership().is_some_and(|it| !it.is_member());
+        store.expect("the forgotten cluster has the map", has_left).await?;
+        store.settle().await?;
+    } else {
+        change(Change::Drain(x.name.clone())).await?;
+        if fate == Fate::ComesAndGoes {
+            scene
+                .replicas
+                .borrow_mut()
+                .extend([&a, &b].map(|it| (it.name.clone(), copy_of(&it.store))));
+        }
+        change(Change::Remove(x.name.clone())).await?;
+    }
+    // A watch of one key stops at the boundary of its slot.
+    if let Some(key) = key {
+        let owner = if a.store.ownership().is_some_and(|it| it.serves(&key)) { &a } else { &b };
+        let read = Watch::starting_at(KeyRange::with_prefix(&key), from).read(&owner.store);
+        ensure!(
+            matches!(read, Err(Interruption::Compacted(_))),
+            "a watch of {key:?} gets {read:?}"
+        );
+    }
+    if !reader.borrow().is_away {
+        store
+            .expect("the position has dropped the cluster", || !reader.borrow().names("x"))
+            .await?;
+    }
+    reader.borrow_mut().may_end = true;
+    if fate == Fate::ReturnsEmpty {
+        store.retire([x].iter());
+        change(Change::Add(scene.start_cluster("x").member())).await?;
+    } else if fate == Fate::ReturnsWithHistory {
+        // A node that has not heard of the return still has the old changes.
+        scene.replicas.borrow_mut().insert(x.name.clone(), copy_of(&x.store));
+        change(Change::Add(x.member())).await?;
+    }
+    reader.borrow_mut().is_away = false;
+    if world.below(2) == 0 {
+        reader.borrow_mut().resume()?;
+    }
+    // A node that lags may still lead the watch to the cluster that has left.
+    let has_all = || fate == Fate::ComesAndGoes && reader.borrow().has_all();
+    store.expect("the watch ends", || reader.borrow().has_ended || has_all()).await?;
+    reader.borrow_mut().is_away = true;
+
+    scene.replicas.borrow_mut().clear();
+    scene.has_leaving_cluster.set(false);
+    let reader = Reader::spawn(&scene);
+    store.expect("a new watch has begun", || reader.borrow().has_passed_moves()).await?;
+    world.sleep(Duration::from_millis(500)).await;
+    store.quieten().await;
+    store.expect("the new watch has all changes", || reader.borrow().has_all()).await?;
+    store.check_snapshots()
+}
+
+#[test]
+fn a_merged_watch_ends_if_a_change_of_the_members_hides_changes() -> Checked {
+    (0..32).try_for_each(|seed| {
+        super::run_story(seed, story).map_err(|why| format!("seed {seed}: {why}"))
+    })
+}
