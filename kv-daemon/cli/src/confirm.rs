@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal, Write as _};
 
 use bytes::Bytes;
-use kv_client::{Client, ListOptions};
+use kv_client::{Client, Error, ListOptions};
 use kv_service::request::KEY_BYTES_MAX;
 
 use crate::exit::CliError;
@@ -58,22 +58,15 @@ pub async fn note_longer_name(session: &Session, prefix: &Bytes) -> Result<(), C
 
 /// Describes a key such as `app2/x` for the prefix `app`, if the store has one.
 pub async fn longer_name(client: &Client, prefix: &Bytes) -> Result<Option<String>, CliError> {
-    let Some(separator) = missing_separator(prefix) else { return Ok(None) };
+    let Some(separator) = missing_separator(client, prefix).await? else { return Ok(None) };
     let (name, with) = (escaped(prefix), |next: u8| Bytes::from([prefix, &[next][..]].concat()));
     for (start, end) in [(with(separator + 1), Bytes::new()), (with(0), with(separator))] {
-        let prefix = prefix.clone();
-        let options = ListOptions { prefix, start, end, keys_only: true, ..Default::default() };
-        let page = client.list(options).next_page(100).await.map_err(|error| {
-            let CliError { code, message } = error.into();
-            let what =
-                format!("cannot tell which names begin with `{name}` (--yes takes them all)");
-            CliError::new(code, format!("{what}, so nothing was changed: {message}"))
-        })?;
-        if let Some(item) = page.items.iter().find(|it| !crate::mirror::has_mark_name(&it.key)) {
+        let options = ListOptions { prefix: prefix.clone(), start, end, ..Default::default() };
+        if let Some(key) = first_key(client, options).await.map_err(|it| cannot_tell(prefix, it))? {
             return Ok(Some(format!(
                 "the prefix `{name}` ends in the middle of a name, so it also takes `{}`; the folder \
                  alone is `{name}{}`",
-                escaped(&item.key),
+                escaped(&key),
                 char::from(separator)
             )));
         }
@@ -81,12 +74,35 @@ pub async fn longer_name(client: &Client, prefix: &Bytes) -> Result<Option<Strin
     Ok(None)
 }
 
-/// The character that would make a folder of a prefix that ends in a letter or a digit.
-fn missing_separator(prefix: &[u8]) -> Option<u8> {
-    prefix.last().filter(|it| it.is_ascii_alphanumeric() || !it.is_ascii())?;
-    // No key is longer than such a prefix.
-    if KEY_BYTES_MAX <= prefix.len() {
-        return None;
+/// The character that would make a folder of a prefix that ends like a name.
+async fn missing_separator(client: &Client, prefix: &[u8]) -> Result<Option<u8>, CliError> {
+    // No key is longer than a prefix of the maximum length.
+    let last = prefix.last().filter(|it| !b"/:".contains(it) && prefix.len() < KEY_BYTES_MAX);
+    let Some(last) = last else { return Ok(None) };
+    if last.is_ascii_alphanumeric() || !last.is_ascii() {
+        return Ok(Some(if prefix.contains(&b':') && !prefix.contains(&b'/') {
+            b':'
+        } else {
+            b'/'
+        }));
     }
-    Some(if prefix.contains(&b':') && !prefix.contains(&b'/') { b':' } else { b'/' })
+    // Another sign is a separator, as in `tmp-`, unless there is a folder of that name, as for `c++`.
+    let folder = ListOptions { prefix: [prefix, b"/"].concat().into(), ..Default::default() };
+    match first_key(client, folder).await {
+        Ok(key) => Ok(key.map(|_| b'/')),
+        Err(Error::Denied(_)) => Ok(None),
+        Err(error) => Err(cannot_tell(prefix, error)),
+    }
+}
+
+async fn first_key(client: &Client, options: ListOptions) -> Result<Option<Bytes>, Error> {
+    let page = client.list(ListOptions { keys_only: true, ..options }).next_page(100).await?;
+    Ok(page.items.into_iter().map(|it| it.key).find(|key| !crate::mirror::has_mark_name(key)))
+}
+
+fn cannot_tell(prefix: &[u8], error: Error) -> CliError {
+    let CliError { code, message } = error.into();
+    let what =
+        format!("cannot tell which names begin with `{}` (--yes takes them all)", escaped(prefix));
+    CliError::new(code, format!("{what}, so nothing was changed: {message}"))
 }

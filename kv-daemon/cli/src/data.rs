@@ -79,8 +79,10 @@ pub async fn get(session: &Session, args: GetArgs) -> Result<(), CliError> {
         }
         let mut json_fields = record_fields(key, &record, !args.meta);
         json_fields.entry("bytes").and_modify(|bytes| *bytes = size.into());
-        if args.meta {
-            json_fields.extend(expiry_fields(session, key, record.lease, ttl).await);
+        json_fields.extend(expiry_fields(session, key, record.lease, ttl).await);
+        if !args.meta {
+            // Such a record has the fields of an export, which `kv import` knows.
+            json_fields.remove("left_ms");
         }
         match session.format {
             Format::Json => writeln!(out, "{}", Value::Object(json_fields))?,

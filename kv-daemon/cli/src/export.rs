@@ -6,9 +6,9 @@ mod records;
 
 use std::io;
 
-use kv_client::internal::{format_position, next_page_with_details, with_ttls};
+use kv_client::internal::{format_position, with_ttls};
 use kv_client::json::insert_bytes;
-use kv_client::{Error, Item, ListOptions, TTL_MS_RANGE};
+use kv_client::{Error, Item, ListOptions, Revision, TTL_MS_RANGE};
 use kv_service::text::BOM;
 use serde_json::Value;
 
@@ -19,6 +19,7 @@ use crate::batch::BATCH_KEYS_MAX;
 use crate::data::record_fields;
 use crate::exit::CliError;
 use crate::expiring::{ENDED, ReadAt, ttls_of};
+use crate::list::moment::Moment;
 use crate::output::{count_with_noun, make_stdout_private};
 use crate::rights::quota;
 use crate::session::Session;
@@ -37,7 +38,8 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         };
     }
     let options = ListOptions { prefix: prefix.clone(), same_revision: true, ..Default::default() };
-    let mut listing = with_ttls(session.client.list(options).at(position));
+    let begin_at = |at: &[Revision]| with_ttls(session.client.list(options.clone()).at(at));
+    let (mut listing, mut moment) = (begin_at(position), Moment::new(session, &options, position));
     let (mut out, mut counts) = (Records::to_stdout(), KeyCounts::default());
     if args.is_csv {
         // Without the mark, Excel does not read UTF-8.
@@ -46,9 +48,10 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
     // A record waits for the next one, because the last one gets the count.
     let mut last = None;
     let mut is_unsure = false;
+    let limit = BATCH_KEYS_MAX as u32;
+    let mut result = moment.read_first(&mut listing, (limit, u64::MAX), begin_at).await;
     let revision = loop {
-        let page = next_page_with_details(&mut listing, BATCH_KEYS_MAX as u32).await;
-        let (page, details) = page.map_err(|error| incomplete(error, position.is_empty()))?;
+        let (page, details) = result.map_err(|error| incomplete(error, position.is_empty()))?;
         is_unsure |= details.ttls.is_none() && !position.is_empty();
         let ttls = ttls_of(&session.client, &page.items, details.ttls, ReadAt::of(position)).await;
         let ttls = ttls.map_err(|error| incomplete(error, false))?;
@@ -79,6 +82,7 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
         if !page.has_more || out.is_closed() {
             break page.revision;
         }
+        result = moment.read(&mut listing, limit).await;
     };
     session.show_progress("");
     if let Some(mut last) = last {
@@ -87,10 +91,10 @@ pub async fn export(session: &Session, args: ExportArgs) -> Result<(), CliError>
     }
     out.finish()?;
     if !out.is_closed() {
-        let moment = match revision {
-            Some(revision) => format!("as of revision {revision}"),
-            None if !position.is_empty() => format!("as of {}", format_position(position)),
-            None => "of several clusters, each as it was when it was read".to_owned(),
+        let moment = match (revision, moment.position()) {
+            (Some(revision), _) => format!("as of revision {revision}"),
+            (None, position) if position.is_empty() => "of several clusters".to_owned(),
+            (None, position) => format!("as of {}", format_position(&position)),
         };
         let keys = count_with_noun(counts.user_keys, "key");
         counts.report(session, format!("exported {keys} {moment}"));

@@ -15,7 +15,7 @@ use crate::exit::CliError;
 use crate::expiring::{ReadAt, ttls_of};
 use crate::hints::NO_WILDCARD;
 use crate::output::{self, Table, escaped};
-use crate::rights::listing::{ReadableListing, shows_ttls};
+use crate::rights::listing::ReadableListing;
 use crate::session::Session;
 
 /// A longer list is printed as several tables.
@@ -67,7 +67,7 @@ pub async fn print_keys(
         let (page, PageDetails { sizes, ttls }) =
             page.map_err(|it| if count == 0 { it.into() } else { incomplete(it) })?;
         has_more = page.has_more;
-        let ttls = match shows_ttls(session) {
+        let ttls = match session.format == Format::Json {
             true => ttls_of(&session.client, &page.items, ttls, ReadAt::of(position)).await?,
             false => vec![None; page.items.len()],
         };

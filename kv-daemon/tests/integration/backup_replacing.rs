@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::SystemTime;
 
 use kv_service::backup::{BackupEncoder, BackupInfo, restore, verify};
 
@@ -86,6 +87,28 @@ fn a_later_backup_stays_and_so_does_one_that_cannot_be_read() {
     // Neither a clock that was ahead nor a damaged backup of this cluster is in the way.
     for content in [&own[..], &own[..own.len() - 1], b""] {
         fs::write(&file, content).unwrap();
+        kv_ok(node.port(), &line, "");
+    }
+}
+
+/// Regression: the refusals ended as soon as the revision had caught up.
+#[test]
+fn a_cluster_that_went_back_is_refused_until_the_operator_has_decided() {
+    let (sandbox, node) = (Sandbox::new(), OneNode::start(""));
+    let [file, new] = ["all", "all.new"].map(|it| sandbox.path(it));
+    let line = format!("backup {}", file.display());
+    for decided in [&file, &new] {
+        kv_ok(node.port(), &line, "");
+        let later = relabel(&file, |it| it.revision += 1);
+        let written = fs::File::options().write(true).open(&file).unwrap();
+        written.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        assert_refused(node.port(), &file, "a later backup");
+        for _ in 0..2 {
+            node.put("/kv/a", b"1");
+            assert_refused(node.port(), &file, "an earlier run");
+        }
+        assert_eq!(fs::read(&file).unwrap(), later);
+        fs::rename(decided, sandbox.path("kept")).unwrap();
         kv_ok(node.port(), &line, "");
     }
 }

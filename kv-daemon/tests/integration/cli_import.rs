@@ -57,6 +57,19 @@ fn only_a_whole_export_of_the_prefix_replaces_unasked() {
     assert_eq!(run("list --keys", ""), "app2/app/a\napp2/x\n");
 }
 
+/// Regression: only `--replace` noticed.
+#[test]
+fn an_export_from_a_backup_that_lacks_a_record_is_a_doubt() {
+    let node = OneNode::start("");
+    let input = r#"{"kv_export":"begin","prefix":"","partial":false}
+{"key":"a","value":"1"}
+{"kv_export":"end","lines":2}
+"#;
+    assert_stops(&node, "- --missing", input, "fewer records");
+    kv_ok(node.port(), "import - --missing --from lines", input);
+    assert_eq!(node.get("/kv/a").text(), "1");
+}
+
 /// Regression: a pipe was written as it arrived, and a doubt got only a warning.
 #[test]
 fn a_late_doubt_stops_an_import_until_the_format_is_named() {

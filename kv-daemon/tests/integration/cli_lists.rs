@@ -4,7 +4,7 @@ use std::io::Read;
 use std::process::Stdio;
 
 use carp::{Member, ShardMap, SlotBits};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::fake_server::{FakeServer, Reaction, answer, error_answer};
 use crate::support::kv::{kv, kv_command, kv_ok, kv_output};
@@ -80,6 +80,22 @@ fn several_clusters_are_listed_at_one_position_unless_keys_move() {
         assert!(output.stderr.contains(message), "{output:?}");
         assert_eq!(output.stderr.is_empty(), message.is_empty(), "{output:?}");
     }
+}
+
+/// Regression: each page was read at another moment, so an export had half of a transaction.
+#[test]
+fn several_clusters_are_exported_at_one_position_unless_keys_move() {
+    for (is_lost, moved_at, values, message) in [
+        (false, None, ["then", "then"], "exported 2 keys as of a=5,b=6"),
+        (true, Some(7), ["then", "now"], "keys are moving"),
+    ] {
+        let output = kv(&["-s", &two_clusters(is_lost, moved_at).url(), "export"]);
+        let records = output.text().lines().map(|it| it.parse::<Value>().unwrap());
+        assert_eq!(Vec::from_iter(records.map(|it| it["value"].clone())), values, "{output:?}");
+        assert!(output.code == Some(0) && output.stderr.contains(message), "{output:?}");
+    }
+    let output = kv(&["-s", &two_clusters(true, Some(2)).url(), "export"]);
+    assert!(output.code == Some(1) && output.stderr.contains("incomplete"), "{output:?}");
 }
 
 #[test]

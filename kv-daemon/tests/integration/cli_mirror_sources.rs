@@ -116,10 +116,9 @@ fn a_prefix_that_ends_within_a_name_needs_a_confirmation() {
     running(mirror(source, target, "--prefix pay --delete"));
     target.put("/kv/payroll/1", b"old");
     assert!(ended(mirror(source, target, "--prefix pay --delete"), 2).contains("--yes"));
-    source.put("/kv/payroll/1", b"new");
-    assert!(ended(mirror(source, target, "--prefix pa"), 2).contains("--yes"));
+    // The source may get such a key at any time.
+    assert!(ended(mirror(source, target, "--prefix payr"), 2).contains("--yes"));
     assert_eq!(target.get("/kv/payroll/1").text(), "old");
-    kv_ok(source.port(), "delete payroll/1", "");
     running(mirror(source, target, "--prefix pay --delete --yes"));
     assert_eq!(kv_at(target.port(), "get payroll/1").code, Some(4));
 }

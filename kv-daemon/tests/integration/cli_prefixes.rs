@@ -1,7 +1,7 @@
 //! A command that deletes or overwrites by a prefix asks if that ends in the middle of a name.
 
 use crate::support::fake_server::{FakeServer, error_answer};
-use crate::support::kv::{kv, kv_ok, kv_with_stdin};
+use crate::support::kv::{kv, kv_at, kv_ok, kv_with_stdin};
 use crate::support::one_node::OneNode;
 
 #[test]
@@ -41,6 +41,19 @@ fn a_prefix_that_takes_only_its_own_name_needs_no_answer() {
         let deleted = kv_ok(node.port(), &format!("delete {prefix} --prefix --format json"), "");
         assert_eq!(deleted.json()["deleted"], count);
     }
+}
+
+/// Regression: only a letter or a digit counted as the end of a name.
+#[test]
+fn a_prefix_that_ends_in_a_sign_needs_yes_if_it_names_a_folder() {
+    let node = OneNode::start("");
+    for key in ["c++/a", "c++17/a", "tmp-1", "tmp-2"] {
+        kv_ok(node.port(), &format!("put {key} 1"), "");
+    }
+    let refused = kv_at(node.port(), "delete c++ --prefix");
+    assert!(refused.code == Some(2) && refused.stderr.contains("`c++17/a`"), "{refused:?}");
+    kv_ok(node.port(), "delete tmp- --prefix", "");
+    assert_eq!(kv_ok(node.port(), "list --keys", "").text(), "c++/a\nc++17/a\n");
 }
 
 #[test]

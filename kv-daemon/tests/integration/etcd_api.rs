@@ -176,9 +176,8 @@ fn kv_prints_the_same_over_grpc_as_over_http() {
     ] {
         let [http_output, grpc_output] =
             [(http_node.port(), "http"), (grpc_port, "grpc")].map(|(port, protocol)| {
-                // Only HTTP tells times to live, and the sizes of values without sending them.
-                let format =
-                    if line.starts_with("list") && line != "list k/" { "table" } else { "json" };
+                // A list in JSON has times to live, so it would use HTTP.
+                let format = if line.starts_with("list") { "table" } else { "json" };
                 let line = format!(
                     "-p {port} --protocol {protocol} --format {format} --timeout 1m {line}"
                 );

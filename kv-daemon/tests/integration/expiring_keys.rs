@@ -107,6 +107,20 @@ fn an_export_carries_times_to_live_or_leaves_the_keys_out() {
     assert_eq!(target.get("/kv/old").header("kv-ttl-ms"), HOUR.to_string());
 }
 
+/// Regression: these records lacked the time to live, so an import made their keys permanent.
+#[test]
+fn every_record_in_json_has_its_time_to_live() {
+    let node = node_with_keys();
+    for (number, line) in ["get KEY", "list KEY --protocol grpc"].iter().enumerate() {
+        for key in ["lock", "plain", "session"] {
+            let json = kv_ok(node.port(), &(line.replace("KEY", key) + " --format json"), "");
+            kv_ok(node.port(), &format!("import - --prefix {number}/"), json.text());
+        }
+        let page = node.get(&format!("/kv?ttl&prefix={number}/")).json();
+        assert_eq!(ttls_of_page(&page), json!([2 * HOUR, null, HOUR]), "{line}");
+    }
+}
+
 #[test]
 fn an_import_takes_no_key_off_its_lease() {
     let node = node_with_keys();

@@ -117,15 +117,13 @@ fn a_server_without_a_map_does_not_hide_an_unreadable_one() {
 }
 
 #[test]
-fn a_map_that_is_not_sent_fails_a_command_unless_the_server_merges_the_clusters() {
+fn a_map_that_is_not_sent_fails_a_command_that_needs_all_clusters() {
     for (status, code) in [(503, 3), (403, 7)] {
         let url = node(status, "", true).url();
-        for command in [&["health"][..], &["cluster-status"], &["backup", "-"]] {
+        for command in [&["health"][..], &["cluster-status"], &["backup", "-"], &["export"]] {
             let output = kv(&[&["-s", &url], command].concat());
             assert_eq!(output.code, Some(code), "{command:?}: {output:?}");
         }
-        let export = kv(&["-s", &url, "export"]);
-        assert_eq!((export.code, export.text().lines().count()), (Some(0), 2), "{export:?}");
     }
 }
 

@@ -44,15 +44,17 @@ pub fn store(
     }
     at_stake.retain(|it| it.is_file());
     let new = Vec::from_iter(downloads.iter().map(|it| &it.verified.info));
-    let Some((kept, why)) = at_stake.iter().find_map(|it| Some((it, examine(it, &new)?))) else {
-        return files::store(downloads, path, name_of);
-    };
-    let keys = count_with_noun(new.iter().map(|it| it.keys).sum::<u64>(), "key");
     // `PATH.new` is a file of the old set if one of its clusters is called `new`.
     let mut spare = with_new(path);
     while !targets(&downloads, &spare, |it| part_name(&spare, it)).is_disjoint(&at_stake) {
         spare = with_new(&spare);
     }
+    let objection = at_stake.iter().find_map(|it| Some((it.as_path(), examine(it, &new)?)));
+    let Some((kept, why)) = objection.or_else(|| Some((path, open_refusal(path, &spare, &new)?)))
+    else {
+        return files::store(downloads, path, name_of);
+    };
+    let keys = count_with_noun(new.iter().map(|it| it.keys).sum::<u64>(), "key");
     files::store(downloads, &spare, |it| part_name(&spare, it))?;
     Err(CliError::other(format!(
         "{} is not replaced: {why}. The new backup, with {keys}, is saved as {}. If the store has lost \
@@ -76,6 +78,18 @@ fn targets(
 ) -> BTreeSet<PathBuf> {
     let parts = downloads.iter().filter(|_| 1 < downloads.len());
     parts.map(|it| path.with_file_name(name_of(it))).chain([path.to_owned()]).collect()
+}
+
+/// A cluster that went back passes the revision of the old backup sooner or later, but still lacks its writes.
+/// So the successors of a refused backup are refused too, until one of the two files is moved or written.
+fn open_refusal(path: &Path, spare: &Path, new: &[&BackupInfo]) -> Option<String> {
+    let written_at = |it: &Path| it.metadata().ok().filter(|it| 0 < it.len())?.modified().ok();
+    let is_open = written_at(path)? < written_at(spare)?
+        && files::parts(spare).ok()?.iter().all(|it| examine(&it.path, new).is_none());
+    is_open.then(|| {
+        let spare = spare.display();
+        format!("an earlier run had to keep it, and the cluster may still lack some of its writes (if not, delete {spare})")
+    })
 }
 
 /// Why the file has to stay. Only its beginning is read.

@@ -160,7 +160,8 @@ fn check_end(values: &Base64Values, remarks: &Remarks) -> Result<(), String> {
     let marked = remarks.marked.borrow();
     match marked.gap() {
         Some(_) if marked.is_from_backup && marked.is_cut() => return Err(CUT_SHORT.to_owned()),
-        Some(why) if !marked.is_from_backup => remarks.doubt(0, &why),
+        // Whoever exports one file of a set has chosen that part.
+        Some(why) if marked.is_damaged() => remarks.doubt(0, &why),
         _ => {}
     }
     Ok(())

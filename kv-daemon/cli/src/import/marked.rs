@@ -63,6 +63,11 @@ impl Marked {
         self.is_open || self.is_interrupted
     }
 
+    /// Whether the input lacks something that its export had.
+    pub fn is_damaged(&self) -> bool {
+        self.is_cut() || self.lacks_records
+    }
+
     /// Why the input is known to lack keys of its export. Nothing may be deleted by it then.
     pub fn gap(&self) -> Option<String> {
         Some(if self.is_cut() {

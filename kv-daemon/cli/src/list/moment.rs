@@ -10,8 +10,8 @@ use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, ReadLevel, Revi
 
 use crate::session::Session;
 
-const MOVED: &str = "keys are moving between clusters, so the list has each key once, but is not of \
-    one moment";
+const MOVED: &str = "keys are moving between clusters, so the result has each key once, but is not \
+    of one moment";
 const STALE: &str = "this stale list is read in parts, so it is not of one moment";
 
 pub struct Moment<'a> {
@@ -38,8 +38,23 @@ impl<'a> Moment<'a> {
         [self.given, &self.pinned[..]].concat()
     }
 
+    /// The first page of a list of up to `wanted` keys. If the list needs a position, it begins again at that.
+    pub async fn read_first(
+        &mut self,
+        listing: &mut Listing,
+        (limit, wanted): (u32, u64),
+        begin_at: impl FnOnce(&[Revision]) -> Listing,
+    ) -> Result<(ListPage, PageDetails), Error> {
+        let first = self.read(listing, limit).await?;
+        if !self.needs_position(&first.0, wanted).await? || !self.pin().await? {
+            return Ok(first);
+        }
+        *listing = begin_at(&self.position());
+        self.read(listing, limit).await
+    }
+
     /// Whether a list of up to `wanted` keys that begins with this page needs a position to be of one moment.
-    pub async fn needs_position(&self, first: &ListPage, wanted: u64) -> Result<bool, Error> {
+    async fn needs_position(&self, first: &ListPage, wanted: u64) -> Result<bool, Error> {
         if first.revision.is_some() {
             return Ok(false);
         }

@@ -174,7 +174,7 @@ impl Mirror<'_> {
         }))
     }
 
-    /// Asks if the prefix ends within a name whose keys the start would delete or overwrite.
+    /// Asks if the prefix ends within a name of the destination, unless the mirror only goes on where it has left off.
     async fn confirm_prefix(&self) -> Result<(), CliError> {
         let Mirror { source, target, prefix, .. } = self;
         let Some(danger) = confirm::longer_name(&target.client, prefix).await? else {
@@ -182,8 +182,7 @@ impl Mirror<'_> {
         };
         let is_harmless = !self.admission.deletes
             && (has_mark(&target.client, &record_key(prefix, source.id())).await?
-                || has_mark(&target.client, &mark_key(prefix, source.id())).await?
-                || confirm::longer_name(&source.client, prefix).await?.is_none());
+                || has_mark(&target.client, &mark_key(prefix, source.id())).await?);
         confirm::require(is_harmless, &format!("in the destination, {danger}"))
     }
 

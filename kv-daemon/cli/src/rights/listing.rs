@@ -2,7 +2,7 @@
 
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{PageDetails, with_sizes, with_ttls};
-use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Protocol, Revision};
+use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Revision};
 
 use super::{describe, range_of};
 use crate::args::Format;
@@ -36,7 +36,7 @@ impl<'a> ReadableListing<'a> {
     /// Some of the `wanted` keys. Also returns their details, if the format shows them.
     pub async fn next_page(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
         let (mut page, details) = match std::mem::replace(&mut self.has_begun, true) {
-            true => self.read(wanted).await?,
+            true => self.moment.read(&mut self.current, page_limit(wanted)).await?,
             false => self.first_page(wanted).await?,
         };
         // Skip the empty ranges, so that `has_more` is exact.
@@ -55,25 +55,18 @@ impl<'a> ReadableListing<'a> {
     async fn first_page(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
         let ListOptions { prefix, start, end, .. } = &self.options;
         let may_narrow = [prefix, start, end].iter().all(|it| it.is_empty());
-        let first = match self.read(wanted).await {
+        let begin_at = |position: &[Revision]| begin(self.session, self.options.clone(), position);
+        let limits = (page_limit(wanted), wanted);
+        match self.moment.read_first(&mut self.current, limits, begin_at).await {
             // A refusal over gRPC has no status.
             Err(Error::Denied(problem)) if may_narrow && problem.status != 401 => {
                 self.narrow().await.ok_or(Error::Denied(problem))?;
                 self.moment.pin().await?;
                 let empty = ListPage { items: Vec::new(), has_more: false, revision: None };
-                return Ok((empty, PageDetails::default()));
+                Ok((empty, PageDetails::default()))
             }
-            result => result?,
-        };
-        if self.moment.needs_position(&first.0, wanted).await? && self.moment.pin().await? {
-            self.current = begin(self.session, self.options.clone(), &self.moment.position());
-            return self.read(wanted).await;
+            result => result,
         }
-        Ok(first)
-    }
-
-    async fn read(&mut self, wanted: u64) -> Result<(ListPage, PageDetails), Error> {
-        self.moment.read(&mut self.current, wanted.min(PAGE_KEYS_MAX) as u32).await
     }
 
     async fn narrow(&mut self) -> Option<()> {
@@ -97,13 +90,11 @@ pub async fn readable_ranges(session: &Session) -> Option<Vec<KeyRange>> {
     Some(ranges)
 }
 
-fn begin(session: &Session, options: ListOptions, position: &[Revision]) -> Listing {
-    let listing = session.client.list(options).at(position);
-    let listing = if session.format == Format::Json { with_sizes(listing) } else { listing };
-    if shows_ttls(session) { with_ttls(listing) } else { listing }
+fn page_limit(wanted: u64) -> u32 {
+    wanted.min(PAGE_KEYS_MAX) as u32
 }
 
-/// Over gRPC, a key that expires has only its lease.
-pub fn shows_ttls(session: &Session) -> bool {
-    session.format == Format::Json && session.client.settings().protocol == Protocol::Http
+fn begin(session: &Session, options: ListOptions, position: &[Revision]) -> Listing {
+    let listing = session.client.list(options).at(position);
+    if session.format == Format::Json { with_ttls(with_sizes(listing)) } else { listing }
 }
