@@ -142,6 +142,13 @@ pub fn make_stdout_private() -> Result<(), CliError> {
     })
 }
 
+/// Prints a line that cannot be shown again. So unlike elsewhere, a closed pipe is an error.
+pub fn print_secret(line: &str) -> io::Result<()> {
+    let mut out = io::stdout();
+    writeln!(out, "{line}")?;
+    out.flush()
+}
+
 /// Prints a JSON document on one line.
 pub fn print_json(value: &impl Serialize) -> io::Result<()> {
     let mut out = stdout();

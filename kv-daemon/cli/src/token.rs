@@ -1,7 +1,7 @@
 //! `kv token`: makes, lists and revokes the tokens in the file that servers read with `--auth-file`.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -67,9 +67,7 @@ pub fn run(session: &Session, command: TokenCommand) -> Result<(), CliError> {
             let secret = URL_SAFE_NO_PAD.encode(random_bytes);
             let sha256 = Sha256::digest(&secret).iter().map(|it| format!("{it:02x}")).collect();
             add(session, &file, NewToken { name, role, prefixes, sha256 }, replace)?;
-            let mut out = output::stdout();
-            writeln!(out, "{secret}")?;
-            Ok(out.flush()?)
+            Ok(output::print_secret(&secret)?)
         }
         TokenCommand::List { file } => list(session, &file),
         TokenCommand::Revoke { name, keep_newest, file } => {

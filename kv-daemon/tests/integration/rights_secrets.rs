@@ -1,12 +1,15 @@
 //! A token or a password that is given in the wrong place is not repeated, and a file that gets one is private.
 
 use std::fs::{self, File, Permissions};
+use std::net::Shutdown;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
-use crate::support::kv::{kv, kv_at, kv_command, kv_ok, new_token};
+use crate::support::kv::{kv, kv_at, kv_command, kv_ok, kv_output, new_token};
 use crate::support::rights::Caller;
 
 fn start() -> (Cluster, Caller) {
@@ -107,5 +110,21 @@ fn a_file_that_gets_a_secret_or_a_backup_becomes_private() {
         let metadata = fs::metadata(&path).unwrap();
         assert!(output.status.success() && 0 < metadata.len(), "{command}: {output:?}");
         assert_eq!(metadata.permissions().mode() & 0o777, mode, "{command}");
+    }
+}
+
+/// Regression: the command succeeded, and nobody had the token.
+#[test]
+fn a_token_that_nobody_reads_is_an_error() {
+    let cluster = Cluster::start(1, &[]);
+    let new_in_file = format!("token new ci --file {}", cluster.sandbox.path("tokens").display());
+    for (line, advice) in [(&*new_in_file, "pipe"), ("auth enable", "--auth-file")] {
+        let line = format!("-p {} {line}", cluster.ports()[0]);
+        // Unlike a pipe, this is closed even while the child of another test has a copy of its other end.
+        let (closed, _) = UnixStream::pair().unwrap();
+        closed.shutdown(Shutdown::Write).unwrap();
+        let mut kv = kv_command(&Vec::from_iter(line.split(' ')));
+        let output = kv_output(kv.stdout(OwnedFd::from(closed)).output().unwrap());
+        assert!(output.code == Some(1) && output.stderr.contains(advice), "{output:?}");
     }
 }

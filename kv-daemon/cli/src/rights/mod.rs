@@ -6,8 +6,6 @@ pub mod quota;
 pub mod role;
 pub mod user;
 
-use std::io::Write as _;
-
 use hyper::Method;
 use kv_client::internal::rights::{self, AuthStatus, Keys, RightsChanged};
 use kv_client::{Error, KeyRange};
@@ -96,12 +94,13 @@ async fn change(
 /// Prints a new token even if some clusters lack the change, because it cannot be shown again.
 fn report(session: &Session, changed: &RightsChanged, note: &str) -> Result<(), CliError> {
     let print = || -> Result<(), CliError> {
-        if session.format == Format::Json {
-            output::print_json(changed)?;
-        } else if let Some(token) = &changed.token {
-            let mut out = output::stdout();
-            writeln!(out, "{token}")?;
-            out.flush()?;
+        match (&changed.token, session.format) {
+            (Some(_), Format::Json) => output::print_secret(
+                &serde_json::to_string(changed).map_err(CliError::from_library)?,
+            )?,
+            (Some(token), _) => output::print_secret(token)?,
+            (None, Format::Json) => output::print_json(changed)?,
+            (None, _) => {}
         }
         Ok(())
     };

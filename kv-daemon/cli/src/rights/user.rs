@@ -38,7 +38,7 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<(), CliError
             if role.starts_with(TOKEN_PREFIX) && mask_tokens(&role) != role =>
         {
             return Err(CliError::usage(
-                "this takes a role away. For a token, use kv user revoke-token with the id that kv user show prints",
+                "this takes a role away. For a token, use kv user revoke-token with the id that kv user show NAME prints",
             ));
         }
         UserCommand::Add { user: Name { name }, roles, password_stdin, .. } => {
@@ -70,7 +70,7 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<(), CliError
         ),
         UserCommand::RevokeToken { id } => {
             // The token itself must get neither into a URL nor into a message.
-            let why = "give the id of the token: 16 hex digits, as kv user show prints them";
+            let why = "give the id of the token: 16 hex digits, as kv user show NAME prints them";
             let id = TokenId::parse(&id).ok_or_else(|| CliError::usage(why))?.to_string();
             ((Method::DELETE, path_of("tokens", &id), None), format!("revoked the token {id}"))
         }
@@ -129,7 +129,7 @@ fn read_password() -> Result<String, CliError> {
     result.map_err(|why| CliError::other(format!("cannot read the password: {why}")))?;
     match line.lines().next() {
         None | Some("") => Err(CliError::usage(
-            "standard input has no password; to remove one, use kv user password --remove",
+            "standard input has no password; to remove one, use kv user password NAME --remove",
         )),
         Some(password) => Ok(password.to_owned()),
     }

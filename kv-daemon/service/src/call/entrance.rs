@@ -132,9 +132,9 @@ impl Entrance {
             None => &self.readiness,
         };
         let Some(store) = store else {
-            // The store may have that name, among its members or in its shard map.
-            if let (Some(Outsider::OtherHost(_)), Some(why)) =
-                (&who.outsider, &readiness.lacks_store)
+            // The store may have rights, or that name among its members or in its shard map.
+            if let Some(why) = &readiness.lacks_store
+                && let EntryStep::TurnAway(_) = self.check(&Rights::default(), who)
             {
                 return EntryStep::Defer(Unready::Store(why.clone()));
             }

@@ -86,8 +86,8 @@ impl fmt::Display for Refusal {
             Refusal::UserExists(name) => return write!(f, "The user {name:?} exists already."),
             Refusal::NoRole(name) => return write!(f, "There is no role {name:?}; see kv role list."),
             Refusal::RoleExists(name) => return write!(f, "The role {name:?} exists already."),
-            Refusal::NoSuchToken => "There is no token with this id; see kv user show.",
-            Refusal::RoleNotGranted => "The user does not have this role; see kv user show.",
+            Refusal::NoSuchToken => "There is no token with this id; see kv user show NAME.",
+            Refusal::RoleNotGranted => "The user does not have this role; see kv user show NAME.",
             Refusal::RangeNotGranted => "The role has no grant for exactly these keys; see kv role show.",
             Refusal::NoRoot { has_root_user: false } => "No user has the role `root`: add one first.",
             Refusal::NoRoot { has_root_user: true } => {

@@ -118,11 +118,16 @@ fn a_node_in_doubt_lets_no_outsider_in_and_refuses_no_token_for_good() {
 }
 
 #[test]
-fn a_node_without_its_store_does_not_know_all_its_names_yet() {
-    let (mut route, [_, host]) = (route(Role::Read, Exemption::None), outsiders());
+fn a_node_without_its_store_knows_neither_its_rights_nor_all_its_names_yet() {
+    let mut route = route(Role::Read, Exemption::None);
     route.readiness.lacks_store = Some(Box::new(Reason::Forming));
-    assert_eq!(
-        route.step(None, &client(Some(&host), false), Waits::default()),
-        EntryStep::Defer(Unready::Store(Box::new(Reason::Forming)))
-    );
+    for outsider in outsiders() {
+        assert_eq!(
+            route.step(None, &client(Some(&outsider), false), Waits::default()),
+            EntryStep::Defer(Unready::Store(Box::new(Reason::Forming)))
+        );
+    }
+    route.exemption = Exemption::TellsWhy;
+    let status = route.step(None, &client(Some(&Outsider::OtherMachine), false), caught_up(false));
+    assert!(matches!(status, EntryStep::Admit(_)), "{status:?}");
 }

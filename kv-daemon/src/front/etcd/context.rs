@@ -397,6 +397,14 @@ async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, R
         (sender.stranger(), Err(Status::new(Code::PermissionDenied, why.to_string())))
     };
     let Some(role) = method.required_role else {
+        // A client that hears only that rights are off goes on without a token, is refused, and logs in again.
+        if method.json_path == "auth/authenticate"
+            && !node.may_have_rights_on()
+            && let Err(Denied::TurnedAway(why)) =
+                Box::pin(node.admit(sender, Role::Read, Exemption::None, false)).await
+        {
+            return turn_away(why);
+        }
         return node.admit_stranger(sender).map_or_else(turn_away, |client| (client, Ok(())));
     };
     if let Some(client) = node.admit_at_once(sender, role) {

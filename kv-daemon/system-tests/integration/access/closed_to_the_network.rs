@@ -120,6 +120,7 @@ fn without_rights_a_node_serves_keys_only_to_its_own_machine() {
         ("DELETE", "/cluster/nodes/node1"),
         ("POST", "/v3/kv/range"),
         ("POST", "/v3/watch"),
+        ("POST", "/v3/auth/authenticate"),
     ] {
         let (status, body) = network.curl(OUTSIDE, method, path);
         assert!(status == "403" && body.contains("kv auth enable"), "{path}: {status} {body}");
