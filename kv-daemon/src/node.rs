@@ -15,6 +15,7 @@ mod facts;
 mod integrity;
 pub mod leases;
 pub mod legacy;
+pub mod merged_revision;
 pub mod observe;
 mod other_clusters;
 pub mod outsiders;

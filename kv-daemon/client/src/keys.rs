@@ -67,7 +67,8 @@ pub struct PutResult {
 pub struct DeleteResult {
     /// The number of keys deleted; 0 if none existed.
     pub deleted: u64,
-    /// The revision of the store.
+    /// The revision of the store. A prefix in several clusters has none, and gets 9,000,000,000,000,000, which
+    /// no request takes.
     pub revision: u64,
 }
 

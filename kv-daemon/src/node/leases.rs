@@ -1,17 +1,19 @@
 //! Finds a lease in whichever cluster has it. Only if all clusters say that they have none has it ended.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use carp::Member;
+use carp::{ClusterName, Member, Ownership};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_service::internal::Fault;
+use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::key_in_lease_id;
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Request};
 
 use super::client::Client;
-use super::clusters::send_request;
+use super::clusters::{send_request, send_to_all};
 use super::scatter::Scatter;
 use super::{KvNode, RequestOrigin};
 
@@ -37,11 +39,61 @@ impl KvNode {
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Answer, LeaseError> {
+        if let Request::Lease { action: LeaseAction::Grant { id: id @ 1.., .. }, key: None, .. } =
+            request
+            && let Some(ownership) = self.ownership_if_searchable()
+        {
+            let grant = self.grant_once((id, request), &ownership, deadline, origin);
+            return Box::pin(grant).await.map_err(LeaseError::Fault);
+        }
         let result = self.serve_request(request.clone(), deadline, origin.clone()).await;
         if self.ownership_if_sharded().is_none() {
             return result.map_err(LeaseError::Fault);
         }
         Box::pin(self.go_on_in_other_clusters(request, result, deadline, origin)).await
+    }
+
+    /// Grants a lease with an id that the client has chosen, unless another cluster has that id. Of two such
+    /// grants at once, at least one sees the other afterwards, and is taken back.
+    async fn grant_once(
+        &self,
+        (id, request): (u64, Request),
+        ownership: &Ownership,
+        deadline: Instant,
+        origin: RequestOrigin,
+    ) -> Result<Answer, Fault> {
+        let failure = |reason, outcome| Failure { reason, outcome: Some(outcome) };
+        let silence = |cluster, outcome| failure(Reason::Unreachable { cluster }, outcome);
+        let exists = |outcome| Err(failure(Reason::LeaseExists { id }, outcome).into());
+        let saved = request.idempotency_key().zip(self.raft());
+        if saved.is_some_and(|(key, raft)| raft.store.has_answer(key)) {
+            return self.serve_request(request, deadline, origin).await;
+        }
+        let others = Vec::from_iter(ownership.other_clusters().cloned());
+        let search = || self.find_lease(&origin.client, id, &others, deadline);
+        if search().await.map_err(|it| silence(it, Outcome::NotApplied))?.is_some() {
+            return exists(Outcome::NotApplied);
+        }
+        let granted = self.serve_request(request, deadline, origin.clone()).await?;
+        if search().await.map_err(|it| silence(it, Outcome::Unknown))?.is_none() {
+            return Ok(granted);
+        }
+        // A cluster that an earlier lease with this id has left shows the new one. It lists only its own.
+        let about = |action| Request::Lease { action, key: None, idempotency_key: None };
+        let list = about(LeaseAction::List { after: id - 1 });
+        let mut has_twin = false;
+        for page in send_to_all(self, &Principal::Trusted, &others, &list, deadline).await {
+            let page = page.map_err(|it| failure(it.reason, Outcome::Unknown))?;
+            has_twin |= matches!(page, Answer::Leases(ids) if ids.contains(&id));
+        }
+        if !has_twin {
+            return Ok(granted);
+        }
+        // The holder of the other lease may have put keys here already, which a revoke would delete.
+        let serve = |action| self.serve_request(about(action), deadline, RequestOrigin::of_node());
+        let is_taken_back = matches!(serve(LeaseAction::Show { id }).await, Ok(Answer::Lease(it)) if it.key_count == 0)
+            && serve(LeaseAction::Revoke { id }).await.is_ok();
+        exists(if is_taken_back { Outcome::NotApplied } else { Outcome::Unknown })
     }
 
     async fn go_on_in_other_clusters(
@@ -86,11 +138,35 @@ impl KvNode {
         fault: Fault,
         deadline: Instant,
     ) -> LeaseError {
-        // A copy must not ask the clusters of the original store.
-        let ownership = self.ownership_if_sharded().filter(|_| self.require_original().is_ok());
-        let Some((id, ownership)) = missing_lease(&fault).zip(ownership) else {
+        let Some((id, ownership)) = missing_lease(&fault).zip(self.ownership_if_searchable())
+        else {
             return LeaseError::Fault(fault);
         };
+        match self.find_lease(client, id, ownership.shard_map().members(), deadline).await {
+            Ok(Some(cluster)) => LeaseError::Elsewhere { id, cluster },
+            Ok(None) => LeaseError::Fault(fault),
+            Err(cluster) => {
+                let outcome = Failure::from(fault).outcome.and(Some(Outcome::NotApplied));
+                LeaseError::Fault(
+                    Failure { reason: Reason::Unreachable { cluster }, outcome }.into(),
+                )
+            }
+        }
+    }
+
+    /// A copy must not ask the clusters of the original store.
+    fn ownership_if_searchable(&self) -> Option<Arc<Ownership>> {
+        self.ownership_if_sharded().filter(|_| self.require_original().is_ok())
+    }
+
+    /// One of these clusters that shows the lease. If none does, the error names one that is silent.
+    async fn find_lease(
+        &self,
+        client: &Client,
+        id: u64,
+        members: &[Member],
+        deadline: Instant,
+    ) -> Result<Option<Member>, ClusterName> {
         let deadline = deadline.min(Instant::now() + self.deadlines().work);
         let show =
             Request::Lease { action: LeaseAction::Show { id }, key: None, idempotency_key: None };
@@ -98,21 +174,18 @@ impl KvNode {
             (member, send_request(self, client.principal(), member, show.clone(), deadline).await)
         };
         let mut answers = FuturesUnordered::new();
-        for member in ownership.shard_map().members() {
+        for member in members {
             answers.push(ask(member));
         }
         let mut silent = None;
         while let Some((member, answer)) = answers.next().await {
             match answer {
-                Ok(_) => return LeaseError::Elsewhere { id, cluster: member.clone() },
+                Ok(_) => return Ok(Some(member.clone())),
                 Err(Failure { reason: Reason::NoLease { .. }, .. }) => {}
                 Err(_) => silent = Some(member.id.clone()),
             }
         }
-        let outcome = Failure::from(fault.clone()).outcome.and(Some(Outcome::NotApplied));
-        LeaseError::Fault(silent.map_or(fault, |cluster| {
-            Failure { reason: Reason::Unreachable { cluster }, outcome }.into()
-        }))
+        silent.map_or(Ok(None), Err)
     }
 
     /// All keys of a lease that the client may read; `None` unless this cluster has the lease.

@@ -1,10 +1,10 @@
 //! Lists and deletes keys across all clusters of the shard map. `kv_service::sharding::scatter` has the
 //! rules, and this file sends the requests.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;
 use crate::node::clusters::send_to_all;
+use crate::node::merged_revision::MERGED_REVISION;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::remote::RemoteAnswer;
 
@@ -40,6 +41,8 @@ pub struct Scatter<'a> {
     origin: RequestOrigin,
     /// The highest epoch (version number) of the shard maps of the clusters that have answered.
     newest_epoch: AtomicU64,
+    /// The other clusters that the present listing has asked, and whether each has answered at all.
+    asked: Mutex<BTreeMap<ClusterName, bool>>,
 }
 
 /// The page that a client asks for.
@@ -76,6 +79,50 @@ impl KvNode {
     pub fn ownership_if_sharded(&self) -> Option<Arc<Ownership>> {
         self.raft()?.ownership().filter(|it| it.has_other_clusters())
     }
+
+    /// Like [`Scatter::delete`], but in one step if the store has one cluster. The same request is logged either
+    /// way, so that a retry is recognized after a cluster was added.
+    pub async fn delete_range(
+        &self,
+        range: &KeyRange,
+        request: Request,
+        (deadline, origin): (Instant, RequestOrigin),
+        position: &mut Vec<Revision>,
+    ) -> Result<(u64, u64), Fault> {
+        let is_alone = async |outcome| {
+            let barrier = self.barrier(ReadLevel::Linearizable, deadline).await;
+            barrier.map_err(|reason| Failure { reason, outcome: Some(outcome) })?;
+            Ok::<_, Failure>(self.ownership_if_sharded().is_none())
+        };
+        let has_key = request.idempotency_key().is_some();
+        // A retry must not begin in a new cluster, whose first map this node may not have seen yet.
+        if self.ownership_if_sharded().is_some()
+            || has_key && !is_alone(Outcome::NotApplied).await?
+        {
+            return Scatter::new(self, deadline, origin)
+                .await?
+                .delete(range, request, position)
+                .await;
+        }
+        let answer = self.serve_request(request.clone(), deadline, origin.clone()).await?;
+        let (deleted, revision) = count_and_revision(&answer)?;
+        if routing_key(range).is_some() {
+            return Ok((deleted, revision));
+        }
+        if is_alone(Outcome::Unknown).await? {
+            if let Some(raft) = self.raft() {
+                RangeDelete::check_own_revision(revision, &raft.store)?;
+            }
+            return Ok((deleted, revision));
+        }
+        // A cluster was added meanwhile, and may have taken keys before the delete.
+        let rest = async {
+            Scatter::new(self, deadline, origin).await?.delete(range, request, position).await
+        };
+        let (more, revision) = rest.await.map_err(Fault::after_write)?;
+        // With a key, this cluster has repeated its count.
+        Ok((if has_key { more } else { deleted + more }, revision))
+    }
 }
 
 impl<'a> Scatter<'a> {
@@ -86,7 +133,14 @@ impl<'a> Scatter<'a> {
     ) -> Result<Self, Failure> {
         let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
         node.require_original().map_err(Failure::from_reason)?;
-        Ok(Scatter { node, raft, deadline, origin, newest_epoch: AtomicU64::new(0) })
+        Ok(Scatter {
+            node,
+            raft,
+            deadline,
+            origin,
+            newest_epoch: AtomicU64::new(0),
+            asked: Mutex::default(),
+        })
     }
 
     /// One page of the present keys of all clusters, in order.
@@ -123,7 +177,7 @@ impl<'a> Scatter<'a> {
     pub async fn lease_ids(&self, after: u64) -> Result<Vec<u64>, Fault> {
         let action = LeaseAction::List { after };
         let request = Request::Lease { action, key: None, idempotency_key: None };
-        let (user, mut slot_digests) = (self.origin.client.principal(), self.survey().await?);
+        let (user, mut slot_digests) = (self.origin.client.principal(), self.survey().await?.0);
         loop {
             let ownership = self.raft.store.ownership();
             let members = ownership.as_ref().map_or(&[][..], |it| it.shard_map().members());
@@ -135,7 +189,7 @@ impl<'a> Scatter<'a> {
                 ids.extend(page);
             }
             // A lease that has moved meanwhile may be in none of the answers.
-            if std::mem::replace(&mut slot_digests, self.survey().await?) == slot_digests {
+            if std::mem::replace(&mut slot_digests, self.survey().await?.0) == slot_digests {
                 ids.sort_unstable();
                 ids.dedup();
                 ids.truncate(LIST_ITEMS_MAX as usize);
@@ -144,8 +198,8 @@ impl<'a> Scatter<'a> {
         }
     }
 
-    /// Deletes the keys of a range. Returns their number, and the revision of this cluster, or of the only
-    /// owner. `request` is a transaction with that delete alone. `position` gets the revisions at which keys
+    /// Deletes the keys of a range. Returns their number, and the revision of the only owner, or else
+    /// [`MERGED_REVISION`]. `request` is a transaction with that delete alone. `position` gets the revisions at which keys
     /// were deleted.
     pub async fn delete(
         &self,
@@ -160,7 +214,10 @@ impl<'a> Scatter<'a> {
                 result.clone().map(|(deleted, revision)| Answer::Deleted { deleted, revision });
             line.finish(answer.as_ref());
         }
-        result
+        let is_merged = routing_key(range).is_none() && self.node.ownership_if_sharded().is_some();
+        result.map(|(deleted, revision)| {
+            (deleted, if is_merged { MERGED_REVISION } else { revision })
+        })
     }
 
     async fn delete_everywhere(
@@ -178,11 +235,7 @@ impl<'a> Scatter<'a> {
             let answer = self.serve_at_owner(request).await?;
             let ownership = self.raft.store.ownership();
             note(ownership.map(|it| it.owner(it.shard_map().slot(key)).0.id.clone()), &answer);
-            let unexpected = Failure {
-                reason: Reason::invalid("the answer has no number of keys"),
-                outcome: Some(Outcome::Unknown),
-            };
-            return Ok(deleted_count_and_revision(&answer).ok_or(unexpected)?);
+            return Ok(count_and_revision(&answer)?);
         }
         let mut delete = RangeDelete::new(request);
         loop {
@@ -190,16 +243,23 @@ impl<'a> Scatter<'a> {
                 ControlFlow::Continue(request) => request,
                 ControlFlow::Break(result) => return Ok(result),
             };
-            let result =
-                self.node.serve_request(request.clone(), self.deadline, self.inner_origin()).await;
-            delete.on_own_answer(result.inspect(|answer| note(self.own_name(), answer)))?;
             let ownership = self.raft.store.ownership();
-            for member in Vec::from_iter(ownership.iter().flat_map(|it| it.other_clusters())) {
-                let result = self.forward(member, &request, &self.origin, false).await.result;
-                if let ForwardResult::Answered(Ok(answer)) = &result {
-                    note(Some(member.id.clone()), answer);
+            for remote in RangeDelete::clusters(ownership.as_deref()) {
+                if let Some(member) = remote {
+                    let result = self.forward(member, &request, &self.origin, false).await.result;
+                    if let ForwardResult::Answered(Ok(answer)) = &result {
+                        note(Some(member.id.clone()), answer);
+                    }
+                    delete.on_answer(&member.id, result)?;
+                } else {
+                    let result = self.serve_at_owner(request.clone()).await;
+                    delete.on_own_answer(result.inspect(|answer| note(self.own_name(), answer)))?;
                 }
-                delete.on_answer(&member.id, result)?;
+                if let Some(page) = delete.check_answer(remote, &self.raft.store)? {
+                    let page =
+                        self.fetch_page(page, &Selection::default(), &self.survey_origin()).await;
+                    RangeDelete::on_old_page(page.map(|(page, _)| page))?;
+                }
             }
         }
     }
@@ -216,12 +276,16 @@ impl<'a> Scatter<'a> {
         self.node.serve_request(request, self.deadline, self.inner_origin()).await
     }
 
-    /// For each cluster, a digest of the set of slots that it serves now.
-    async fn survey(&self) -> Result<Vec<u64>, Fault> {
-        // The client gets nothing of what a survey reads.
-        let origin = RequestOrigin { client: Client::trusted(), ..self.origin.clone() };
+    /// The client gets nothing of what a survey reads.
+    fn survey_origin(&self) -> RequestOrigin {
+        RequestOrigin { client: Client::trusted(), ..self.origin.clone() }
+    }
+
+    /// For each cluster, a digest of the set of slots that it serves now, and its revision.
+    async fn survey(&self) -> Result<(Vec<u64>, Position), Fault> {
         let selection = Selection { query: RangeDelete::survey(), ..Selection::default() };
-        Ok(self.merge(&selection, None, &origin).await?.slot_digests)
+        let page = self.merge(&selection, None, &self.survey_origin()).await?;
+        Ok((page.slot_digests, page.position))
     }
 
     /// Repeats a listing until no move disturbs it. With a `key`, only the owner of that key is asked.
@@ -232,9 +296,12 @@ impl<'a> Scatter<'a> {
         origin: &RequestOrigin,
     ) -> Result<Page, Fault> {
         let mut timeout_reason = Reason::Deadline;
+        self.asked().clear();
         loop {
             let attempt = timeout_at(self.deadline.into(), self.try_merge(selection, key, origin));
-            if let Some(page) = attempt.await.map_err(|_| timeout_reason)?? {
+            if let Some(page) =
+                attempt.await.map_err(|_| self.silence().unwrap_or(timeout_reason))??
+            {
                 return Ok(page);
             }
             let (own, newest) =
@@ -243,6 +310,16 @@ impl<'a> Scatter<'a> {
             (pause, timeout_reason) = pause_before_restart(own, newest, self.time_left())?;
             sleep(pause).await;
         }
+    }
+
+    /// Names a cluster that has not answered the present listing at all.
+    fn silence(&self) -> Option<Reason> {
+        let cluster = self.asked().iter().find(|(_, has_answered)| !**has_answered)?.0.clone();
+        Some(Reason::Unreachable { cluster })
+    }
+
+    fn asked(&self) -> MutexGuard<'_, BTreeMap<ClusterName, bool>> {
+        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// `None` if the listing has to start over.
@@ -266,7 +343,7 @@ impl<'a> Scatter<'a> {
         }
         let mut listing = listing.at(&selection.position)?;
         let (mut pages, mut ttls) = (Vec::new(), HashMap::new());
-        let (listed, slot_digests) = loop {
+        let (mut listed, slot_digests) = loop {
             let has_map = self.raft.store.ownership().is_some();
             let requests = match listing.step(std::mem::take(&mut pages), has_map) {
                 ListStep::Fetch(requests) => requests,
@@ -293,7 +370,11 @@ impl<'a> Scatter<'a> {
         }
         let items = listed.items.iter().filter(|_| selection.wants_ttls);
         let ttls = items.map(|(key, _)| ttls.get(key).copied()).collect();
-        Ok(Some(Page { listed, ttls, position: listing.position(), slot_digests }))
+        let position = listing.position();
+        if 1 < position.len() {
+            listed.revision = MERGED_REVISION;
+        }
+        Ok(Some(Page { listed, ttls, position, slot_digests }))
     }
 
     /// Whether a cluster has owned a key since this revision. `None` stands for this node's own.
@@ -322,9 +403,13 @@ impl<'a> Scatter<'a> {
             return self.node.own_page(read, wants_ttls, self.deadline, origin.clone()).await;
         };
         let (request, began_at) = (Request::List { query, revision, level }, Instant::now());
+        self.asked().entry(member.id.clone()).or_insert(false);
         let (page, ttls) = loop {
             let RemoteAnswer { result, epoch, ttls, .. } =
                 self.forward(&member, &request, origin, wants_ttls).await;
+            if matches!(result, ForwardResult::Answered(_)) {
+                self.asked().insert(member.id.clone(), true);
+            }
             self.newest_epoch.fetch_max(epoch.unwrap_or(0), Ordering::Relaxed);
             match judge_page(&member.id, (result, epoch), (began_at.elapsed(), self.time_left())) {
                 ControlFlow::Break(page) => break (page?, ttls.unwrap_or_default()),
@@ -359,4 +444,11 @@ impl<'a> Scatter<'a> {
     fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
+}
+
+fn count_and_revision(answer: &Answer) -> Result<(u64, u64), Failure> {
+    deleted_count_and_revision(answer).ok_or_else(|| Failure {
+        reason: Reason::invalid("the answer has no number of keys"),
+        outcome: Some(Outcome::Unknown),
+    })
 }

@@ -68,7 +68,7 @@ struct DeleteEvent {
 /// The position of a watch that has nothing to send.
 #[derive(JsonSchema)]
 struct ProgressEvent {
-    /// All changes up to this revision have been sent. To resume, use the id of the event.
+    /// All changes up to this revision have been sent; 9000000000000000 for a range in several clusters. To resume, use the id of the event.
     revision: u64,
 }
 

@@ -55,7 +55,7 @@ pub struct DeletedKeys {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::ReceivedItem>"))]
     pub previous: Option<Value>,
-    /// The revision of the store after the delete. Each cluster counts its own revisions.
+    /// The revision of the store after the delete; 9000000000000000 for a range in several clusters.
     pub revision: u64,
 }
 

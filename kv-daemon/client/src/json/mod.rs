@@ -311,7 +311,7 @@ pub(crate) struct ReceivedPage {
     pub next: Option<String>,
     /// The number of items on this page; with `count`, the number of all matching keys.
     pub count: u64,
-    /// The revision of the store when the page was read. For the keys of several clusters, use `position`.
+    /// The revision of the store when the page was read. For the keys of several clusters it is 9000000000000000: use `position`.
     pub revision: u64,
     /// The state that the page shows: `12`, or for several clusters `a=12,b=7`. A list or a watch takes it.
     #[cfg_attr(feature = "schema", schemars(with = "String"))]

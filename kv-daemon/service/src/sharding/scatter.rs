@@ -32,6 +32,7 @@ use crate::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, routing_key,
 };
 use crate::store::folders::Folding;
+use crate::store::shared::SharedStore;
 
 /// The pause before a failed request to a cluster is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -462,9 +463,18 @@ pub fn pause_before_restart(
 ///
 /// To notice slots that move during the delete, the driver lists [`RangeDelete::survey`] before and after
 /// each round, which reveals the slots that each cluster serves.
+///
+/// A cluster's saved answer covers only the slots that it had then, and stays behind when they move. So a
+/// retry asks the oldest cluster first, and ends at an answer from before a move, ahead of any cluster that
+/// would take it for a new delete.
 pub struct RangeDelete {
     request: Request,
     slot_digests: Option<Vec<u64>>,
+    /// Of the last survey. An answer with a lower revision is a saved one.
+    position: Position,
+    /// Of the last answer.
+    answered_at: u64,
+    is_retry: bool,
     deleted_count: u64,
     /// Of this node's own cluster.
     revision: u64,
@@ -473,7 +483,28 @@ pub struct RangeDelete {
 impl RangeDelete {
     /// `request` is a transaction with a single delete.
     pub fn new(request: Request) -> RangeDelete {
-        RangeDelete { request, slot_digests: None, deleted_count: 0, revision: 0 }
+        RangeDelete {
+            request,
+            slot_digests: None,
+            position: Position::new(),
+            answered_at: 0,
+            is_retry: false,
+            deleted_count: 0,
+            revision: 0,
+        }
+    }
+
+    /// The clusters of a round, the oldest first. `None` stands for this node's own.
+    pub fn clusters(ownership: Option<&Ownership>) -> Vec<Option<&Member>> {
+        let Some(ownership) = ownership else { return vec![None] };
+        let members = ownership.shard_map().members().iter();
+        let members = members.map(|it| (it.id != *ownership.cluster()).then_some(it));
+        members.chain((!ownership.is_member()).then_some(None)).collect()
+    }
+
+    /// Refuses an answer of this node's own cluster from before its last move.
+    pub fn check_own_revision(revision: u64, store: &SharedStore) -> Result<(), Failure> {
+        if revision < store.last_move_revision() { Err(retry_after_move()) } else { Ok(()) }
     }
 
     /// A minimal list; its keys are ignored.
@@ -481,20 +512,22 @@ impl RangeDelete {
         ListQuery { range: KeyRange::of_key(b"\0"), limit: 1, ..ListQuery::default() }
     }
 
-    /// Takes the digests of a survey. Returns the request for a round, to be sent to each cluster, or
-    /// else the number of deleted keys and the revision of this cluster.
+    /// Takes the digests and the position of a survey. Returns the request for a round, to be sent to
+    /// each cluster, or else the number of deleted keys and the revision of this cluster.
     pub fn on_survey(
         &mut self,
-        result: Result<Vec<u64>, Fault>,
+        result: Result<(Vec<u64>, Position), Fault>,
     ) -> Result<ControlFlow<(u64, u64), Request>, Fault> {
         let is_first = self.slot_digests.is_none();
         let outcome = Some(if is_first { Outcome::NotApplied } else { Outcome::Unknown });
-        let digests = result.map_err(|fault| fault.with_outcome(outcome))?;
+        let digests;
+        (digests, self.position) = result.map_err(|fault| fault.with_outcome(outcome))?;
         Ok(match self.slot_digests.replace(digests) {
             None => ControlFlow::Continue(self.request.clone()),
             before if before == self.slot_digests => {
                 ControlFlow::Break((self.deleted_count, self.revision))
             }
+            Some(_) if self.is_retry => return Err(retry_after_move().into()),
             // Slots have moved, so some keys may have escaped: they left one cluster before its delete
             // and reached another cluster after its delete. So delete again. Drop the idempotency key
             // (`Idempotency-Key`), or the clusters would only repeat their earlier answers.
@@ -502,7 +535,7 @@ impl RangeDelete {
         })
     }
 
-    /// Takes the answer of this node's own cluster, with which a round begins.
+    /// Takes the answer of this node's own cluster.
     pub fn on_own_answer(&mut self, result: Result<Answer, Fault>) -> Result<(), Fault> {
         let answer = result.map_err(|fault| match self.deleted_count {
             0 => fault,
@@ -518,15 +551,56 @@ impl RangeDelete {
         cluster: &ClusterName,
         result: ForwardResult,
     ) -> Result<(), Failure> {
-        let reason = match result {
+        let unreachable = Reason::Unreachable { cluster: cluster.clone() };
+        let (reason, outcome) = match result {
             ForwardResult::Answered(Ok(answer)) => return self.count(&answer).map(drop),
-            ForwardResult::Answered(Err(Failure {
-                reason: reason @ (Reason::TooManyKeys | Reason::NoSpace | Reason::Invalid { .. }),
-                ..
-            })) => reason,
-            _ => Reason::Unreachable { cluster: cluster.clone() },
+            ForwardResult::Answered(Err(Failure { reason, outcome })) => match reason {
+                Reason::TooManyKeys
+                | Reason::NoSpace
+                | Reason::Invalid { .. }
+                | Reason::IdempotencyKeyReused
+                | Reason::TooManyIdempotencyKeys => (reason, outcome),
+                _ => (unreachable, outcome),
+            },
+            ForwardResult::NothingSent => (unreachable, Some(Outcome::NotApplied)),
+            ForwardResult::Unanswered => (unreachable, None),
         };
-        Err(Failure { reason, outcome: Some(Outcome::Unknown) })
+        let outcome = outcome.filter(|_| self.deleted_count == 0).or(Some(Outcome::Unknown));
+        Err(Failure { reason, outcome })
+    }
+
+    /// Follows each answer. If that was a saved one of another cluster, returns the page for
+    /// [`RangeDelete::on_old_page`]: no cluster reads a revision from before its last move.
+    pub fn check_answer(
+        &mut self,
+        remote: Option<&Member>,
+        store: &SharedStore,
+    ) -> Result<Option<PageRequest>, Failure> {
+        let ownership = store.ownership();
+        let name = remote.map(|it| &it.id).or(ownership.as_deref().map(Ownership::cluster));
+        let surveyed = self.position.iter().find(|it| it.0.is_none() || it.0.as_ref() == name);
+        if self.request.idempotency_key().is_none()
+            || surveyed.is_none_or(|(_, revision)| *revision <= self.answered_at)
+        {
+            return Ok(None);
+        }
+        self.is_retry = true;
+        if remote.is_none() {
+            return RangeDelete::check_own_revision(self.answered_at, store).map(|()| None);
+        }
+        let query = ListQuery { limit: 1, shape: ListShape::Keys, ..ListQuery::default() };
+        Ok(Some(PageRequest { remote: remote.cloned(), query, revision: Some(self.answered_at) }))
+    }
+
+    /// Takes the page that [`RangeDelete::check_answer`] has asked for. A history that no longer reaches back
+    /// to the answer may hide a move.
+    pub fn on_old_page(result: Result<ListResult, Fault>) -> Result<(), Fault> {
+        result.map(drop).map_err(|fault| match fault {
+            Fault::Failure(Failure { reason: Reason::Compacted { .. }, .. }) => {
+                retry_after_move().into()
+            }
+            fault => fault.with_outcome(Some(Outcome::Unknown)),
+        })
     }
 
     /// Returns the revision of the answer.
@@ -536,8 +610,15 @@ impl RangeDelete {
             Failure { reason: Reason::invalid(why), outcome: Some(Outcome::Unknown) }
         })?;
         self.deleted_count += deleted;
+        self.answered_at = revision;
         Ok(revision)
     }
+}
+
+fn retry_after_move() -> Failure {
+    let why = "a delete with this Idempotency-Key has run before, perhaps only in some clusters, and keys may \
+               have moved between clusters since: list the keys, and delete what is left with a new Idempotency-Key";
+    Failure { reason: Reason::invalid(why), outcome: Some(Outcome::Unknown) }
 }
 
 /// How many keys a transaction with a single delete has deleted, and the revision after it.

@@ -163,14 +163,17 @@ fn a_range_delete_is_repeated_without_its_idempotency_key_if_slots_have_moved() 
         Answer::Transaction(TransactionResult { succeeded: true, revision, operations })
     };
     let (mut range, b) = (RangeDelete::new(request.clone()), to_cluster_name("b"));
-    assert_eq!(range.on_survey(Ok(vec![1, 2])), Ok(ControlFlow::Continue(request)));
+    assert_eq!(range.on_survey(Ok((vec![1, 2], Vec::new()))), Ok(ControlFlow::Continue(request)));
     range.on_own_answer(Ok(deleted(7))).unwrap();
     range.on_answer(&b, ForwardResult::Answered(Ok(deleted(90)))).unwrap();
-    assert_eq!(range.on_survey(Ok(vec![2, 1])), Ok(ControlFlow::Continue(delete("k"))));
+    assert_eq!(
+        range.on_survey(Ok((vec![2, 1], Vec::new()))),
+        Ok(ControlFlow::Continue(delete("k")))
+    );
     range.on_own_answer(Ok(deleted(8))).unwrap();
     let failure = range.on_answer(&b, ForwardResult::NothingSent).unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
-    assert_eq!(range.on_survey(Ok(vec![2, 1])), Ok(ControlFlow::Break((6, 8))));
+    assert_eq!(range.on_survey(Ok((vec![2, 1], Vec::new()))), Ok(ControlFlow::Break((6, 8))));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use super::{convert, scatter};
 use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
+use crate::node::merged_revision::revisions_in;
 use kv_proto::encoding::Encoding;
 use kv_proto::internal::message_with_lengths;
 use kv_proto::range_parts::{RangeEncoder, pair_length};
@@ -139,6 +140,7 @@ pub async fn open<'a>(
     request: RangeRequest,
     query: &Query,
 ) -> Result<Source<'a>, Status> {
+    context.shared.node.refuse_merged_revision(revisions_in(query)).map_err(status_from_reason)?;
     let level = level_of(&request);
     if context.may_scatter {
         context.await_map().await?;

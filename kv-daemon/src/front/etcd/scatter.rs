@@ -15,6 +15,7 @@ use super::convert;
 use super::errors::status_from_failure;
 use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
+use crate::node::merged_revision::MERGED_REVISION;
 use crate::node::scatter::Scatter;
 
 pub async fn range(
@@ -54,7 +55,10 @@ pub async fn range(
         let counted = scatter.list(ListQuery { shape: ListShape::Count, ..all }, level).await;
         listed.count = counted.map_err(status_from_failure)?.count;
     }
-    Ok((convert::range_response(context.response_header(), listed), LargeValues::default()))
+    Ok((
+        convert::range_response(context.response_header_at(MERGED_REVISION), listed),
+        LargeValues::default(),
+    ))
 }
 
 /// The clusters delete one after the other, so after an error some of the keys may be gone.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::call::SHORT_MESSAGE_BYTES_MAX;
 use super::context::Context;
 use super::convert;
-use super::errors::{status_of_loading, unexpected_answer};
+use super::errors::{status_from_reason, status_of_loading, unexpected_answer};
 use crate::front::large_values::LargeValues;
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::request_op::Request as Op;
@@ -90,6 +90,7 @@ pub async fn txn(
 
 /// A request that fails unless its ranges cover all of their keys.
 pub fn request_for_whole_store(context: &Context, command: Command) -> Result<Request, Status> {
+    context.shared.node.refuse_merged_revision_in(&command).map_err(status_from_reason)?;
     let ranges = command.key_ranges();
     ranges.iter().try_for_each(|range| context.check_one_cluster(range))?;
     Ok(whole_or_refused(command, &ranges))

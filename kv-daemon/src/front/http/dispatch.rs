@@ -35,7 +35,6 @@ use crate::sharding::written_in::WrittenIn;
 use crate::telemetry::load::Source;
 use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
 use kv_client::json::ValueEncoding;
-use kv_client::pool::HttpRequest;
 use kv_service::internal::Unready;
 use kv_service::internal::rights::Principal;
 use kv_service::params::{BadParam, Params};
@@ -311,13 +310,16 @@ fn dispatch<'a>(
         written_in: None,
         body_stream: body,
     };
-    let cluster = context.params.take_text("cluster")?;
+    let mut cluster = context.params.take_text("cluster")?;
+    if cluster.is_none() && !can_skip_header_lookups {
+        cluster = relay::cluster_in_header(route, method, headers);
+    }
     if route.path == "/undo" {
         super::history::refuse_body_of_undo(&context)?;
     }
     if let Some(name) = cluster {
         context.names_cluster = !relay::is_for_owner(headers);
-        let request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
+        let request = relay::request_for_cluster(route, method, path, query);
         if let Some(response) = relay::to_cluster(&context, &name, request)? {
             return Ok(match route.path {
                 "/watch" => super::watch::of_other_cluster(context, response),

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use kv_client::internal::history::{HistoryPage, RevisionSummary};
 use kv_client::json::keys::KeyJson;
-use kv_service::internal::Changes;
 use kv_service::internal::history::{DepartedKey, Summary, UndoScope};
+use kv_service::internal::{Changes, several_clusters};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, Outcome, ReadLevel, Reason};
 use warp::http::StatusCode;
@@ -33,7 +33,9 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let before = context.params.take_number("before")?;
     let limit = take_limit(&mut context, REVISIONS_DEFAULT)? as usize;
     context.refuse_unknown_params_and_conditions()?;
+    context.node.refuse_merged_revision(before)?;
     let changes = changes_in(&mut context, range.clone()).await?;
+    let must_be_whole = !context.is_about_cluster();
     context.require_whole(changes.ownership(), &range, "kv history")?;
     let cluster = context.require_serving()?.ownership().map(|it| it.cluster().clone());
     let page = context.api.shared.run_in_background(async move {
@@ -48,16 +50,38 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         }
     });
     let mut page = page.await;
+    // No revision is below 1, so such a page is empty in every cluster.
+    if let Some(moved_at) =
+        page.moved_at.filter(|_| must_be_whole && before.is_none_or(|it| 1 < it))
+    {
+        page.next = Some(end_after_move(&page, limit, moved_at)?);
+    }
     let times = context.require_serving()?.revision_times();
     page.items.iter_mut().for_each(|it| it.made_at = times.time_of(it.revision));
     drop(times);
     context.json_with_values(&page, LargeValues::default())
 }
 
+/// The `next` of a page that lies wholly after a move of its keys. Another cluster has the changes before that.
+fn end_after_move(page: &HistoryPage, limit: usize, moved_at: u64) -> Result<u64, Reason> {
+    let last_of_full_page = page.items.get(limit - 1).map(|it| it.revision);
+    let end = page.next.into_iter().chain(last_of_full_page).find(|it| moved_at < *it);
+    end.ok_or_else(|| {
+        several_clusters(&format!(
+            "or had them, and these keys have moved at revision {moved_at}, so no cluster has the whole page: \
+             use kv history, or send the request with `cluster=NAME` for each cluster"
+        ))
+    })
+}
+
 /// `POST /undo`.
 pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let range = take_key_or_range(&mut context)?;
     let scope = take_scope(&mut context, &range)?;
+    context.node.refuse_merged_revision(match &scope {
+        UndoScope::Revisions(revisions) => revisions.iter().copied().max(),
+        UndoScope::After(revision) => Some(*revision),
+    })?;
     let is_dry_run = context.params.take_flag("dry_run")?;
     context.refuse_unknown_params_and_conditions()?;
     let changes = changes_in(&mut context, range).await?;

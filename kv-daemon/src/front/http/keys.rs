@@ -51,6 +51,9 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     let revision = context.params.take_number("rev")?;
     let wait = context.params.take_text("wait")?;
     let wait_index = context.params.take_number("index")?;
+    if revision.is_some() || wait_index.is_some() {
+        context.node.refuse_merged_revision(revision.into_iter().chain(wait_index))?;
+    }
     context.refuse_unknown_params()?;
     let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
     // Conditions are rare, and boxed to keep the future small.

@@ -25,14 +25,11 @@ use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{PageJson, decode_cursor};
-use kv_service::internal::{
-    Fault, Position, RANGE_NEEDS_TAG, View, deleted_count_and_revision, has_whole_range,
-    whole_or_refused,
-};
+use kv_service::internal::{Fault, Position, View, deleted_count_and_revision, has_whole_range};
 use kv_service::key_range::KeyRange;
 use kv_service::params::Params;
 use kv_service::request::{
-    Failure, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel, Reason,
+    KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
 };
 use kv_service::store::command::{Command, KeyOrRange, Operation};
 use kv_service::store::folders::FolderPage;
@@ -51,6 +48,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let level = take_read_level(&mut context)?;
     let (is_own_part, origin) = take_scope(&mut context)?.split(&context)?;
     let position = take_position(&mut context)?;
+    context.node.refuse_merged_revision(position.iter().map(|it| it.1))?;
     let separator = take_separator(&mut context)?;
     let wants_sizes = context.params.take_flag("sizes")?;
     let wants_ttls = context.params.take_flag("ttl")?;
@@ -251,35 +249,19 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         ));
     }
     let then = vec![Operation::Delete(KeyOrRange::Range(range.clone()))];
-    let (command, key) = (Command { then, ..Command::default() }, context.idempotency_key()?);
-    let request = command.clone().into_request().with_idempotency_key(key.clone());
+    let request = Command { then, ..Command::default() }.into_request();
+    let request = request.with_idempotency_key(context.idempotency_key()?);
     context.require_range(range.clone(), Modes::WRITE).await?;
     let (node, deadline, (is_own_part, origin)) =
         (context.node, context.deadline, scope.split(&context)?);
-    let in_one_step = match scope {
-        // The keys of a tag that another cluster owns are not those of the cluster that was named.
-        Scope::Cluster => {
-            let map_epoch = origin.map_epoch.or(context.names_cluster.then_some(NonZeroU64::MIN));
-            let origin = RequestOrigin { map_epoch, ..origin.clone() };
-            Some(node.serve_request(request.clone(), deadline, origin).await)
-        }
-        Scope::Store if node.ownership_if_sharded().is_none() => {
-            let request = whole_or_refused(command, std::slice::from_ref(&range));
-            let serving =
-                node.serve_request(request.with_idempotency_key(key), deadline, origin.clone());
-            Some(serving.await).filter(|result| {
-                !matches!(result, Err(Fault::Failure(Failure { reason: Reason::Invalid { why }, .. })) if why == RANGE_NEEDS_TAG)
-            })
-        }
-        Scope::Store | Scope::Scatter => None,
-    };
     let mut position = Vec::new();
-    let (deleted, revision) = match in_one_step {
-        Some(answer) => deleted_count_and_revision(&answer?).ok_or_else(internal_error)?,
-        None => {
-            let scatter = Scatter::new(node, deadline, origin).await?;
-            scatter.delete(&range, request, &mut position).await?
-        }
+    let (deleted, revision) = if scope == Scope::Cluster {
+        // The keys of a tag that another cluster owns are not those of the cluster that was named.
+        let map_epoch = origin.map_epoch.or(context.names_cluster.then_some(NonZeroU64::MIN));
+        let answer = node.serve_request(request, deadline, RequestOrigin { map_epoch, ..origin });
+        deleted_count_and_revision(&answer.await?).ok_or_else(internal_error)?
+    } else {
+        node.delete_range(&range, request, (deadline, origin), &mut position).await?
     };
     let position = (!position.is_empty()).then(|| format_position(&position));
     let cluster = own_name_if(is_own_part, node);

@@ -54,6 +54,7 @@ async fn parse_and_execute(
 ) -> Result<Response, HttpError> {
     let command = parse_with_encoding(&json, encoding)
         .map_err(|why| Problem::invalid(format!("The body is not a valid transaction: {why}.")))?;
+    shared.node.refuse_merged_revision_in(&command)?;
     let ranges = command.key_ranges();
     let request = whole_or_refused(command, &ranges).with_idempotency_key(idempotency_key);
     let logged_range = ranges.into_iter().min_by_key(|it| it.single_key().is_some());

@@ -15,8 +15,7 @@ use crate::support::{budget, wait_until};
 fn the_keys_of_other_clusters_are_streamed_too() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 4 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let tags = [0, 1].map(|cluster| format!("k/{{{}}}", store.key_of(cluster, "")));
     store.write_keys(&Vec::from_iter((0..6).map(|n| format!("{}/{n}", tags[n % 2]))), 100_000);
     let mut grpc = GrpcClient::connect(store.port(0));
@@ -40,8 +39,7 @@ fn streams_from_another_cluster_wait_for_memory_too() {
     budget::run_alone();
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 4 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let [key, end] = ["/", "0"].map(|it| format!("k/{{{}}}{it}", store.key_of(1, "")));
     store.write_keys(&Vec::from_iter((0..7).map(|n| format!("{key}{n}"))), 1 << 20);
     let grpc = GrpcClient::connect(store.port(0));

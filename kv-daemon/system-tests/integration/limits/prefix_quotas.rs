@@ -75,7 +75,6 @@ fn the_first_quota_of_an_open_store_reaches_a_cluster_that_was_down() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 4 };
     let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
     let (a, key) = (Caller::nobody(sharded.port(0)), sharded.key_of(1, "pay/"));
     a.expect(201, &format!("PUT /kv/{key} 1"));
     sharded.clusters[1].stop(0);

@@ -61,8 +61,7 @@ fn the_workers_report_the_limit_of_etcds_api_when_a_cluster_is_added() {
     }
     let layout =
         ShardingLayout { member_count: 0, spare_count: 2, nodes_per_cluster: 1, slot_bits: 4 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let workers = WORKERS.map(|(job, program, _)| start_worker(job, program, &[store.port(0)]));
     workers.iter().for_each(|it| _ = wait_for_fence(it, ""));
     store.start_change(MapChange::Members(Change::Add(store.member(1))));

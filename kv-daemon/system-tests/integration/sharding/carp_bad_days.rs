@@ -16,9 +16,7 @@ use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, t
 fn start(member_count: usize) -> ShardedClusters {
     let layout =
         ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
-    store
+    ShardedClusters::start(layout)
 }
 
 #[track_caller]

@@ -170,8 +170,7 @@ fn idle_clusters_ask_only_the_coordinator() {
     budget::run_alone();
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 3, slot_bits: 4 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let asked_count = |cluster: &Cluster| -> u64 {
         let metrics =
             (0..3).map(|it| cluster.call(it, &Request::get("/metrics")).text().to_string());

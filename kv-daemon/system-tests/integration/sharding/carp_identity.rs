@@ -17,8 +17,7 @@ fn two_clusters() -> (ShardedClusters, [String; 2]) {
     budget::reserve(3);
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut clusters = ShardedClusters::start(layout);
-    clusters.settle();
+    let clusters = ShardedClusters::start(layout);
     let keys = [0, 1].map(|i| clusters.key_of(i, "k"));
     clusters.write_keys(&keys, 1);
     assert_eq!(clusters.kv(&["backup", clusters.path("set").to_str().unwrap()]).code, Some(0));

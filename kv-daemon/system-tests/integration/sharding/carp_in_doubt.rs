@@ -22,9 +22,7 @@ use crate::support::wait_until;
 fn start(member_count: usize) -> ShardedClusters {
     let layout =
         ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
-    store
+    ShardedClusters::start(layout)
 }
 
 fn at(store: &ShardedClusters, cluster: usize) -> Caller {
@@ -239,7 +237,6 @@ fn a_follower_that_has_missed_a_new_cluster_passes_no_part_of_a_range_off_as_the
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 3, slot_bits: 8 };
     let mut store = ShardedClusters::start(layout);
-    store.settle();
     store.write_keys(&Vec::from_iter((0..40).map(|it| format!("k{it}"))), 1);
     let follower = if store.clusters[0].settle() == 2 { 1 } else { 2 };
     let port = store.clusters[0].ports()[follower];

@@ -98,8 +98,7 @@ fn a_lease_follows_its_keys_and_a_range_can_ask_for_all_clusters() {
 fn start_with_lease(nodes_per_cluster: usize) -> (ShardedClusters, String) {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster, slot_bits: 6 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let key = store.key_of(0, "lock");
     assert_eq!(grant_lease_7(&store, 0), 201);
     store.clusters[0].put(0, &format!("/kv/{key}?lease=7"), b"holder");
@@ -166,8 +165,7 @@ fn a_follower_waits_for_no_revision_of_another_cluster() {
 fn a_client_of_etcd_names_the_key_of_a_lease_or_is_told_to() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
+    let store = ShardedClusters::start(layout);
     let (port, [near, far]) =
         (store.port(0), [0, 1].map(|i| format!("{{{}}}", store.key_of(i, "job"))));
     let grant = |headers: &[&str]| {

@@ -13,9 +13,7 @@ use crate::support::{budget, wait_until};
 
 pub(super) fn start(member_count: usize, nodes_per_cluster: usize) -> ShardedClusters {
     let layout = ShardingLayout { member_count, spare_count: 0, nodes_per_cluster, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
-    store
+    ShardedClusters::start(layout)
 }
 
 pub(super) fn back_up(store: &ShardedClusters, node: &Caller) {

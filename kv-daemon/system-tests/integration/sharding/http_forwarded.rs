@@ -7,8 +7,7 @@ use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 fn a_forwarded_read_has_the_headers_of_the_owner() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut sharded = ShardedClusters::start(layout);
-    sharded.settle();
+    let sharded = ShardedClusters::start(layout);
     let grant = Request::post("/leases?key=leased", br#"{"ttl":"2h"}"#);
     let lease = &sharded.clusters[0].call(0, &grant).json()["id"];
     for target in ["/kv/timed?ttl=1h", &format!("/kv/leased?lease={lease}"), "/kv/permanent"] {

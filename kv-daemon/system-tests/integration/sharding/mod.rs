@@ -16,5 +16,7 @@ mod cli_moves;
 mod every_route;
 mod http_forwarded;
 mod http_watches;
+mod merged_revisions;
 mod move_gate;
+mod repeated_writes;
 mod whole_answers;

@@ -12,15 +12,13 @@ use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 
 const NDJSON: &[&str] = &["Accept: application/x-ndjson"];
 
-fn start(member_count: usize, spare_count: usize) -> ShardedClusters {
+pub(super) fn start(member_count: usize, spare_count: usize) -> ShardedClusters {
     let layout = ShardingLayout { member_count, spare_count, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
-    store.settle();
-    store
+    ShardedClusters::start(layout)
 }
 
 /// Sends `METHOD TARGET [BODY]` to a cluster.
-fn send(store: &ShardedClusters, cluster: usize, line: &str) -> Response {
+pub(super) fn send(store: &ShardedClusters, cluster: usize, line: &str) -> Response {
     let words = Vec::from_iter(line.splitn(3, ' ').chain([""]));
     let target = words[1].replace('{', "%7B").replace('}', "%7D");
     let target = format!("{target}{}timeout=100s", if target.contains('?') { '&' } else { '?' });
@@ -28,14 +26,14 @@ fn send(store: &ShardedClusters, cluster: usize, line: &str) -> Response {
 }
 
 #[track_caller]
-fn assert_refused(response: Response, kind: &str, advice: &str) {
+pub(super) fn assert_refused(response: Response, kind: &str, advice: &str) {
     assert_eq!(response.json()["type"], format!("urn:kv:{kind}"), "{}", response.text());
     assert!(response.text().contains(advice), "{}", response.text());
 }
 
 /// The keys of a page, or of a stream of lines.
 #[track_caller]
-fn keys_in(response: &Response) -> Vec<String> {
+pub(super) fn keys_in(response: &Response) -> Vec<String> {
     assert_eq!(response.status, 200, "{}", response.text());
     let items = match response.header("content-type").contains("ndjson") {
         true => response.text().lines().map(|it| it.parse::<Value>().unwrap()).collect(),

@@ -71,6 +71,8 @@ impl Watcher {
         }
         context.require_range(&range, Modes::READ).await?;
         context.check_one_cluster(&range)?;
+        let node = &context.shared.node;
+        node.refuse_merged_revision([request.start_revision as u64]).map_err(status_from_reason)?;
         let raft = context.require_serving()?;
         if let Some(moved) = raft.ownership().and_then(|it| it.redirect(routing_key(&range)?)) {
             context.shared.node.require_original().map_err(status_from_reason)?;

@@ -3,7 +3,7 @@
 
 use kv_client::ServerUrl;
 use kv_client::headers::{
-    BACKUP_SET, CLUSTER, CUT_OFF, IDEMPOTENCY_KEY, PAUSED_AT, POSITION, REVISION,
+    BACKUP_SET, CLUSTER, CUT_OFF, EPOCH, IDEMPOTENCY_KEY, PAUSED_AT, POSITION, REVISION,
 };
 use kv_client::internal::is_part_from_old_node;
 use kv_client::pool::HttpRequest;
@@ -16,20 +16,48 @@ use warp::http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
     WWW_AUTHENTICATE,
 };
-use warp::http::{HeaderMap, HeaderName, StatusCode};
+use warp::http::{HeaderMap, HeaderName, Method, StatusCode};
 
 use super::{require_ownership, require_shard_map};
 use crate::front::http::keys::CONSISTENCY;
 use crate::front::http::lists::key_range_in;
 use crate::front::http::reply::{Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
-use crate::front::http::routes::ResponseFuture;
+use crate::front::http::routes::{ResponseFuture, Route};
 use crate::front::http::watch::LAST_EVENT_ID;
 use crate::sharding::read_details::LAST_CONTACT;
 use crate::sharding::remote::{FOR_OWNER, NOT_IN_MAP};
 
 pub fn is_for_owner(headers: &HeaderMap) -> bool {
     headers.contains_key(&FOR_OWNER)
+}
+
+/// Whether a node of 0.7.0 refuses `cluster=` here. Without it, that node answers for its own cluster.
+fn is_parameter_new(route: &Route, method: &Method) -> bool {
+    matches!(route.path, "/kv" | "/watch" | "/config")
+        || route.path == "/leases/{id}" && *method == Method::POST
+}
+
+/// The request that [`to_cluster`] passes on. Where the parameter is new, only `Carp-Cluster` names the cluster.
+pub fn request_for_cluster(route: &Route, method: &Method, path: &str, query: &str) -> HttpRequest {
+    // With `scatter`, a node of 0.7.0 would cover all clusters, so it has to refuse the request.
+    let has_scatter = || Params::parse(query).is_ok_and(|mut it| it.take("scatter").is_some());
+    if !is_parameter_new(route, method) || has_scatter() {
+        return HttpRequest::new(method.clone(), format!("{path}?{query}"));
+    }
+    let query = Vec::from_iter(query.split('&').filter(|it| !it.starts_with("cluster="))).join("&");
+    let mut request = HttpRequest::new(method.clone(), format!("{path}?{query}"));
+    // That node would pass on the delete of a tag that another cluster owns.
+    if *method == Method::DELETE {
+        request.headers.insert(&EPOCH, 1.into());
+    }
+    request
+}
+
+/// The name that [`request_for_cluster`] has taken out of the query.
+pub fn cluster_in_header(route: &Route, method: &Method, headers: &HeaderMap) -> Option<String> {
+    let name = is_parameter_new(route, method).then(|| headers.get(&CLUSTER))??;
+    name.to_str().ok().map(str::to_owned)
 }
 
 /// Passes a read on to the cluster that owns its key or tag. `None` if it has neither, or this cluster owns it.

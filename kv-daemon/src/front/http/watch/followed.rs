@@ -3,17 +3,18 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_client::headers::position_after_event;
 use kv_client::internal::WithTtl;
 use kv_client::json::EventJson;
 use kv_service::request::Reason;
 use kv_service::store::command::routing_key;
 use warp::sse;
 
+use super::plan::next_revisions;
 use super::{
     Opened, PROGRESS_INTERVAL, Source, Step, WatchRequest, change_event, compacted_event,
     progress_event,
 };
+use crate::node::merged_revision::MERGED_REVISION;
 use crate::node::watches::{Change, FollowedWatch};
 
 pub struct FollowedEvents {
@@ -63,9 +64,11 @@ impl FollowedEvents {
     }
 }
 
-/// The revision up to which a position has all changes, in all its clusters.
+/// The revision up to which a position has all changes.
 fn whole_revision(position: &str) -> u64 {
-    let next_ids =
-        position.split(',').filter_map(|it| position_after_event(it.rsplit('=').next()?));
-    next_ids.map(|it| it.revision.saturating_sub(1)).min().unwrap_or(0)
+    match Vec::from_iter(next_revisions(position))[..] {
+        [] => 0,
+        [next] => next.saturating_sub(1),
+        _ => MERGED_REVISION,
+    }
 }

@@ -35,7 +35,7 @@ use self::followed::FollowedEvents;
 use self::local::LocalEvents;
 pub use self::long_poll::wait_for_change;
 use self::notices::with_notices;
-use self::plan::{Plan, Routing, parse_position, plan};
+use self::plan::{Plan, Routing, parse_position, plan, revisions_in};
 use super::lists::take_key_or_range;
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};
@@ -93,6 +93,7 @@ pub async fn watch(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let range = take_key_or_range(&mut context)?;
     context.require_range(range.clone(), Modes::READ).await?;
     let start = take_start(&mut context)?;
+    context.node.refuse_merged_revision(revisions_in(&start))?;
     let (with_previous, with_ttls) =
         (context.params.take_flag("prev")?, context.params.take_flag("ttl")?);
     context.refuse_unknown_params_and_conditions()?;

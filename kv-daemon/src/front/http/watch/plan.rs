@@ -42,6 +42,22 @@ pub fn parse_position(text: &str) -> Option<Start> {
     position_after_event(text).map(Start::At).or_else(|| text.parse().ok().map(Start::After))
 }
 
+/// The revision at which a watch would begin, in each cluster that the client has named.
+pub fn revisions_in(start: &Start) -> Vec<u64> {
+    match start {
+        Start::Now => Vec::new(),
+        Start::At(first) => vec![first.revision],
+        Start::After(position) => next_revisions(&position.to_string()).collect(),
+    }
+}
+
+/// The revision of the first event after a position, in each of its clusters.
+pub fn next_revisions(position: &str) -> impl Iterator<Item = u64> {
+    position
+        .split(',')
+        .filter_map(|it| Some(position_after_event(it.rsplit('=').next()?)?.revision))
+}
+
 /// The error says what the client has to do.
 pub fn plan(
     start: Start,

@@ -4,8 +4,8 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
 use kv_service::internal::{
-    Fault, ListStep, Listing, PageRequest, RangeDelete, deleted_count_and_revision, judge_page,
-    list_at_owner, page_of, page_of_owner, pause_before_restart,
+    Fault, ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision,
+    judge_page, list_at_owner, page_of, page_of_owner, pause_before_restart,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ListResult, ListShape, Outcome, ReadLevel, Request};
@@ -76,13 +76,22 @@ impl Store {
         let mut delete = RangeDelete::new(request);
         loop {
             let survey = self.list_everywhere(via, &RangeDelete::survey()).await;
-            let request = match delete.on_survey(survey.map(|(_, digests)| digests))? {
+            let request = match delete.on_survey(survey.map(|(_, survey)| survey))? {
                 Continue(request) => request,
                 Break((count, _)) => return Ok(count),
             };
-            delete.on_own_answer(via.serve(request.clone(), 0).await.map_err(Fault::from_wire))?;
-            for member in via.store.ownership().iter().flat_map(|it| it.other_clusters()) {
-                delete.on_answer(&member.id, via.forward(member, request.clone(), 1).await)?;
+            let ownership = via.store.ownership();
+            for remote in RangeDelete::clusters(ownership.as_deref()) {
+                let request = request.clone();
+                match remote {
+                    None => delete
+                        .on_own_answer(via.serve(request, 0).await.map_err(Fault::from_wire))?,
+                    Some(it) => delete.on_answer(&it.id, via.forward(it, request, 1).await)?,
+                }
+                if let Some(page) = delete.check_answer(remote, &via.store)? {
+                    let page = self.fetch_page(via, page, self.world.now() + REQUEST_TIMEOUT / 10);
+                    RangeDelete::on_old_page(page.await.map_err(Fault::from))?;
+                }
             }
         }
     }
@@ -100,7 +109,7 @@ impl Store {
         &self,
         via: &Cluster,
         query: &ListQuery,
-    ) -> Result<(ListResult, Vec<u64>), Fault> {
+    ) -> Result<(ListResult, (Vec<u64>, Position)), Fault> {
         let begin = || Listing::new(query.clone(), via.store.ownership().as_deref());
         let (mut listing, mut pages, deadline) =
             (begin(), Vec::new(), self.world.now() + REQUEST_TIMEOUT / 10);
@@ -119,7 +128,9 @@ impl Store {
                         Err(fault) => return Err(fault),
                     }
                 }
-                ListStep::Done(listed, digests) => return Ok((listed, digests)),
+                ListStep::Done(listed, digests) => {
+                    return Ok((listed, (digests, listing.position())));
+                }
                 ListStep::Restart => {}
             }
             let (newest, time_left) = (self.map().epoch().0, deadline.since(self.world.now()));
