@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use carp::moves::MoveId;
 use carp::slots::slot_hash;
-use carp::{ShardMap, Slot};
+use carp::{ClusterName, ShardMap, Slot};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Event, Record};
 use kv_service::store::LogCommand;
@@ -57,6 +57,12 @@ pub(super) struct ClusterSlots {
     map: Arc<ShardMap>,
     /// Whether the shard map contains other clusters.
     has_other_clusters: bool,
+    /// The clusters of the newest map.
+    members: BTreeSet<ClusterName>,
+    /// Those that have left it while this one was a member.
+    former_members: BTreeSet<ClusterName>,
+    /// The revision at which a cluster with a history has last joined.
+    gap_revision: u64,
     served: BTreeSet<Slot>,
     frozen: BTreeSet<Slot>,
     /// The revision at which each slot last arrived or left.
@@ -190,10 +196,10 @@ impl ReferenceStore {
 
     /// The revision of the last move that may have brought or taken keys of `range`.
     pub(super) fn last_move_revision(&self, range: &KeyRange) -> u64 {
-        let Some(ClusterSlots { map, moved_at, .. }) = &self.slots else { return 0 };
+        let Some(ClusterSlots { map, moved_at, gap_revision, .. }) = &self.slots else { return 0 };
         let revision = match routing_key(range) {
             Some(key) => moved_at.get(&map.slot(key)),
-            None => moved_at.values().max(),
+            None => moved_at.values().chain([gap_revision]).max(),
         };
         revision.copied().unwrap_or(0)
     }
@@ -212,19 +218,37 @@ impl ReferenceStore {
     }
 
     /// Installs a shard map. The first map determines which slots the cluster serves. Later maps do
-    /// not change the served slots; only moves do.
+    /// not change the served slots; only moves do. From level 11, the return of a cluster skips two
+    /// revisions, which ends the watches of ranges.
     fn set_map(&mut self, cluster: Cluster, map: &Arc<ShardMap>) {
         let own_id = to_cluster_name(cluster);
         let is_ours = |slot: &Slot| map.owner(*slot).is_some_and(|owner| owner.id == own_id);
         let slots = self.slots.get_or_insert_with(|| ClusterSlots {
             map: Arc::clone(map),
             has_other_clusters: true,
+            members: BTreeSet::new(),
+            former_members: BTreeSet::new(),
+            gap_revision: 0,
             served: map.slot_bits().all_slots().filter(is_ours).collect(),
             frozen: BTreeSet::new(),
             moved_at: BTreeMap::new(),
             incoming_lease_ids: BTreeSet::new(),
         });
         slots.has_other_clusters = map.members().iter().any(|member| member.id != own_id);
+        let members = map.members().iter().map(|member| member.id.clone()).collect();
+        let before = std::mem::replace(&mut slots.members, members);
+        if self.level < 11 {
+            return;
+        }
+        let ClusterSlots { members, former_members, served, gap_revision, .. } = slots;
+        let was_member = before.contains(&own_id);
+        let joins = !was_member && members.contains(&own_id) && served.is_empty();
+        if joins && 1 < self.revision || !former_members.is_disjoint(members) {
+            self.revision += 2;
+            *gap_revision = self.revision;
+        }
+        former_members.extend(before.into_iter().filter(|it| was_member && *it != own_id));
+        former_members.retain(|it| !members.contains(it));
     }
 
     fn freeze(&mut self, moved: &mut MovedData) -> Result<(), Inconsistency> {

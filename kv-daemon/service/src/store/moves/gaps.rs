@@ -72,10 +72,8 @@ impl Store {
         let old = old.filter(|it| it.is_member());
         let (moved_at, gaps) = (self.moves.boundaries.last_move_revision(), &mut self.moves.gaps);
         // The history of a cluster from before it joined is not that of the store.
-        let joins_with_history = old.is_none()
-            && next.is_member()
-            && next.slots_serving() == 0
-            && 0 < self.history.len();
+        let joins_with_history =
+            old.is_none() && next.is_member() && next.slots_serving() == 0 && 1 < self.revision;
         let has_member_returned = gaps.former_members.keys().any(is_listed);
         if has_member_returned {
             Arc::make_mut(&mut gaps.former_members).retain(|name, _| !is_listed(name));
