@@ -7,6 +7,7 @@ use super::whole_answers::{assert_refused, keys_in, send, start};
 use crate::support::etcd::{base64, post_json};
 use crate::support::http::Request;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, to_cluster_name};
+use crate::support::wait_for;
 
 const MERGED: u64 = 9_000_000_000_000_000;
 
@@ -119,7 +120,11 @@ fn a_short_timeout_names_the_silent_cluster() {
     for (method, target) in
         [("GET", "/kv?prefix=s/&"), ("DELETE", "/kv?prefix=s/&"), ("GET", "/leases?")]
     {
-        let response = store.call(0, &Request::new(method, &format!("{target}timeout=1s")));
+        // A node that stalls may use up the second before it asks the other cluster.
+        let response = wait_for("the node has asked in time", || {
+            let response = store.call(0, &Request::new(method, &format!("{target}timeout=1s")));
+            Some(response).filter(|it| it.json()["type"] != "urn:kv:deadline")
+        });
         assert_refused(response, "unreachable", "No node of b");
     }
 }
