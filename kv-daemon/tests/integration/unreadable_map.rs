@@ -120,10 +120,17 @@ fn a_server_without_a_map_does_not_hide_an_unreadable_one() {
 fn a_map_that_is_not_sent_fails_a_command_that_needs_all_clusters() {
     for (status, code) in [(503, 3), (403, 7)] {
         let url = node(status, "", true).url();
-        for command in [&["health"][..], &["cluster-status"], &["backup", "-"], &["export"]] {
+        for command in [&["health"][..], &["cluster-status"], &["backup", "-"]] {
             let output = kv(&[&["-s", &url], command].concat());
             assert_eq!(output.code, Some(code), "{command:?}: {output:?}");
         }
+    }
+    // An export waits for a map that is late, to read each cluster at one moment. Without the right to it, the
+    // server still merges the clusters.
+    for (status, code, line_count) in [(503, 3, 0), (403, 0, 2)] {
+        let export = kv(&["-s", &node(status, "", true).url(), "export"]);
+        let result = (export.code, export.text().lines().count());
+        assert_eq!(result, (Some(code), line_count), "{export:?}");
     }
 }
 
