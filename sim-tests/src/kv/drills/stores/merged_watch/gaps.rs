@@ -118,3 +118,30 @@ fn a_merged_watch_ends_if_a_change_of_the_members_hides_changes() -> Checked {
         super::run_story(seed, story).map_err(|why| format!("seed {seed}: {why}"))
     })
 }
+
+/// In the story, the error of another cluster nearly always comes first.
+#[test]
+fn a_merged_watch_takes_no_old_changes_of_a_cluster_that_has_not_heard_of_its_return() {
+    use carp::{ClusterName, Epoch};
+    use kv_service::internal::merger::{BadStart, Members, Merger, ShardNotice, Start};
+
+    let map = |epoch, names: &[&str]| Members {
+        epoch: Epoch(epoch),
+        urls: names.iter().map(|it| (ClusterName::new(*it).unwrap(), Vec::new())).collect(),
+    };
+    for (position, moved_at, expected) in [
+        ("a=90", 60, Err(BadStart::ClusterHasLeft)),
+        ("a=90,x=60", 60, Ok(())),
+        // It joins for the first time.
+        ("a=90", 0, Ok(())),
+    ] {
+        let start = Start::After(position.parse().unwrap());
+        let mut merger = Merger::<(), ()>::new(start, Some(Some(map(9, &["a", "x"])))).unwrap();
+        let part = merger.take_new_part().unwrap();
+        let name = merger.name_of(part).unwrap().clone();
+        assert_eq!(name.as_str(), "x");
+        let (map, former_members) = (Some((name, map(7, &["a"]))), Default::default());
+        let notice = ShardNotice { moved_at, map, former_members };
+        assert_eq!(merger.on_notice(part, notice), expected, "{position}");
+    }
+}

@@ -117,13 +117,21 @@ impl Reader {
     }
 
     fn tick(&mut self) -> Checked {
-        let scene = Rc::clone(&self.scene);
+        let (scene, is_first_tick) = (Rc::clone(&self.scene), self.clusters.is_empty());
         self.clusters.extend(scene.store.members().into_iter().map(|it| (it.name.clone(), it)));
         if self.is_away || self.has_ended {
             self.links.iter_mut().for_each(Link::disconnect);
             return Ok(());
         }
-        self.links.extend(std::iter::from_fn(|| self.merger.take_new_part()).map(Link::new));
+        while let Some(part) = self.merger.take_new_part() {
+            // Such a link moves the reader's cursor, so no other check would see what it skips.
+            let is_from_present = self.merger.last_id(part).is_none();
+            ensure!(
+                is_first_tick || !is_from_present,
+                "a new cluster is followed from the present"
+            );
+            self.links.push(Link::new(part));
+        }
         self.links.retain_mut(|it| it.tick(&scene, &mut self.merger, &mut self.cursors));
         while !scene.strikes(20)
             && let Some(delivery) = self.merger.deliver()
