@@ -120,7 +120,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     headers.insert(VARY, HeaderValue::from_static("Accept"));
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(create_revision));
-    headers.insert(&VERSION, HeaderValue::from(version));
+    headers.insert(&VERSION, version_header(version));
     if lease != 0 {
         headers.insert(&LEASE, HeaderValue::from(lease));
     }
@@ -441,6 +441,14 @@ pub fn add_freshness_headers(
 ) {
     local_details(node, None, level).add_to(headers);
     add_consistency_headers(headers, level, revision);
+}
+
+/// Most keys are written only a few times, and a single digit needs no allocation.
+fn version_header(version: u64) -> HeaderValue {
+    match version as usize {
+        digit if version < 10 => HeaderValue::from_static(&"0123456789"[digit..=digit]),
+        _ => HeaderValue::from(version),
+    }
 }
 
 fn add_consistency_headers(headers: &mut HeaderMap, level: ReadLevel, revision: u64) {
