@@ -313,8 +313,7 @@ pub(crate) struct ReceivedPage {
     pub count: u64,
     /// The revision of the store when the page was read. For the keys of several clusters it is 9000000000000000: use `position`.
     pub revision: u64,
-    /// The state that the page shows: `12`, or for several clusters `a=12,b=7`. A list or a watch takes it.
-    #[cfg_attr(feature = "schema", schemars(with = "String"))]
+    /// The state that the page shows: `12`, or for several clusters `a=12,b=7`. A list or a watch takes it. Absent in a transaction.
     pub position: Option<String>,
     /// Set if the page has only the keys of this one of several clusters, as asked for with `cluster`.
     pub cluster: Option<String>,
