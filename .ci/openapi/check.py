@@ -189,6 +189,11 @@ def check_examples(document, url, other_url, joining_url, rights_url):
     assert wait_for_change("moved")["owner"] == "b"
     assert open_stream(document, url, "/watch")("progress")["revision"]
     assert ",b=" in call("list_keys", query={"prefix": "none/"}).json()["position"]
+    # A cluster answers for another one only when it knows the id of the store.
+    for _ in range(1200):
+        if requests.get(other_url + "/carp", timeout=60).headers.get("KV-Store-Id"):
+            break
+        time.sleep(0.1)
     for operation in ["list_keys", "delete_keys"]:
         assert call(operation, query={"prefix": "none/", "cluster": "b"}).json()["cluster"] == "b"
     call("adopt_map", 404, body={"from": "missing"})
