@@ -203,12 +203,14 @@ fn a_full_store_refuses_writes_that_need_more_memory_until_it_has_room_again() {
     let json = refusal.json();
     assert_eq!((refusal.status, &json["type"]), (507, &"urn:kv:quota".into()), "{json}");
     assert_eq!(json["outcome"], "not_applied");
-    assert!(node.get("/health").json()["warning"].as_str().unwrap().contains("--quota"));
+    // The node shares its process with other tests, so it may also warn of the memory that they use.
+    let warns = || node.get("/health").json()["problems"].to_string().contains("of its quota");
+    assert!(warns());
     // Reads, and writes that free memory, still succeed.
     assert_eq!(node.put("/kv/k0", b"smaller").status, 200);
     assert_eq!(node.get("/kv/k1").body, value);
     assert_eq!(node.request("DELETE", "/kv?prefix=k", &[], b"").status, 200);
     wait_until("the store has room again", || node.put("/kv/new", &value).status < 300);
     // The warning is based on an estimate that is only updated periodically.
-    wait_until("the warning ends", || node.get("/health").json().get("warning").is_none());
+    wait_until("the warning ends", || !warns());
 }
