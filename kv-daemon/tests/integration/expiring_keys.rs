@@ -200,6 +200,28 @@ fn a_mirror_leaves_out_the_keys_that_expire_and_deletes_their_copies() {
     assert_eq!(keys(&target), ["last", "lock"]);
 }
 
+/// Regression: the mirror deleted them at its start, at a put of their names, and when those expired.
+#[test]
+fn a_mirror_deletes_no_key_that_it_has_not_copied() {
+    budget::reserve(2);
+    let (source, target) = (node_with_keys(), OneNode::start(""));
+    for key in ["later", "session"] {
+        target.put(&format!("/kv/{key}"), b"own");
+    }
+    let running = mirror(source.port(), target.port(), "");
+    running.wait_for_log_text("following");
+    source.put("/kv/later?ttl=1h", b"1");
+    kv_ok(source.port(), "delete session", "");
+    source.put("/kv/last", b"1");
+    wait_until("the changes have arrived", || target.get("/kv/last").status == 200);
+    assert_eq!(keys(&target), ["last", "later", "plain", "session"]);
+    running.wait_for_log_text("kept 1 key");
+    drop(running);
+
+    mirror(source.port(), target.port(), "--delete").wait_for_log_text("following");
+    assert_eq!(keys(&target), ["last", "plain"]);
+}
+
 #[test]
 fn each_cluster_of_a_pair_keeps_its_expiring_keys_to_itself() {
     budget::reserve(2);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use carp::ShardMap;
 use kv_client::internal::{level_of, with_sizes};
 use kv_client::transaction::{Operation, OperationResult, RecordField, Relation};
-use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing};
+use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing, Record};
 use kv_service::internal::EXPIRY_EVENT_LEVEL;
 use kv_service::internal::room::{Effect, Size};
 
@@ -20,7 +20,6 @@ use super::merge::Hints;
 use super::pair::Pair;
 use super::{BATCH_PAUSE, RETRY_PAUSE, Stop};
 use crate::batch::{self, Batch, compare};
-use crate::lock_key::lease_in_name;
 use crate::output::count_with_noun;
 use crate::session::Session;
 use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
@@ -85,9 +84,8 @@ impl OneWay {
                 match record {
                     Some(record) if !is_user_key(&key, &record) => {}
                     Some(record) => batch.add(key, record.value.len(), Some(record.value)),
-                    // The event of a delete does not say whether the key was a lock.
-                    None if lease_in_name(&key).is_some()
-                        && !self.copied_keys.contains(&key)
+                    // The key was a lock or had a time to live, so one of its name in the target is no copy.
+                    None if !self.copied_keys.contains(&key)
                         && !batch.changes.contains_key(&key) => {}
                     None => batch.add(key, 0, None),
                 }
@@ -176,19 +174,29 @@ impl OneWay {
         let options = ListOptions { prefix: prefix.clone(), ..Default::default() };
         let mut listing = source.list(options);
         let (mut batch, mut counts, mut has_more) = (Batch::default(), KeyCounts::default(), true);
+        let mut doubtful_count = 0;
         while has_more {
-            let items;
-            (items, has_more) = source.next_page(&mut listing).await?;
+            let (items, mut expiring);
+            ((items, has_more), expiring) =
+                (source.next_page(&mut listing).await?, BTreeMap::new());
             for Listed { item: Item { key, record }, is_left_out, .. } in items {
-                let is_copied = counts.admit(&key, &record, is_left_out);
-                // A key that expires may have a copy from the time when it did not.
-                if is_user_key(&key, &record) {
-                    to_delete.remove(&key);
-                    let value = is_copied.then_some(record.value);
-                    batch.add(key, value.as_ref().map_or(0, Bytes::len), value);
+                let was_copied = is_user_key(&key, &record) && to_delete.remove(&key);
+                if counts.admit(&key, &record, is_left_out) {
+                    batch.add(key, record.value.len(), Some(record.value));
+                } else if was_copied {
+                    batch.add(key, 0, None);
+                } else if is_user_key(&key, &record) {
+                    expiring.insert(key, record.value);
                 }
                 if batch.is_full() {
                     self.write(ends, &mut batch).await?;
+                }
+            }
+            // An earlier mirror may have copied a key that expires now. Only its value can show that.
+            for (key, is_copy) in self.compare_values(ends.target, &expiring).await? {
+                match is_copy {
+                    true => batch.add(key, 0, None),
+                    false => doubtful_count += 1,
                 }
             }
             session.show_progress(&format!("{} keys", counts.user_keys));
@@ -207,9 +215,37 @@ impl OneWay {
             let keys = count_with_noun(deleted_count, "key");
             session.print_note(format!("deleted {keys} that the source lacks"));
         }
+        if doubtful_count != 0 {
+            session.print_note(format!(
+                "kept {} in the destination whose name expires in the source, with another value; \
+                 --delete deletes such a key, unless it expires too",
+                count_with_noun(doubtful_count, "key")
+            ));
+        }
         let (keys, remarks) = (count_with_noun(counts.user_keys, "key"), counts.remarks());
         session.print_note(format!("copied {keys}{remarks}; following the changes"));
         Ok(())
+    }
+
+    /// For each of these keys that the target has without a lease: whether it has this value there.
+    async fn compare_values(
+        &mut self,
+        target: &Remote,
+        values: &BTreeMap<Bytes, Bytes>,
+    ) -> Result<BTreeMap<Bytes, bool>, Stop> {
+        let (map, mut found) = (&mut self.target_map, BTreeMap::new());
+        let mut read = async || {
+            let reads = values.keys().map(|key| (key.clone(), Operation::Get(key.clone())));
+            let on_read = |key: Bytes, result| {
+                if let OperationResult::Got(Some(record @ Record { lease: 0, .. })) = result {
+                    let is_equal = record.value == values[&key];
+                    found.insert(key, is_equal);
+                }
+            };
+            batch::execute(&target.client, map, reads.collect(), on_read).await
+        };
+        target.retry(&mut read).await?;
+        Ok(found)
     }
 
     /// Waits for as long as neither the batch nor the source as a whole fits.
