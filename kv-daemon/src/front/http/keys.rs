@@ -45,28 +45,45 @@ pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 pub static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
 
+/// The query of `GET /kv/{key}`.
+#[derive(Default)]
+struct GetParams {
+    level: ReadLevel,
+    revision: Option<u64>,
+    /// How long a long poll waits, and for a change after which revision.
+    wait: Option<(String, u64)>,
+}
+
+impl GetParams {
+    fn take(context: &mut RequestContext<'_>) -> Result<GetParams, HttpError> {
+        let level = take_read_level(context)?;
+        let revision = context.params.take_number("rev")?;
+        let (wait, index) =
+            (context.params.take_text("wait")?, context.params.take_number("index")?);
+        if revision.is_some() || index.is_some() {
+            context.node.refuse_merged_revision(revision.into_iter().chain(index))?;
+        }
+        context.refuse_unknown_params()?;
+        if wait.is_some() != index.is_some() {
+            return Err(bad_param("give both `wait` and `index`, or neither".to_owned()));
+        }
+        Ok(GetParams { level, revision, wait: wait.zip(index) })
+    }
+}
+
 /// `GET /kv/{key}`: the raw value, or JSON if the client accepts JSON or uses the `/api/v1` prefix.
 pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
-    let level = take_read_level(&mut context)?;
-    let revision = context.params.take_number("rev")?;
-    let wait = context.params.take_text("wait")?;
-    let wait_index = context.params.take_number("index")?;
-    if revision.is_some() || wait_index.is_some() {
-        context.node.refuse_merged_revision(revision.into_iter().chain(wait_index))?;
-    }
-    context.refuse_unknown_params()?;
+    let GetParams { level, revision, wait } = match context.params.is_empty() {
+        true => GetParams::default(),
+        false => GetParams::take(&mut context)?,
+    };
     let Condition { if_match, if_none_match, .. } = condition::from_headers(context.headers)?;
     // Conditions are rare, and boxed to keep the future small.
     let (if_match, if_none_match) = (if_match.map(Box::new), if_none_match.map(Box::new));
     let origin = RequestOrigin { takes_references: true, ..context.origin()? };
     let key = context.key()?;
-    match (wait, wait_index) {
-        (None, None) => {}
-        (Some(wait), Some(wait_index)) => {
-            Box::pin(watch::wait_for_change(&mut context, (&key, level), wait_index, &wait))
-                .await?;
-        }
-        _ => return Err(bad_param("give both `wait` and `index`, or neither".to_owned())),
+    if let Some((wait, index)) = wait {
+        Box::pin(watch::wait_for_change(&mut context, (&key, level), index, &wait)).await?;
     }
     let has_revision = revision.is_some();
     let request = Request::Get { key: key.clone(), revision, level };
@@ -120,7 +137,7 @@ pub async fn get(mut context: RequestContext<'_>) -> Result<Response, HttpError>
     headers.insert(VARY, HeaderValue::from_static("Accept"));
     headers.insert(ETAG, etag);
     headers.insert(&CREATE_REVISION, HeaderValue::from(create_revision));
-    headers.insert(&VERSION, version_header(version));
+    headers.insert(&VERSION, HeaderValue::from(version));
     if lease != 0 {
         headers.insert(&LEASE, HeaderValue::from(lease));
     }
@@ -441,14 +458,6 @@ pub fn add_freshness_headers(
 ) {
     local_details(node, None, level).add_to(headers);
     add_consistency_headers(headers, level, revision);
-}
-
-/// Most keys are written only a few times, and a single digit needs no allocation.
-fn version_header(version: u64) -> HeaderValue {
-    match version as usize {
-        digit if version < 10 => HeaderValue::from_static(&"0123456789"[digit..=digit]),
-        _ => HeaderValue::from(version),
-    }
 }
 
 fn add_consistency_headers(headers: &mut HeaderMap, level: ReadLevel, revision: u64) {
