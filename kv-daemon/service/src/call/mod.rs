@@ -81,6 +81,7 @@ use crate::reference::Records;
 use crate::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request, TransactionResult};
 use crate::rights::{Principal, Refusal};
 use crate::shard_messages::ShardRequest;
+use crate::store::answers::{is_void, retry_after_move};
 use crate::store::command::Reply;
 use crate::store::files::Applied;
 use crate::store::ownership::WrongCluster;
@@ -619,6 +620,9 @@ impl Call {
     }
 
     fn on_applied(&mut self, mut reply: Reply) -> Intent {
+        if is_void(&reply) {
+            return self.finish(Err(retry_after_move()));
+        }
         // The client of a streamed put learns only the revision at which its condition has failed.
         if let Reply::Transaction(result @ TransactionResult { succeeded: false, .. }) = &mut reply
             && self.request.is_part_of_upload()

@@ -28,6 +28,7 @@ use crate::request::{
     Request, TransactionResult,
 };
 use crate::store::LIST_BYTES_MAX;
+use crate::store::answers::retry_after_move;
 use crate::store::command::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, routing_key,
 };
@@ -464,9 +465,8 @@ pub fn pause_before_restart(
 /// To notice slots that move during the delete, the driver lists [`RangeDelete::survey`] before and after
 /// each round, which reveals the slots that each cluster serves.
 ///
-/// A cluster's saved answer covers only the slots that it had then, and stays behind when they move. So a
-/// retry asks the oldest cluster first, and ends at an answer from before a move, ahead of any cluster that
-/// would take it for a new delete.
+/// A cluster's saved answer covers only the slots that it had then. So a retry ends at an answer from before a
+/// move, or at the void one that a move has brought (`store::answers`).
 pub struct RangeDelete {
     request: Request,
     slot_digests: Option<Vec<u64>>,
@@ -494,11 +494,16 @@ impl RangeDelete {
         }
     }
 
-    /// The clusters of a round, the oldest first. `None` stands for this node's own.
+    /// The clusters of a round. `None` stands for this node's own.
+    ///
+    /// Those that receive slots come first, so that a move brings none of them the answer of this very round. The
+    /// oldest come next, because the moves of 0.7.0 bring no answer.
     pub fn clusters(ownership: Option<&Ownership>) -> Vec<Option<&Member>> {
         let Some(ownership) = ownership else { return vec![None] };
-        let members = ownership.shard_map().members().iter();
-        let members = members.map(|it| (it.id != *ownership.cluster()).then_some(it));
+        let moves = ownership.shard_map().moves();
+        let mut members = Vec::from_iter(ownership.shard_map().members());
+        members.sort_by_key(|member| moves.iter().all(|it| it.to != member.id));
+        let members = members.into_iter().map(|it| (it.id != *ownership.cluster()).then_some(it));
         members.chain((!ownership.is_member()).then_some(None)).collect()
     }
 
@@ -613,12 +618,6 @@ impl RangeDelete {
         self.answered_at = revision;
         Ok(revision)
     }
-}
-
-fn retry_after_move() -> Failure {
-    let why = "a delete with this Idempotency-Key has run before, perhaps only in some clusters, and keys may \
-               have moved between clusters since: list the keys, and delete what is left with a new Idempotency-Key";
-    Failure { reason: Reason::invalid(why), outcome: Some(Outcome::Unknown) }
 }
 
 /// How many keys a transaction with a single delete has deleted, and the revision after it.

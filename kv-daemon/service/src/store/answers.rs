@@ -10,7 +10,8 @@
 //!
 //! When a slot (group of keys) moves to another cluster, that cluster gets a copy of the answer to
 //! each write whose first key is in that slot. A repeated write is sent to the cluster that owns
-//! its first key, so it finds the answer there.
+//! its first key, so it finds the answer there. A write that names only ranges may have changed any
+//! slot, so its answer goes with every move, as one that [is void](is_void).
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -28,7 +29,9 @@ use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
 use crate::reference::Records;
-use crate::request::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Record, TransactionResult};
+use crate::request::{
+    Failure, IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Outcome, Reason, Record, TransactionResult,
+};
 use crate::shard_messages::AnswerPosition;
 use crate::shared_limit::SharedLimit;
 use crate::store::command::Reply;
@@ -430,7 +433,34 @@ impl Records for SavedAnswer {
     }
 }
 
+/// No store has this revision.
+const VOID_REVISION: u64 = 0;
+
+/// Whether this is the answer of another cluster to a write of ranges. It proves that the write has run there,
+/// but says nothing about the keys that this cluster had then.
+pub(crate) fn is_void(reply: &Reply) -> bool {
+    matches!(reply, Reply::Transaction(it) if it.revision == VOID_REVISION)
+}
+
+pub(crate) fn retry_after_move() -> Failure {
+    let why = "a delete with this Idempotency-Key has run before, perhaps only in some clusters, and keys may \
+               have moved between clusters since: list the keys, and delete what is left with a new Idempotency-Key";
+    Failure { reason: Reason::invalid(why), outcome: Some(Outcome::Unknown) }
+}
+
 impl SavedAnswer {
+    /// What the destination of a move gets of this answer.
+    pub fn for_move(mut self, is_moving: impl Fn(&Key) -> bool) -> Option<SavedAnswer> {
+        match (&self.routing_key, &mut self.reply) {
+            (Some(key), _) => is_moving(key).then_some(self),
+            (None, SavedReply::Transaction(result)) => {
+                (result.revision, result.operations) = (VOID_REVISION, Vec::new());
+                Some(self)
+            }
+            (None, SavedReply::Granted { .. } | SavedReply::LeasesEnded { .. }) => None,
+        }
+    }
+
     /// Replaces references by values, for another cluster. If one is damaged, the answer no longer matches
     /// its command: a retry is refused, so the write is still not carried out twice.
     pub fn load_or_void(&mut self, values: &ValueStore) {

@@ -49,7 +49,7 @@ fn assert_serves_no_keys(node: &Daemon) {
     }
 }
 
-/// All three used to serve, and to grant the same lock.
+/// Regression: all three served, and granted the same lock.
 #[test]
 fn of_nodes_that_were_first_started_alone_only_one_with_keys_serves() {
     let mut cluster = Cluster::prepare(3, &[]);
@@ -119,7 +119,7 @@ fn a_single_node_that_gets_join_does_so_only_if_it_never_had_anything() {
     assert_eq!(cluster.get(1, "/kv/color"), b"blue");
 }
 
-/// Such nodes used to be ready, and to answer 404 for the keys of the backup.
+/// Regression: such nodes were ready, and answered 404 for the keys of the backup.
 #[test]
 fn a_cluster_that_began_empty_refuses_restore() {
     let mut cluster = Cluster::start(3, &[]);
@@ -190,7 +190,7 @@ fn a_start_without_flags_beside_a_stopped_cluster_names_the_command_that_was_mea
     assert_eq!(node.read_value("/kv/color").unwrap(), b"blue");
 }
 
-/// The node used to answer from its last snapshot, or from an empty store.
+/// Regression: the node answered from its last snapshot, or from an empty store.
 #[test]
 fn a_node_that_restarts_without_a_majority_answers_no_stale_read_without_its_log() {
     let mut cluster = Cluster::start(3, &[]);

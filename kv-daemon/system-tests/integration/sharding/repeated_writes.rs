@@ -5,7 +5,11 @@ use serde_json::{Value, json};
 
 use crate::support::etcd::post_json;
 use crate::support::http::{Request, Response};
-use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
+use crate::support::kv::kv_ok;
+use crate::support::sharded_clusters::{
+    ShardedClusters, ShardingLayout, shard_map_at, to_cluster_name,
+};
+use crate::support::wait_until;
 
 fn start(member_count: usize, spare_count: usize) -> ShardedClusters {
     let layout = ShardingLayout { member_count, spare_count, nodes_per_cluster: 1, slot_bits: 8 };
@@ -31,8 +35,15 @@ fn count_keys(store: &ShardedClusters) -> Value {
     store.get(0, "/kv?prefix=e/&count&timeout=100s").json()["count"].clone()
 }
 
+fn assert_retry_is_refused(store: &ShardedClusters, cluster: usize) {
+    let refusal = delete(store, cluster, "e/");
+    assert_eq!(refusal["outcome"], "unknown", "{refusal}");
+    assert!(refusal.to_string().contains("list the keys"), "{refusal}");
+    assert_eq!(store.get(cluster, "/kv?prefix=e/&count&timeout=100s").json()["count"], 40);
+}
+
 /// Deletes keys and writes them again, adds the last cluster, and repeats the delete in each cluster.
-fn repeat_delete_after_adding_a_cluster(old_count: usize) {
+fn repeat_delete_after_adding_a_cluster(old_count: usize) -> ShardedClusters {
     let mut store = start(old_count, 1);
     write_keys(&store);
     assert_eq!(delete(&store, old_count - 1, "e/")["deleted"], 40);
@@ -43,12 +54,8 @@ fn repeat_delete_after_adding_a_cluster(old_count: usize) {
     }
     store.change_and_wait(Change::Add(store.member(old_count)));
     store.settle();
-    for cluster in 0..=old_count {
-        let refusal = delete(&store, cluster, "e/");
-        assert_eq!(refusal["outcome"], "unknown", "{refusal}");
-        assert!(refusal.to_string().contains("list the keys"), "{refusal}");
-        assert_eq!(count_keys(&store), 40);
-    }
+    (0..=old_count).for_each(|cluster| assert_retry_is_refused(&store, cluster));
+    store
 }
 
 /// Regression: the new cluster deleted its part of the new keys.
@@ -57,10 +64,14 @@ fn a_range_delete_is_not_applied_again_by_a_new_cluster() {
     repeat_delete_after_adding_a_cluster(2);
 }
 
-/// Regression: the retry was taken for another write, with the outcome `not_applied`.
+/// Regression: the retry was taken for another write, and without the first cluster for a new one.
 #[test]
-fn a_range_delete_is_recognized_after_the_second_cluster_was_added() {
-    repeat_delete_after_adding_a_cluster(1);
+fn a_range_delete_is_recognized_after_its_cluster_was_replaced() {
+    let store = repeat_delete_after_adding_a_cluster(1);
+    store.change_and_wait(Change::Drain(to_cluster_name("a")));
+    kv_ok(store.port(1), "carp remove a", "");
+    wait_until("the first cluster is gone", || shard_map_at(store.port(1)).members().len() == 1);
+    assert_retry_is_refused(&store, 1);
 }
 
 #[test]

@@ -286,15 +286,14 @@ impl PieceReader<'_> {
         for (scanned_count, (answer_position, saved_answer)) in
             store.saved_answers.after(last_answer.as_ref()).enumerate()
         {
-            let is_moving =
-                saved_answer.routing_key.as_ref().is_some_and(|key| self.is_moving(key));
+            let moving = saved_answer.for_move(|key| self.is_moving(key));
+            let bytes = moving.as_ref().map(|it| it.memory_bytes(&answer_position.1) as usize);
             if scanned_count == PIECE_SCANNED_ITEMS_MAX
-                || (is_moving
-                    && !self.try_reserve(saved_answer.memory_bytes(&answer_position.1) as usize))
+                || bytes.is_some_and(|bytes| !self.try_reserve(bytes))
             {
                 return position;
             }
-            if is_moving {
+            if let Some(saved_answer) = moving {
                 self.piece.answers.push((answer_position.1.clone(), saved_answer));
             }
             *answer_cursor = Some(answer_position.clone());

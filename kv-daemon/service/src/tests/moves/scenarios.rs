@@ -13,7 +13,7 @@ use super::*;
 use crate::call::{self, LEADER_WAIT_MAX};
 use crate::request::{Outcome, Reason};
 use crate::store::Compacted;
-use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
+use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key, retry_after_move};
 use crate::store::command::KeyOrRange;
 use crate::store::level::encode_raise;
 use crate::store::moves::ImportError;
@@ -115,6 +115,31 @@ fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
     // the client would wrongly conclude that the transaction was never applied.
     (0..2).for_each(|_| [A, 2].into_iter().for_each(|cluster| clusters.sync_map(cluster)));
     assert_eq!(clusters.apply(2, &retryable_command), Reply::WrongCluster(WrongCluster::Elsewhere));
+}
+
+/// Regression: once the source was removed, the destination took the retry for a new delete.
+#[test]
+fn a_range_delete_is_not_applied_again_where_its_keys_have_moved() {
+    let (mut clusters, key) = start_move();
+    let delete = Operation::Delete(KeyOrRange::Range(KeyRange::default()));
+    let delete = Command { then: vec![delete], ..Command::default() }.encode();
+    let request = Request::Transaction {
+        command: delete.clone(),
+        only_reads: false,
+        idempotency_key: Some(bytes("retry")),
+    };
+    let command = encode_with_idempotency_key(&bytes("retry"), &delete, ValuesInAnswer::Keep);
+    clusters.apply(A, &command);
+    clusters.put(A, &key, "2");
+    clusters.import_until(B, &key, SlotState::Serving);
+    let reply = clusters.apply(B, &command);
+    assert_eq!(clusters.get_record(B, &key).unwrap().value, "2");
+
+    let store = clusters.store_view(B);
+    let (mut call, view) = (new_call(&request, 0, None), leader_view(store.ownership().unwrap()));
+    call.step(ms(0), &view, call::Input::Begin);
+    let step = call.step(ms(1), &view, proposal_applied(reply));
+    assert_eq!(step, call::Step::Answer(Err(retry_after_move())));
 }
 
 #[test]
