@@ -96,10 +96,7 @@ impl From<Error> for CliError {
                 OUTCOME_UNKNOWN
             }
             Error::Denied(_) => DENIED,
-            Error::NotApplied(_)
-            | Error::TooLarge(_)
-            | Error::InvalidRequest(_)
-            | Error::Compacted => FAILURE,
+            _ => FAILURE,
         };
         CliError::new(code, error.to_string())
     }

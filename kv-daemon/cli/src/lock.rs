@@ -9,7 +9,7 @@ mod processes;
 use std::time::Duration;
 
 use kv_client::internal::lock::{
-    LOST, NOT_RENEWED, join_queue, lease_state, now, prefix_of, wait_for_turn,
+    NOT_RENEWED, join_queue, lease_state, now, prefix_of, wait_for_turn,
 };
 use kv_client::{Error, Lock};
 use tokio::time::timeout;
@@ -38,9 +38,7 @@ pub async fn lock(session: &Session, args: LockArgs) -> Result<(), CliError> {
             CONDITION_FAILED,
             format!("somebody else holds the lock `{}`", args.name),
         )),
-        Some(Err(Error::InvalidRequest(it))) if it.kind == LOST => {
-            Err(lock_lost_error(&args, &it.title))
-        }
+        Some(Err(Error::Lost(why))) => Err(lock_lost_error(&args, &why)),
         Some(Err(error)) => Err(error.into()),
         None => Err(CliError::new(INTERRUPTED, "")),
     };

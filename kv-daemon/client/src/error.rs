@@ -5,6 +5,7 @@ use std::fmt;
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Error {
     /// No server could serve the request: none could be reached, or none knows a leader. Nothing
     /// was changed.
@@ -32,14 +33,18 @@ pub enum Error {
     /// The server rejected the request as invalid, so a retry cannot help. Nothing was changed.
     ///
     /// The kind `another-cluster` says that the cluster was restored, recovered or wiped. Forget
-    /// its leases and revisions; requests without them can be sent again. The kind `lost` says that a
-    /// [`crate::Lease`], a [`crate::Lock`] or a place in its queue is gone; ask for a new one.
+    /// its leases and revisions; requests without them can be sent again.
     InvalidRequest(Problem),
     /// The server has compacted its history, and dropped changes that the watch has not seen yet.
     /// Read the keys again, and begin a new watch at the revision after that read.
     Compacted,
     /// The answer is malformed, or does not come from a kv server. A write may have been applied.
     InvalidAnswer(String),
+    /// A [`crate::Lock`], a [`crate::Lease`] or a place in the queue of a lock is gone, for this reason. Stop
+    /// the work that needs it, and ask for a new one.
+    Lost(String),
+    /// A value is not the JSON of the type that was asked for, or has no form in JSON. Nothing was changed.
+    Json(String),
 }
 
 /// An error as the server reports it, in the format `application/problem+json` (RFC 9457).
@@ -90,6 +95,7 @@ impl fmt::Display for Error {
             Error::TooLarge(problem) | Error::Denied(problem) | Error::InvalidRequest(problem) => {
                 problem.fmt(f)
             }
+            Error::Lost(why) | Error::Json(why) => f.write_str(why),
             Error::Compacted => {
                 write!(f, "the history was compacted; read the keys again and begin a new watch")
             }

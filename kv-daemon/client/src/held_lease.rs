@@ -10,10 +10,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::headers::{ANOTHER_CLUSTER, LEASE_ELSEWHERE};
-use crate::{Client, Error, Expiry, LeaseInfo, Problem, PutOptions};
+use crate::{Client, Error, Expiry, LeaseInfo, PutOptions};
 
-/// The kind of problem that reports a loss.
-pub const LOST: &str = "lost";
 /// The reason for a loss at the deadline.
 pub const NOT_RENEWED: &str = "its lease could not be renewed in time";
 pub(crate) const KEY_DELETED: &str =
@@ -95,7 +93,7 @@ impl Lease {
     /// the time to live after the last successful renewal was sent, so a third remains to stop the work.
     /// A revocation by somebody else is noticed at the next renewal.
     ///
-    /// The error is an [`Error::InvalidRequest`] of the kind `lost`. A loss is final, but a new lease can be granted.
+    /// The error is [`Error::Lost`]. A loss is final, but a new lease can be granted.
     /// The wait may be cancelled, and begun again.
     pub async fn lost(&self) -> Error {
         let mut state = self.state.subscribe();
@@ -194,11 +192,7 @@ pub(crate) async fn revoke(client: &Client, key: &[u8], id: u64) -> Result<(), E
 }
 
 pub(crate) fn lost(why: impl ToString) -> Error {
-    Error::InvalidRequest(Problem {
-        kind: LOST.to_owned(),
-        title: why.to_string(),
-        ..Problem::default()
-    })
+    Error::Lost(why.to_string())
 }
 
 /// The time on a clock that all processes share. On Linux it also runs while the machine sleeps.

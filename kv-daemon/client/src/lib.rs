@@ -121,6 +121,7 @@ mod trust;
 mod upload;
 #[doc(hidden)]
 pub mod url;
+mod values;
 mod watch;
 
 use std::collections::HashMap;
@@ -403,7 +404,7 @@ pub mod internal {
 
     /// The steps of a lock and of a lease, for `kv`, which also answers signals and guards a job.
     pub mod lock {
-        pub use crate::held_lease::{LOST, NOT_RENEWED, keep_renewing, now};
+        pub use crate::held_lease::{NOT_RENEWED, keep_renewing, now};
         pub use crate::lock::{join_queue, lease_state, prefix_of, wait_for_turn};
     }
 

@@ -27,6 +27,7 @@ mod cli_tools;
 mod cli_transfers;
 mod client_library;
 mod client_loops;
+mod client_values;
 mod docs;
 mod etcd_api;
 mod etcd_files;

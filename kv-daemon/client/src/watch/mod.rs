@@ -18,6 +18,7 @@ pub(crate) mod delegate;
 mod messages;
 mod questions;
 mod shared;
+mod stream;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -56,7 +57,7 @@ pub struct WatchOptions {
     pub with_previous: bool,
 }
 
-/// A running watch. The watch ends when this value is dropped.
+/// A running watch, which is also a [`Stream`](futures_util::Stream). It ends when this value is dropped.
 #[derive(Debug)]
 pub struct Watcher {
     /// `None` if the watch could not begin.
@@ -71,6 +72,7 @@ pub struct Watcher {
     runtime_check: ResumableTask<(bool, bool)>,
     last_ttl: ShownTtl,
     more_follows: bool,
+    wakeup: stream::Wakeup,
 }
 
 /// They end when this is dropped.
@@ -181,6 +183,7 @@ impl Client {
             runtime_check: ResumableTask::default(),
             last_ttl: ShownTtl::Unknown,
             more_follows: false,
+            wakeup: stream::Wakeup::default(),
         }
     }
 

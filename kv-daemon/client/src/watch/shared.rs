@@ -85,6 +85,11 @@ impl Shared {
         taken
     }
 
+    /// Waits for the next change after its first poll.
+    pub async fn next_change(&self) {
+        self.changed.notified().await;
+    }
+
     async fn wait<T>(&self, mut check: impl FnMut(&mut State) -> Option<T>) -> T {
         loop {
             let changed = pin!(self.changed.notified());

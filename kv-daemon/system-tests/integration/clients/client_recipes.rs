@@ -48,7 +48,10 @@ fn a_lease_lives_until_it_is_dropped_and_reports_its_loss_without_a_server() {
     });
     drop(dropped);
     kv_ok(port, &format!("lease revoke {}", revoked.id()), "");
-    assert_eq!(finish(&runtime, revoked.lost()).to_string(), "its lease has ended");
+    assert_eq!(
+        finish(&runtime, revoked.lost()),
+        kv_client::Error::Lost("its lease has ended".into())
+    );
     finish(&runtime, revoked.revoke()).unwrap();
     wait_for_key_count(port, "k", 1);
     assert_eq!(finish(&runtime, async { kept.lost().now_or_never() }), None);
