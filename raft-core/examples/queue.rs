@@ -1,15 +1,14 @@
 //! A replicated work queue on three nodes in one process. The leader is stopped while jobs are
 //! added and taken, and still each job is handed out exactly once.
 //!
-//! Sometimes a client cannot know whether its command was applied. So each client numbers its
-//! commands, and the state remembers each client's last command number and reply. This makes it
-//! safe to repeat a command.
+//! Sometimes a node cannot know whether its command was applied. So each command has an id, with
+//! which it is safe to repeat.
 //!
 //! `cargo run --example queue`
 
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::error::Error;
 use std::thread;
 
@@ -17,21 +16,10 @@ use raft_core::prelude::*;
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
-struct Queue {
-    jobs: VecDeque<String>,
-    /// For each client: the number of its last command, and the reply to it.
-    last_reply_by_client: BTreeMap<String, (u64, Option<String>)>,
-}
+struct Queue(VecDeque<String>);
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Command {
-    client: String,
-    number: u64,
-    action: Action,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-enum Action {
+#[derive(Serialize, Deserialize)]
+enum Command {
     Add(String),
     Take,
 }
@@ -40,43 +28,20 @@ impl TypedState for Queue {
     type Command = Command;
     /// The job that was taken, if any.
     type Reply = Option<String>;
+    const SESSIONS: Option<Sessions<Option<String>>> = Some(Sessions::from_level(0));
 
     fn apply(&mut self, command: Command) -> Option<String> {
-        let (last_number, reply) = self.last_reply_by_client.entry(command.client).or_default();
-        if *last_number < command.number {
-            *last_number = command.number;
-            *reply = match command.action {
-                Action::Add(job) => {
-                    self.jobs.push_back(job);
-                    None
-                }
-                Action::Take => self.jobs.pop_front(),
-            };
+        match command {
+            Command::Add(job) => self.0.push_back(job),
+            Command::Take => return self.0.pop_front(),
         }
-        reply.clone()
+        None
     }
 }
 
-/// A client sends one command at a time, because the queue remembers only one reply per client. A
-/// new client must not reuse an old client's name: its command numbers start at 1 again, so the
-/// queue would mistake its first commands for repeats.
-struct Client {
-    name: &'static str,
-    last_number: u64,
-    node: Handle<Typed<Queue>>,
-}
-
-impl Client {
-    fn call(&mut self, action: Action) -> Result<Option<String>, SubmitError> {
-        self.last_number += 1;
-        let command = Command { client: self.name.to_owned(), number: self.last_number, action };
-        loop {
-            match self.node.submit(command.clone()).wait() {
-                Err(SubmitError::Unknown(why)) => println!("{}: trying again: {why}", self.name),
-                result => return result,
-            }
-        }
-    }
+/// Without a deadline, the node repeats the command until it has the reply.
+fn call(node: &Handle<Typed<Queue>>, command: Command) -> Result<Option<String>, OnceError> {
+    node.submit_once_with_deadline(None, &CommandId::random(), command).wait()
 }
 
 pub(crate) fn main() -> Result<(), Box<dyn Error>> {
@@ -96,17 +61,16 @@ pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     // use the two followers, and `nodes.pop()` below stops the leader.
     nodes[0].read(|_| ()).wait()?;
     nodes.sort_by_key(|node| node.status().is_leader());
-    let mut producer = Client { name: "producer", last_number: 0, node: nodes[0].handle() };
-    let mut worker = Client { name: "worker", last_number: 0, node: nodes[1].handle() };
+    let (producer, worker) = (nodes[0].handle(), nodes[1].handle());
 
     for job in ["resize", "upload", "notify"] {
-        producer.call(Action::Add(job.to_owned()))?;
+        call(&producer, Command::Add(job.to_owned()))?;
     }
-    let mut done = Vec::from_iter(worker.call(Action::Take)?);
+    let mut done = Vec::from_iter(call(&worker, Command::Take)?);
     println!("the leader stops");
     drop(nodes.pop());
-    producer.call(Action::Add("clean up".to_owned()))?;
-    while let Some(job) = worker.call(Action::Take)? {
+    call(&producer, Command::Add("clean up".to_owned()))?;
+    while let Some(job) = call(&worker, Command::Take)? {
         done.push(job);
     }
     println!("done: {done:?}");

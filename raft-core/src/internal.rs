@@ -10,6 +10,8 @@ use bytes::Bytes;
 pub use crate::bootstrap::option_names::FLAGS_WITH_TLS;
 pub use crate::deadlines::Deadlines;
 use crate::integrity::Findings;
+pub use crate::node::first_state::{keep_first_state, persist_decision_with_state};
+pub use crate::node::prometheus::MetricsWriter;
 pub use crate::node::recover::{form_from_backup, packs_for_backup};
 pub use crate::node::sources::{Exclusion, Sources};
 pub use crate::node::survivors::{Merge, Survivors};
@@ -23,7 +25,7 @@ pub use crate::replica::requests::ReadKind;
 pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
-pub use crate::replica::submit::{Batch, BatchResult, SubmissionId, Submissions, Update};
+pub use crate::replica::submit::{Batch, BatchResult, Retry, SubmissionId, Submissions, Update};
 pub use crate::side_message::{is_priority_signal, is_probe};
 use crate::space::DiskUsage;
 pub use crate::space::shortage::Shortage;
@@ -58,6 +60,16 @@ pub fn lookup_failure(address: &str) -> Option<String> {
 /// request a change of threads.
 pub fn call_state_in_passes(node: &mut OpenedNode) {
     node.is_state_called_in_passes = true;
+}
+
+/// Spares a program whose state is empty at every start the snapshot of its first state.
+pub fn begin_empty(node: &mut OpenedNode) {
+    node.has_first_state = false;
+}
+
+/// See [`Setup::sharing_level`].
+pub fn share_acknowledgements_from(node: &mut OpenedNode, level: u32) {
+    node.sharing_level = level;
 }
 
 /// The damage of a node, and its background tasks that fail.

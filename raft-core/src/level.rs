@@ -3,7 +3,7 @@
 //! The *level* is a number in the replicated state, set by a command. It starts at 0. A program that
 //! changes a format, or what `apply` does, gives the change a new level, and keeps the old behaviour
 //! while the state is at a lower one. So members can be upgraded one by one, and downgraded again,
-//! until [`Node::finish_upgrade`](crate::node::Node::finish_upgrade) raises the level.
+//! until [`Handle::finish_upgrade`](crate::node::Handle::finish_upgrade) raises the level.
 //!
 //! ```
 //! use raft_core::prelude::*;

@@ -11,15 +11,16 @@
 //!
 //! | for | see |
 //! |---|---|
-//! | what a node is doing | [`Handle::status`], [`Handle::events`], [`Node::standing`] |
+//! | commands that are safe to repeat, and a clock for `apply` | [`session`] |
+//! | what a node is doing | [`Handle::is_ready`], [`Handle::prometheus_metrics`], [`Handle::status`], [`Handle::events`], [`Handle::standing`] |
 //! | work that only the leader does | [`Handle::leadership`] |
 //! | waiting until the state has changed | [`Handle::changes`] |
 //! | a database as the state | [`StateMachine::applied_position`], [`streams`] |
-//! | a lost majority, and backups | [`Node::recover`], [`Node::restore`] |
+//! | a lost majority, and backups | [`Node::recover`], [`Handle::back_up`], [`Node::restore_backup`] |
 //! | more data than memory | [`values`] |
 //! | encrypted files | [`storage`] |
 //! | another network | [`InMemoryNetwork`], or [your own](transport) |
-//! | new versions of your program | [`level`], [`Node::finish_upgrade`] |
+//! | new versions of your program | [`level`], [`Handle::finish_upgrade`] |
 //! | tests under crashes and partitions | `simulate` in the crate `sim-tests`, in the same repository |
 //!
 //! ## Building blocks
@@ -56,6 +57,7 @@ mod recording;
 #[doc(hidden)]
 pub mod repair;
 pub mod replica;
+pub mod session;
 mod side_message;
 #[doc(hidden)]
 pub mod space;
@@ -78,13 +80,18 @@ pub use self::consensus::event::{ProposalRefusal, ReadRefusal};
 #[doc(inline)]
 pub use self::node::{
     Discovery, Handle, Leadership, MemberOptions, Node, NodeEvent, NodeFailure, NodeOptions,
-    NodeStatus, OpenError, RemoveError, Submission, SubmissionStage, SubmitError, Ticket,
-    UpgradeError, unblock,
+    NodeStatus, OnceError, OpenError, RemoveError, Submission, SubmissionStage, SubmitError,
+    Ticket, UpgradeError, unblock,
 };
 #[doc(inline)]
 pub use self::proposals::Outcome;
 #[doc(inline)]
+pub use self::session::{ApplyContext, CommandId, Sessions};
+#[doc(inline)]
 pub use self::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+#[cfg(feature = "tls")]
+#[doc(inline)]
+pub use self::transport::Tls;
 #[doc(inline)]
 pub use self::transport::{AllowedPeers, InMemoryNetwork, TcpOptions, TcpTransport};
 #[doc(inline)]

@@ -137,17 +137,10 @@ pub trait StateMachine: Send + 'static {
 
     /// The command that raises the state to `level`, and leaves a higher level as it is. Required
     /// if [`cluster_level_max`](StateMachine::cluster_level_max) is above 0. Never submit the
-    /// command yourself: [`Node::finish_upgrade`](crate::node::Node::finish_upgrade) does so when it
+    /// command yourself: [`Handle::finish_upgrade`](crate::node::Handle::finish_upgrade) does so when it
     /// is safe.
     fn cluster_level_command(&self, _level: u32) -> Option<Bytes> {
         None
-    }
-
-    /// Whether the members tell each other what they have acknowledged, so that an old copy of a disk
-    /// is noticed even after a change of leader. Version 0.1.0 of this crate does not understand those
-    /// messages, so by default they begin with [level](crate::level) 1, which it cannot reach.
-    fn shares_acknowledgements(&self) -> bool {
-        0 < self.cluster_level()
     }
 
     /// About how large a snapshot would be now; rather more than less. The node keeps that much room

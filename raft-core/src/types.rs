@@ -133,6 +133,9 @@ impl LogPosition {
     /// The position before the first entry: `0@0`.
     pub const ORIGIN: LogPosition = LogPosition { index: Index(0), term: Term(0) };
 
+    /// The entry with which a cluster is founded.
+    pub(crate) const FIRST: LogPosition = LogPosition { index: Index(1), term: Term(1) };
+
     /// The position `index@term`.
     pub fn new(index: Index, term: Term) -> LogPosition {
         LogPosition { index, term }

@@ -50,4 +50,4 @@ mod world;
 pub mod wrong_files;
 
 pub use raft_core::storage::simulated_disk::rng;
-pub use typed::{Simulated, SimulationError, simulate};
+pub use typed::{Simulated, SimulationError, simulate, simulate_from};

@@ -33,6 +33,7 @@ const LAYERS: [Layers; 4] = [
             ("codec", 1),
             ("integrity", 1),
             ("legacy", 1),
+            ("session", 1),
             ("state_machine", 1),
             ("space", 1),
             ("typed", 1),

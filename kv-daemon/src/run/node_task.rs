@@ -4,10 +4,13 @@ use std::sync::{Arc, PoisonError};
 
 use futures_util::FutureExt;
 use kv_service::internal::serving::Event;
+use kv_service::store::fingerprint::COMPARE_LEVEL;
 use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{call_state_in_passes, set_replaced_dir};
+use raft_core::internal::{
+    begin_empty, call_state_in_passes, set_replaced_dir, share_acknowledgements_from,
+};
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
@@ -88,6 +91,8 @@ impl NodeTask {
         let shares = self.node.shares;
         opened_node.limit_log(shares.log);
         call_state_in_passes(&mut opened_node);
+        begin_empty(&mut opened_node);
+        share_acknowledgements_from(&mut opened_node, COMPARE_LEVEL);
         opened_node.set_scrub_interval(self.added.scrub_interval());
 
         let membership = opened_node.membership();

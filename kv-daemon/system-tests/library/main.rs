@@ -4,4 +4,5 @@ mod node_examples;
 #[path = "../../../raft-core/tests/integration/node_support/mod.rs"]
 #[expect(dead_code, reason = "the other tests of raft-core use the rest")]
 mod node_support;
+mod seats_service;
 mod slow_state;

@@ -4,8 +4,6 @@
 #[path = "../../../raft-core/examples/database.rs"]
 #[expect(dead_code, reason = "`main` is unused, because the test calls `run` directly")]
 mod database;
-#[path = "../../../raft-core/examples/lock_service.rs"]
-mod lock_service;
 #[path = "../../../raft-core/examples/queue.rs"]
 mod queue;
 #[path = "../../../raft-core/examples/three_processes.rs"]
@@ -41,11 +39,6 @@ fn the_examples_stay_within_their_limits_on_lines_of_code() {
 }
 
 #[test]
-fn the_lock_service_grants_increasing_tokens() {
-    lock_service::main().unwrap();
-}
-
-#[test]
 fn the_queue_hands_out_each_job_once() {
     queue::main().unwrap();
 }
@@ -69,6 +62,10 @@ impl Process {
             ARGUMENTS_VARIABLE,
             format!("{}\n{address}\n{}", dir.display(), members.join("\n")),
         );
+        Process::spawn(&mut command)
+    }
+
+    fn spawn(command: &mut Command) -> Process {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (output, (sender, stdout_lines)) =
             (BufReader::new(child.stdout.take().unwrap()), channel());
@@ -91,6 +88,21 @@ impl Process {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
         self.stdout_lines.recv_timeout(TIMEOUT).expect("the process did not answer in time")
     }
+
+    /// If the leader has just died, the outcome can be unknown. Then this tries another word, and returns it.
+    fn add(&mut self, word: &str) -> String {
+        let started_at = Instant::now();
+        let attempts = (0..).take_while(|_| started_at.elapsed() < TIMEOUT);
+        let mut attempts = attempts.map(|attempt| format!("{word}.{attempt}"));
+        attempts.find(|word| self.ask(word).starts_with("added")).unwrap()
+    }
+
+    fn assert_has(&mut self, acknowledged_words: &[String]) {
+        let words = self.ask("");
+        let kept_words =
+            words.split(' ').filter(|word| acknowledged_words.iter().any(|it| it == word));
+        assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged_words, "{words}");
+    }
 }
 
 impl Drop for Process {
@@ -103,7 +115,7 @@ impl Drop for Process {
 /// connections), so no connection takes one of them while its process restarts.
 ///
 /// Other tests keep off a TCP port whose UDP port is bound, so that stays bound until the process ends.
-fn free_addresses() -> Vec<String> {
+pub(crate) fn free_addresses() -> Vec<String> {
     let first_port = 22_000 + random_bits() % 10_000;
     let addresses = (first_port..first_port + 100).map(|port| format!("127.0.0.1:{port}"));
     let reserve = |address: &String| {
@@ -126,14 +138,8 @@ fn three_processes_lose_no_word() {
     let mut processes: Vec<Process> = (0..3).map(start).collect();
     let mut ids: Vec<String> = processes.iter().map(Process::wait_until_ready).collect();
     let mut acknowledged_words = Vec::new();
-    let mut add_word = |process: &mut Process, word: &str| {
-        // If the leader has just died, the outcome can be unknown. Then try another word.
-        let started_at = Instant::now();
-        let attempts = (0..).take_while(|_| started_at.elapsed() < TIMEOUT);
-        let mut attempts = attempts.map(|attempt| format!("{word}.{attempt}"));
-        acknowledged_words
-            .push(attempts.find(|word| process.ask(word).starts_with("added")).unwrap());
-    };
+    let mut add_word =
+        |process: &mut Process, word: &str| acknowledged_words.push(process.add(word));
     add_word(&mut processes[0], "first");
     for (index, id) in ids.iter_mut().enumerate() {
         drop(processes.remove(index));
@@ -150,12 +156,45 @@ fn three_processes_lose_no_word() {
     processes.clear();
     processes.extend((0..3).map(start));
     assert_eq!(processes.iter().map(Process::wait_until_ready).collect::<Vec<_>>(), ids);
-    for process in &mut processes {
-        let words = process.ask("");
-        let kept_words =
-            words.split(' ').filter(|word| acknowledged_words.iter().any(|it| it == word));
-        assert_eq!(kept_words.collect::<Vec<_>>(), acknowledged_words, "{words}");
+    processes.iter_mut().for_each(|it| it.assert_has(&acknowledged_words));
+}
+
+/// `.ci/rolling-upgrade` names the example of the last release. Otherwise today's stands in. Each process is
+/// upgraded, the first also goes back once, and one of each version loses its directory meanwhile.
+#[test]
+fn three_processes_upgrade_while_they_serve() {
+    let (root, members) = (tempfile::tempdir().unwrap(), free_addresses());
+    let dir = |index: usize| root.path().join(index.to_string());
+    let start = |index: usize, is_new: bool| match std::env::var_os("PREVIOUS_THREE_PROCESSES") {
+        Some(old) if !is_new => {
+            Process::spawn(Command::new(old).arg(dir(index)).arg(&members[index]).args(&members))
+        }
+        _ => Process::start(&dir(index), &members[index], &members),
+    };
+    let mut processes = Vec::from_iter((0..3).map(|index| start(index, false)));
+    processes.iter().for_each(|process| drop(process.wait_until_ready()));
+    let mut words = vec![processes[0].add("first")];
+    let (old, new, kept, lost) = (false, true, false, true);
+    let steps = [
+        (0, new, kept),
+        (0, old, kept),
+        (0, new, kept),
+        (1, new, kept),
+        (2, old, lost),
+        (1, new, lost),
+        (2, new, kept),
+    ];
+    for (step, (index, is_new, is_lost)) in steps.into_iter().enumerate() {
+        drop(processes.remove(index));
+        words.push(processes[0].add(&format!("without{step}")));
+        if is_lost {
+            std::fs::remove_dir_all(dir(index)).unwrap();
+        }
+        processes.insert(index, start(index, is_new));
+        processes[index].wait_until_ready();
+        words.push(processes[index].add(&format!("with{step}")));
     }
+    processes.iter_mut().for_each(|it| it.assert_has(&words));
 }
 
 #[test]

@@ -99,9 +99,9 @@ impl StateMachine for Counter {
         Some(self.count << 15)
     }
 
-    fn shares_acknowledgements(&self) -> bool {
-        self.gate.pass("shares_acknowledgements");
-        false
+    fn cluster_level(&self) -> u32 {
+        self.gate.pass("cluster_level");
+        0
     }
 
     fn space_priority(&self, command: &Bytes) -> SpacePriority {
@@ -133,8 +133,7 @@ fn assert_stay_in_their_term<S: StateMachine>(nodes: &[Node<S>], election_timeou
 fn a_blocked_call_on_the_leader_causes_no_election() {
     let nodes = start_members(&InMemoryNetwork::new(), &stable_leader_options(), Counter::default);
     let (leader, gate) = (&nodes[0], gate_of(&nodes[0]));
-    let calls =
-        ["apply", "snapshot", "read", "failure", "snapshot_bytes", "shares_acknowledgements"];
+    let calls = ["apply", "snapshot", "read", "failure", "snapshot_bytes", "cluster_level"];
     for (call, count) in calls.into_iter().zip(1..) {
         let closed = gate.close(call);
         let mut submission = leader.submit_bytes("x");

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::origin::Origin;
 use super::rounds::{Bootstrap, Peer};
 use super::{Hello, Identity, NodeState, OptionNames, PROTOCOL_VERSION};
 
@@ -45,7 +46,11 @@ pub(super) fn why_waiting(bootstrap: &Bootstrap) -> String {
         .or_else(|| different_node_sets(bootstrap))
         .or_else(|| different_backups(bootstrap))
         .or_else(|| {
-            Some(format!("waiting for {} to restore the backup", bootstrap.other_restorer()?))
+            let restorer = bootstrap.other_restorer()?;
+            Some(match bootstrap.origin {
+                Origin::FirstState => format!("waiting for {restorer} to store the first state"),
+                _ => format!("waiting for {restorer} to restore the backup"),
+            })
         })
         .unwrap_or_else(|| "waiting for all peers to agree on the set of nodes".to_owned())
 }
@@ -221,17 +226,17 @@ fn different_node_sets(bootstrap: &Bootstrap) -> Option<String> {
     ))
 }
 
-/// With equal sets of nodes, only a backup leads to another cluster id.
+/// With equal sets of nodes, only another origin leads to another cluster id.
 fn different_backups(bootstrap: &Bootstrap) -> Option<String> {
     let ours = bootstrap.proposed_cluster()?;
     let (_, other) = bootstrap.answers_of_others().find(|(_, hello)| {
         matches!(hello.state, NodeState::Fresh { proposed_cluster: Some(theirs) } if theirs != ours)
     })?;
-    Some(format!(
-        "this node and {} would begin with different data: give all nodes the same backup and the \
-         same flags to restore it, or none",
-        other.identity
-    ))
+    let advice = match bootstrap.origin {
+        Origin::FirstState => "form the cluster with one version of the program",
+        _ => "give all nodes the same backup and the same flags to restore it, or none",
+    };
+    Some(format!("this node and {} would begin with different data: {advice}", other.identity))
 }
 
 fn known_nodes_of(hello: &Hello) -> BTreeSet<Identity> {

@@ -23,6 +23,8 @@ pub struct Settings {
     pub restores_backup: bool,
     /// Whether all founders have that backup, and one of them restores it. The driver then has to get its digest.
     pub shares_backup: bool,
+    /// Whether one founder stores its first state, and the others join it.
+    pub has_first_state: bool,
     /// How long a new node waits to be contacted before it forms a cluster.
     pub formation_delay: Duration,
     /// The pause between two rounds of calls. Where only calls tell a wiped node that it was a
@@ -43,6 +45,7 @@ impl Default for Settings {
             damaged_dir: None,
             restores_backup: false,
             shares_backup: false,
+            has_first_state: false,
             formation_delay: Duration::ZERO,
             call_interval: Duration::from_secs(1),
             option_names: OptionNames::FLAGS,

@@ -41,6 +41,8 @@ impl Search {
         }
         if settings.shares_backup {
             bootstrap.origin = Origin::UnreadBackup;
+        } else if settings.has_first_state {
+            bootstrap.origin = Origin::FirstState;
         }
         Search {
             bootstrap: bootstrap.with_option_names(settings.option_names),

@@ -29,6 +29,10 @@ use crate::write::RecoveredState;
 /// because no cluster holds so many elections while a node is away.
 const TERM_JUMP_MAX: u64 = 1 << 32;
 
+/// The same for a node without a term. The cluster that it joins may have taken its term from a clock,
+/// in microseconds since 1970.
+const FIRST_TERM_MAX: Term = Term(1 << 53);
+
 /// Entries that were discarded from the log are freed gradually, to avoid a long pause. Each call
 /// of `take_effects` frees at most this many, which takes about 50 us.
 const FREED_ENTRIES_MAX: usize = 512;
@@ -370,7 +374,7 @@ impl Raft {
         if message.body.value_message().is_some() {
             return common.drop_message(&message, "it is no part of Raft");
         }
-        if our_term.0.saturating_add(TERM_JUMP_MAX) < their_term.0 {
+        if term_max(our_term) < their_term {
             // If we adopted such a term, there might be no higher term left for the next election.
             return common.drop_message(&message, "no cluster reaches such a term");
         }
@@ -411,7 +415,7 @@ impl Raft {
 
     /// Whether a message of this term is neither outdated nor absurd.
     pub(crate) fn accepts_term(&self, term: Term) -> bool {
-        term.0.checked_sub(self.term().0).is_some_and(|jump| jump <= TERM_JUMP_MAX)
+        (self.term()..=term_max(self.term())).contains(&term)
     }
 
     fn dispatch(&mut self, message: Message) {
@@ -718,4 +722,9 @@ impl CommonState {
     pub(crate) fn last_position(&self) -> LogPosition {
         self.log.last()
     }
+}
+
+/// The highest term that a node in `own` term believes.
+fn term_max(own: Term) -> Term {
+    if own == Term(0) { FIRST_TERM_MAX } else { Term(own.0.saturating_add(TERM_JUMP_MAX)) }
 }

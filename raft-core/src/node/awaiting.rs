@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::errors::{OpenError, RemoveError, UpgradeError};
 use super::events::NodeFailure;
+use super::handle::Handle;
 use super::lock;
 use super::member::MemberOptions;
 use super::open::{Node, open_disk};
@@ -88,31 +89,37 @@ impl<S: StateMachine> Node<S> {
     pub fn stop_async(self) -> impl Future<Output = Result<(), NodeFailure>> + Send + use<S> {
         unblock(move || self.stop())
     }
+}
 
-    /// Like [`wait_until_voter`](Node::wait_until_voter).
+/// # In async code
+///
+/// These methods do what their namesakes do, without blocking the runtime. Each begins at once, and
+/// goes on if its future is dropped.
+impl<S: StateMachine> Handle<S> {
+    /// Like [`wait_until_voter`](Handle::wait_until_voter).
     pub fn wait_until_voter_async(
         &self,
         timeout: Duration,
     ) -> impl Future<Output = Result<(), Standing>> + Send + use<S> {
-        let admin = self.admin();
-        unblock(move || admin.wait_until_voter(timeout))
+        let node = self.clone();
+        unblock(move || node.wait_until_voter(timeout))
     }
 
-    /// Like [`remove_member`](Node::remove_member).
+    /// Like [`remove_member`](Handle::remove_member).
     pub fn remove_member_async(
         &self,
         id: NodeId,
     ) -> impl Future<Output = Result<(), RemoveError>> + Send + use<S> {
-        let admin = self.admin();
-        unblock(move || admin.remove_member(id))
+        let node = self.clone();
+        unblock(move || node.remove_member(id))
     }
 
-    /// Like [`finish_upgrade`](Node::finish_upgrade).
+    /// Like [`finish_upgrade`](Handle::finish_upgrade).
     pub fn finish_upgrade_async(
         &self,
     ) -> impl Future<Output = Result<u32, UpgradeError>> + Send + use<S> {
-        let admin = self.admin();
-        unblock(move || admin.finish_upgrade())
+        let node = self.clone();
+        unblock(move || node.finish_upgrade())
     }
 }
 

@@ -62,13 +62,12 @@ pub enum SubmitError {
     /// encoded, or could not be decoded again.
     Invalid(Malformed),
     /// The command might have been applied, or might be applied later; the text says why this node
-    /// cannot know. If the command is submitted again, it might be applied twice. To make a retry
-    /// safe, give each command an id, and let the state machine skip ids that it has already
-    /// applied.
+    /// cannot know. If the command is submitted again, it might be applied twice. [`submit_once`](super::Handle::submit_once)
+    /// makes a retry safe.
     Unknown(String),
 }
 
-/// Why [`Node::remove_member`](super::Node::remove_member) did not finish. Calling it again does no
+/// Why [`Handle::remove_member`](super::Handle::remove_member) did not finish. Calling it again does no
 /// harm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemoveError {
@@ -79,7 +78,7 @@ pub enum RemoveError {
     Unknown(String),
 }
 
-/// Why [`Node::finish_upgrade`](super::Node::finish_upgrade) did not finish. Calling it again does
+/// Why [`Handle::finish_upgrade`](super::Handle::finish_upgrade) did not finish. Calling it again does
 /// no harm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -93,6 +92,16 @@ pub enum UpgradeError {
 impl From<StorageError> for OpenError {
     fn from(error: StorageError) -> OpenError {
         OpenError::Storage(error)
+    }
+}
+
+impl From<RecoverError> for OpenError {
+    fn from(error: RecoverError) -> OpenError {
+        match error {
+            RecoverError::Storage(error) => OpenError::Storage(error),
+            RecoverError::Restore(why) => OpenError::Failed(NodeFailure::StateMachine(why.0)),
+            RecoverError::NoData => OpenError::NotFormed,
+        }
     }
 }
 
@@ -359,6 +368,8 @@ pub enum NewClusterError {
     NoData,
     /// The state is a database with data, does not accept the data, lacks a value, or cannot be saved.
     State(Malformed),
+    /// This backup cannot be read, is damaged, or has other types.
+    Backup(String),
     /// A disk has failed, or two directories contradict each other.
     Storage(StorageError),
 }
@@ -386,6 +397,7 @@ impl fmt::Display for NewClusterError {
             Self::Distrusted => write!(f, "every directory is DISTRUSTED: {ADVICE}"),
             Self::NoData => write!(f, "no directory has any data: {ADVICE}"),
             Self::State(why) => write!(f, "the state machine cannot be used: {why}"),
+            Self::Backup(why) => f.write_str(why),
             Self::Storage(error) => write!(f, "{error}"),
         }
     }

@@ -9,7 +9,7 @@ use crate::bootstrap::{BootstrapDecision, cluster_id_of};
 use crate::membership::Membership;
 use crate::storage::meta::DataDir;
 use crate::storage::{Storage, StorageOptions};
-use crate::types::{ClusterId, Entry, HardState, Index, LogPosition, Payload, Term};
+use crate::types::{ClusterId, Entry, HardState, LogPosition, Payload, Term};
 
 /// Writes the final decision of a [`Bootstrap`](crate::bootstrap::Bootstrap) to a fresh data
 /// directory, by calling [`form`] or [`join`].
@@ -50,8 +50,8 @@ pub fn form(
 ) -> Result<ClusterId, OpenError> {
     check_can_form(dir, membership, options)?;
     let cluster = cluster_id_of(membership);
-    let position = LogPosition::new(Index(1), Term(1));
-    let first_entry = Entry { position, payload: Payload::Membership(membership.clone()) };
+    let first_entry =
+        Entry { position: LogPosition::FIRST, payload: Payload::Membership(membership.clone()) };
     create_log(dir, cluster, options, HardState { term: Term(1), vote: None }, vec![first_entry])?;
     Ok(cluster)
 }

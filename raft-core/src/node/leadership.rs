@@ -11,6 +11,7 @@ use super::handle::{Handle, NodeShared};
 use super::lock;
 use super::submission::Submission;
 use super::ticket::{Responder, Ticket, ticket};
+use crate::replica::submit::Retry;
 use crate::state_machine::StateMachine;
 use crate::typed::{Typed, TypedState};
 use crate::types::{Index, Term};
@@ -68,7 +69,7 @@ impl<T: TypedState> Leadership<Typed<T>> {
     /// A command that is in the log when the term ends may still be applied, before all commands of
     /// the next term. The result says so as usual, or is [`Unknown`](super::SubmitError::Unknown).
     pub fn submit(&self, command: T::Command) -> Submission<T::Reply> {
-        self.node.submit_in(Some(self.term), command)
+        self.node.submit_with(Retry::InTerm(self.term), command)
     }
 }
 
@@ -76,12 +77,12 @@ impl<S: StateMachine> Leadership<S> {
     /// Like [`submit`](Leadership::submit), but for a [`StateMachine`] that decodes its commands
     /// itself.
     pub fn submit_bytes(&self, command: impl Into<Bytes>) -> Submission<S::Reply> {
-        self.node.submit_bytes_in(Some(self.term), command.into())
+        self.node.submit_bytes_with(Retry::InTerm(self.term), command.into())
     }
 
-    /// A fencing number: each later leader of this cluster has a higher one. A cluster from
-    /// [`Node::restore`](super::Node::restore) or [`Node::recover`](super::Node::recover) is a new
-    /// one, and may use the same numbers again.
+    /// A fencing number: each later leader has a higher one. That also holds across
+    /// [`Node::restore`](super::Node::restore) and [`Node::recover`](super::Node::recover), which go on
+    /// from their machine's clock, in microseconds since 1970.
     pub fn term(&self) -> u64 {
         self.term.0
     }

@@ -6,8 +6,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::handle::Handle;
+use super::prometheus::MetricsWriter;
 use crate::consensus::event::ProposalRefusal;
 use crate::proposals::Outcome;
+use crate::state_machine::StateMachine;
 
 /// Upper bounds of the buckets in the histogram of sync times, in microseconds. One more bucket
 /// counts the syncs above the last bound.
@@ -18,12 +21,12 @@ pub const SYNC_BUCKETS_MICROS: [u64; 13] = [
 
 /// Declares each counter once, for [`NodeMetrics`] and for [`Counters`].
 macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
         /// The counters of a node at one moment. They count from the start of the node; sizes are
         /// in bytes.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct NodeMetrics {
-            $($(#[$doc])* pub $name: u64,)*
+            $($(#[doc = $doc])* pub $name: u64,)*
             /// A histogram of sync times, with one count per bucket: see [`SYNC_BUCKETS_MICROS`].
             /// Unlike in Prometheus, a bucket does not include the counts of the lower buckets.
             pub sync_buckets: [u64; SYNC_BUCKETS_MICROS.len() + 1],
@@ -34,6 +37,13 @@ macro_rules! counters {
         pub(crate) struct Counters {
             $(pub(crate) $name: Counter,)*
             sync_buckets: [Counter; SYNC_BUCKETS_MICROS.len() + 1],
+        }
+
+        impl NodeMetrics {
+            /// The name, the description and the value of each counter.
+            fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+                [$((stringify!($name), concat!($($doc),*), self.$name),)*].into_iter()
+            }
         }
 
         impl Counters {
@@ -86,8 +96,7 @@ counters! {
     syncs,
     /// Time spent in these syncs, in microseconds.
     sync_micros,
-    /// Syncs that took longer than
-    /// [`NodeOptions::slow_sync_threshold`](super::NodeOptions::slow_sync_threshold).
+    /// Syncs that took longer than `NodeOptions::slow_sync_threshold`.
     slow_syncs,
     /// Write requests from the consensus core that have been synced. A batch may contain several.
     writes,
@@ -101,6 +110,39 @@ counters! {
     snapshots_taken,
     /// Failed attempts of this node to write a snapshot of its own state.
     snapshots_failed,
+}
+
+impl<S: StateMachine> Handle<S> {
+    /// The node's status and counters in the text format of Prometheus, as the body of `GET /metrics`.
+    /// All names begin with `raft_`.
+    pub fn prometheus_metrics(&self) -> String {
+        let (status, metrics, mut text) = (self.status(), self.metrics(), MetricsWriter::default());
+        let core = &status.core;
+        for (name, help, value) in [
+            ("raft_ready", "Whether this node should get clients.", self.is_ready().into()),
+            ("raft_is_leader", "Whether this node leads.", status.is_leader().into()),
+            ("raft_has_leader", "Whether this node knows a leader.", core.leader.is_some().into()),
+            ("raft_term", "The current term.", core.term.0),
+            ("raft_committed_index", "The last entry known to be committed.", core.committed.0),
+            ("raft_applied_index", "The last entry that the state has.", core.applied.0),
+            ("raft_voters", "The members that vote.", core.membership.voters().len() as u64),
+        ] {
+            text.gauge(name, help, value);
+        }
+        for (name, help, value) in metrics.all() {
+            match name {
+                "syncs" | "sync_micros" => {}
+                "proposals_pending" | "wal_segments" | "wal_bytes" => {
+                    text.gauge(&format!("raft_{name}"), help.trim(), value);
+                }
+                _ => text.counter(&format!("raft_{name}_total"), help.trim(), value),
+            }
+        }
+        let name = "raft_sync_seconds";
+        text.start_family(name, "histogram", "The time that a sync of the log takes.");
+        text.histogram(name, &[], &SYNC_BUCKETS_MICROS, &metrics.sync_buckets, metrics.sync_micros);
+        text.finish()
+    }
 }
 
 impl Counters {

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::thread;
 
 use super::open::open_disk;
-use super::recover::{UNKNOWN_ADDRESS, create_node};
+use super::recover::{UNKNOWN_ADDRESS, create_node, term_by_clock};
 use super::sources::Exclusion;
 use super::survivors::{Merge, Survivors, path_of};
-use super::{NewClusterError, Node, Remains, random_bits};
+use super::{NewClusterError, Node, Remains, backup, random_bits};
 use crate::membership::Member;
 use crate::state_machine::{Malformed, STACK_BYTES, StateMachine, catch_panic};
 use crate::storage::disk::{Disk, FileDisk};
 use crate::storage::error::StorageError;
 use crate::storage::{StorageOptions, meta};
-use crate::types::{Index, LogPosition, Term};
+use crate::types::{LogPosition, Term};
 use crate::values::ValueId;
 
 type Result<T, E = NewClusterError> = std::result::Result<T, E>;
@@ -41,7 +41,7 @@ impl<S: StateMachine> Node<S> {
     /// Makes a new cluster of one node in `new_dir`, from the directories that are left of a cluster
     /// that has lost its majority for good. Stop all old members first. Their directories are only read.
     ///
-    /// `state` is the state before the first command; one that keeps itself on disk must be a new one.
+    /// `state` is an empty state; one that keeps itself on disk must be a new one.
     /// `new_dir` must be empty or absent. Open it with [`open_member`](Node::open_member), and let
     /// other nodes [`join`](super::MemberOptions::join). The cluster has a new id, so it ignores old members.
     ///
@@ -73,21 +73,60 @@ impl<S: StateMachine> Node<S> {
         on_large_stack(|| recover(old, || Ok(new), state))
     }
 
-    /// Like [`recover`](Node::recover), for a `state` that was loaded from a backup. `name` is the new
-    /// node's [`name`](super::MemberOptions::name).
+    /// Like [`recover`](Node::recover), from a `file` of [`back_up`](super::Handle::back_up). It checks the
+    /// file's checksum and types, and writes `new_dir` only if both fit. `name` is the new node's
+    /// [`name`](super::MemberOptions::name).
+    pub fn restore_backup(
+        file: impl AsRef<Path>,
+        new_dir: impl AsRef<Path>,
+        name: Option<&str>,
+        state: S,
+    ) -> Result<()> {
+        let (file, new_dir) = (file.as_ref(), new_dir.as_ref());
+        check_unused(&FileDisk::read_only(new_dir))?;
+        on_large_stack(|| {
+            let state = loaded(file, state)?;
+            restore(&open_disk(new_dir)?, name, state)
+        })
+    }
+
+    /// Like [`restore_backup`](Node::restore_backup), on any disk, such as an encrypted one.
+    pub fn restore_backup_on(
+        file: impl AsRef<Path>,
+        new: Arc<dyn Disk>,
+        name: Option<&str>,
+        state: S,
+    ) -> Result<()> {
+        let file = file.as_ref();
+        check_unused(&*new)?;
+        on_large_stack(|| restore(&new, name, loaded(file, state)?))
+    }
+
+    /// Like [`restore_backup`](Node::restore_backup), for a `state` that you have loaded yourself.
     ///
     /// The log continues after the state's [`applied_position`](StateMachine::applied_position), or else
     /// begins anew. [`form_with_state`](super::form_with_state) takes any position, and any disk.
     pub fn restore(new_dir: impl AsRef<Path>, name: Option<&str>, state: S) -> Result<()> {
         let disk = open_disk(new_dir.as_ref())?;
-        name.map(|name| meta::check_name_length(&*disk, name)).transpose()?;
-        let first = LogPosition::new(Index(1), Term(1));
-        let last = state.applied_position().unwrap_or_default().max(first);
-        on_large_stack(|| {
-            check_values(&state)?;
-            write(&disk, name, (last, last.term), state)
-        })
+        on_large_stack(|| restore(&disk, name, state))
     }
+}
+
+fn loaded<S: StateMachine>(file: &Path, mut state: S) -> Result<S> {
+    if state.applied_position().is_some_and(|it| it != LogPosition::ORIGIN) {
+        return Err(NewClusterError::State(Malformed::new("it has data; pass an empty database")));
+    }
+    let explain =
+        |why| NewClusterError::Backup(format!("cannot restore {}: {why}", file.display()));
+    backup::load(file, &mut state).map_err(explain)?;
+    Ok(state)
+}
+
+fn restore(disk: &Arc<dyn Disk>, name: Option<&str>, state: impl StateMachine) -> Result<()> {
+    name.map(|name| meta::check_name_length(&**disk, name)).transpose()?;
+    let last = state.applied_position().unwrap_or_default().max(LogPosition::FIRST);
+    check_values(&state)?;
+    write(disk, name, (last, last.term), state)
 }
 
 fn recover(
@@ -162,7 +201,7 @@ fn write(
     check_unused(&**disk)?;
     state.set_applied_position(last);
     let options = StorageOptions::new(random_bits());
-    create_node(disk, name, UNKNOWN_ADDRESS, (last, term), &state, &options)?;
+    create_node(disk, name, UNKNOWN_ADDRESS, (last, term_by_clock(term)), &state, &options)?;
     Ok(())
 }
 

@@ -14,26 +14,29 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
 use super::errors::OpenError;
 use super::forming::check_can_form;
-use super::{NodeFailure, Remains, random_bits};
+use super::{Remains, random_bits};
 use crate::bootstrap::{Formation, cluster_id_of};
 use crate::integrity::Findings;
 use crate::membership::{Member, Membership};
 use crate::repair::Source;
-use crate::state_machine::{Malformed, RestoreStep, StateMachine, next_valid_piece};
+use crate::state_machine::{
+    Malformed, RestoreStep, StateMachine, next_valid_piece, snapshot_or_error,
+};
 use crate::storage::disk::Disk;
 use crate::storage::error::StorageError;
 use crate::storage::meta::{self, DataDir, Meta};
 use crate::storage::ownership::check_for_reading;
 use crate::storage::packs::{Packer, Packs};
-use crate::storage::snapshot::{FileOwner, SnapshotReader, SnapshotStore};
+use crate::storage::snapshot::{FileOwner, SnapshotReader, SnapshotStore, SnapshotWriter};
 use crate::storage::{Storage, StorageOptions, salvage, types_file};
 use crate::types::{ClusterId, LogPosition, NodeId, Payload, Term};
-use crate::values::ValueStore;
-use crate::write::RecoveredState;
+use crate::values::{ValueId, ValueStore};
+use crate::write::{RecoveredState, SnapshotMeta};
 
 /// This placeholder is harmless: the only member of a cluster records its real address when it starts.
 pub(super) const UNKNOWN_ADDRESS: &str = "localhost";
@@ -276,14 +279,32 @@ pub fn form_with_state<S: StateMachine>(
             "{sole_membership} contains members other than this node"
         )));
     }
-    form_from_backup(dir, &formation_of(sole_membership), last, state, options)
+    let start = (last, term_by_clock(last.term));
+    form_at(dir, &formation_of(sole_membership), start, state, options)
 }
 
-/// Like [`form_with_state`], for the one founder that has decided to form a cluster from a backup.
+/// Like [`form_with_state`], for the one founder that has decided to form a cluster with a state.
 pub fn form_from_backup<S: StateMachine>(
     dir: &mut DataDir,
-    &Formation { ref membership, cluster }: &Formation,
+    formation: &Formation,
     last: LogPosition,
+    state: &S,
+    options: &StorageOptions,
+) -> Result<ClusterId, OpenError> {
+    form_at(dir, formation, (last, last.term), state, options)
+}
+
+/// The term in which a cluster begins that replaces another one. No cluster holds an election each
+/// microsecond, so this is above all terms of the old one, also those that nobody here knows of.
+pub(super) fn term_by_clock(known: Term) -> Term {
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    known.max(Term(since_1970.as_micros() as u64))
+}
+
+fn form_at<S: StateMachine>(
+    dir: &mut DataDir,
+    &Formation { ref membership, cluster }: &Formation,
+    start: (LogPosition, Term),
     state: &S,
     options: &StorageOptions,
 ) -> Result<ClusterId, OpenError> {
@@ -298,12 +319,7 @@ pub fn form_from_backup<S: StateMachine>(
     }
     let meta = dir.meta().clone();
     let meta = Meta { cluster: Some(cluster), ..meta };
-    write_snapshot_and_log(dir.disk(), &meta, (last, last.term), membership, state, options)
-        .map_err(|error| match error {
-            RecoverError::Storage(error) => OpenError::Storage(error),
-            RecoverError::Restore(why) => OpenError::Failed(NodeFailure::StateMachine(why.0)),
-            RecoverError::NoData => unreachable!("no directory is read"),
-        })?;
+    write_snapshot_and_log(dir.disk(), &meta, start, membership, state, options)?;
     dir.set_cluster(cluster)?;
     Ok(cluster)
 }
@@ -352,16 +368,11 @@ fn write_snapshot_and_log(
     state: &impl StateMachine,
     options: &StorageOptions,
 ) -> Result<(), RecoverError> {
-    let mut pieces = state.snapshot();
-    check_not_failed(state)?;
     let cluster = meta.cluster.expect("the caller must set the cluster id");
     let owner = FileOwner { cluster, node: meta.node_id };
-    let mut writer = SnapshotStore::open(Arc::clone(disk), owner)?.new_writer(last, membership)?;
-    if let Some(values) = state.value_store() {
-        let mut ids = pieces.value_ids();
-        ids.sort_unstable();
-        ids.dedup();
-        writer.name_values(ids.clone())?;
+    let writer = SnapshotStore::open(Arc::clone(disk), owner)?.new_writer(last, membership)?;
+    let snapshot = write_snapshot(writer, state, |ids| {
+        let Some(values) = state.value_store() else { return Ok(()) };
         let packer = match Packs::of(disk, owner, values) {
             Some(packs) => Packer::of_unpacked(&packs, ids),
             None => {
@@ -370,15 +381,31 @@ fn write_snapshot_and_log(
             }
         };
         packer.finish()?;
-    }
+        Ok(())
+    })?;
+    state.stored_types().inspect(|types| types_file::update(&**disk, types));
+    Ok(Storage::create_after_snapshot(Arc::clone(disk), meta, options, term, snapshot)?)
+}
+
+/// `store_values` has to make the values durable that the snapshot names.
+pub(super) fn write_snapshot(
+    mut writer: SnapshotWriter,
+    state: &impl StateMachine,
+    store_values: impl FnOnce(Vec<ValueId>) -> Result<(), RecoverError>,
+) -> Result<SnapshotMeta, RecoverError> {
+    let mut pieces = snapshot_or_error(state);
+    check_not_failed(state)?;
+    let mut ids = pieces.value_ids();
+    ids.sort_unstable();
+    ids.dedup();
+    writer.name_values(ids.clone())?;
+    store_values(ids)?;
     while let Some(piece) = next_valid_piece(&mut *pieces)? {
         writer.write_piece(&piece)?;
     }
     drop(pieces);
     check_not_failed(state)?;
-    let snapshot = writer.finish()?;
-    state.stored_types().inspect(|types| types_file::update(&**disk, types));
-    Ok(Storage::create_after_snapshot(Arc::clone(disk), meta, options, term, snapshot)?)
+    Ok(writer.finish()?)
 }
 
 impl From<StorageError> for RecoverError {

@@ -17,16 +17,17 @@ use super::ticket::{Ticket, ticket};
 use crate::config::ENTRY_BYTES_LIMIT;
 use crate::consensus::event::ProposalRefusal;
 use crate::proposals::UnknownOutcomeCause;
+use crate::replica::submit::Retry;
 use crate::state_machine::StateMachine;
 use crate::typed::{Typed, TypedState};
-use crate::types::{LogPosition, Term};
+use crate::types::{LogPosition, Time};
 
 /// A submitted command. [`wait`](Submission::wait) for its reply, or `.await` it in any async
 /// runtime. Dropping a `Submission` does not cancel the command.
 #[must_use = "a submission is the only way to learn whether its command was applied"]
-pub struct Submission<R> {
+pub struct Submission<R, E = SubmitError> {
     stage: Arc<SharedStage>,
-    result: Ticket<Result<R, SubmitError>>,
+    result: Ticket<Result<R, E>>,
 }
 
 /// The progress of a submitted command.
@@ -64,25 +65,22 @@ impl<T: TypedState> Handle<Typed<T>> {
     /// only when it knows that the command was not applied, so the command is applied *at most
     /// once*. The reply means that the command is synced on a majority, and applied on this node.
     /// After about [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) the node
-    /// gives up; the [`SubmitError`] says whether the command might still be applied.
+    /// gives up; the [`SubmitError`] says whether the command might still be applied. To repeat a command
+    /// safely, use [`submit_once`](Handle::submit_once).
     ///
     /// For high throughput, submit many commands before you wait, or submit from many threads.
     /// The commands then share network messages and disk syncs.
     ///
     /// Commands that are in flight at the same time can be applied in any order.
     pub fn submit(&self, command: T::Command) -> Submission<T::Reply> {
-        self.submit_in(None, command)
+        self.submit_with(Retry::IfNotApplied, command)
     }
 
-    pub(super) fn submit_in(
-        &self,
-        term: Option<Term>,
-        command: T::Command,
-    ) -> Submission<T::Reply> {
+    pub(super) fn submit_with(&self, retry: Retry, command: T::Command) -> Submission<T::Reply> {
         let (reporter, submission) =
             new_submission(|reply: Result<T::Reply, _>| reply.map_err(SubmitError::Invalid));
-        match Typed::<T>::encode(&command) {
-            Ok(command) => self.enqueue(command, term, reporter),
+        match self.stamp(&command) {
+            Ok(command) => self.enqueue(command, retry, self.default_deadline(), reporter),
             Err(reason) => reporter.finish(Err(SubmitError::Invalid(reason))),
         }
         submission
@@ -93,45 +91,55 @@ impl<S: StateMachine> Handle<S> {
     /// Like [`submit`](Handle::submit), but for a [`StateMachine`] that decodes its commands
     /// itself.
     pub fn submit_bytes(&self, command: impl Into<Bytes>) -> Submission<S::Reply> {
-        self.submit_bytes_in(None, command.into())
+        self.submit_bytes_with(Retry::IfNotApplied, command.into())
     }
 
-    pub(super) fn submit_bytes_in(
-        &self,
-        term: Option<Term>,
-        command: Bytes,
-    ) -> Submission<S::Reply> {
+    pub(super) fn submit_bytes_with(&self, retry: Retry, command: Bytes) -> Submission<S::Reply> {
         let (reporter, submission) = new_submission(Ok);
-        self.enqueue(command, term, reporter);
+        self.enqueue(command, retry, self.default_deadline(), reporter);
         submission
     }
 
-    fn enqueue(&self, command: Bytes, term: Option<Term>, reporter: SubmissionReporter<S::Reply>) {
+    fn default_deadline(&self) -> Time {
+        self.now() + self.shared.request_timeout
+    }
+
+    pub(super) fn enqueue(
+        &self,
+        command: Bytes,
+        retry: Retry,
+        deadline: Time,
+        reporter: SubmissionReporter<S::Reply>,
+    ) {
         // Refuse an oversized command here: no transport could carry it, and no leader accepts it.
         let (bytes, bytes_max) = (command.len() as u64, ENTRY_BYTES_LIMIT);
         if bytes_max < bytes {
             let refusal = ProposalRefusal::TooLarge { bytes, bytes_max };
             return reporter.finish(Err(SubmitError::NotApplied(refusal)));
         }
-        let deadline = self.now() + self.shared.request_timeout;
-        self.shared.submissions.add(command, term, deadline, reporter);
+        self.shared.submissions.add(command, retry, deadline, reporter);
     }
 }
 
 /// Creates a connected pair: the node reports through the `SubmissionReporter`, and the caller
 /// waits on the `Submission`. `convert` turns the reply of the state machine into the caller's
 /// result.
-pub(super) fn new_submission<R: 'static, T: Send + 'static>(
-    convert: fn(R) -> Result<T, SubmitError>,
-) -> (SubmissionReporter<R>, Submission<T>) {
+pub(super) fn new_submission<
+    R: 'static,
+    T: Send + 'static,
+    E: From<SubmitError> + Send + 'static,
+>(
+    convert: fn(R) -> Result<T, E>,
+) -> (SubmissionReporter<R>, Submission<T, E>) {
     let (responder, result) =
-        ticket(|| Err(SubmitError::Unknown(UnknownOutcomeCause::Failed.to_string())));
+        ticket(|| Err(SubmitError::Unknown(UnknownOutcomeCause::Failed.to_string()).into()));
     let stage = Arc::new(SharedStage {
         current: Mutex::new(SubmissionStage::Queued),
         changed: Condvar::new(),
     });
-    let send_result =
-        Box::new(move |reply: Result<R, _>| responder.answer(reply.and_then(convert)));
+    let send_result = Box::new(move |reply: Result<R, SubmitError>| {
+        responder.answer(reply.map_err(E::from).and_then(convert));
+    });
     (SubmissionReporter { stage: Arc::clone(&stage), send_result }, Submission { stage, result })
 }
 
@@ -151,19 +159,19 @@ impl<R> SubmissionReporter<R> {
     }
 }
 
-impl<R> Submission<R> {
+impl<R, E> Submission<R, E> {
     /// Blocks until the command is applied or the submission fails, and returns the reply of the
     /// state machine.
     ///
     /// # Panics
     /// If the result was already taken by [`wait_timeout`](Submission::wait_timeout) or `await`.
-    pub fn wait(self) -> Result<R, SubmitError> {
+    pub fn wait(self) -> Result<R, E> {
         self.result.wait()
     }
 
     /// Like [`wait`](Submission::wait), but blocks no longer than `timeout`. Returns `None` if
     /// there is no result yet; you can then wait again.
-    pub fn wait_timeout(&mut self, timeout: Duration) -> Option<Result<R, SubmitError>> {
+    pub fn wait_timeout(&mut self, timeout: Duration) -> Option<Result<R, E>> {
         self.result.wait_timeout(timeout)
     }
 
@@ -187,15 +195,15 @@ impl<R> Submission<R> {
     }
 }
 
-impl<R> Future for Submission<R> {
-    type Output = Result<R, SubmitError>;
+impl<R, E> Future for Submission<R, E> {
+    type Output = Result<R, E>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.result).poll(context)
     }
 }
 
-impl<R> fmt::Debug for Submission<R> {
+impl<R, E> fmt::Debug for Submission<R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Submission({:?})", self.stage())
     }

@@ -13,10 +13,10 @@ use super::handle::Handle;
 use super::submission::{SubmissionReporter, SubmissionStage};
 use super::{lock, wait_timeout};
 use crate::consensus::event::ProposalRefusal;
-use crate::replica::submit::{Batch, BatchResult, SubmissionId, Submissions, Update};
+use crate::replica::submit::{Batch, BatchResult, Retry, SubmissionId, Submissions, Update};
 use crate::state_machine::StateMachine;
 use crate::transport::RequestError;
-use crate::types::{LogPosition, NodeId, Term, Time};
+use crate::types::{LogPosition, NodeId, Time};
 
 /// The answer to a batch: the position of each command, or why the leader refused it.
 pub(crate) type BatchAnswer = Result<Vec<Result<LogPosition, ProposalRefusal>>, RequestError>;
@@ -83,14 +83,14 @@ impl<R> SharedSubmissions<R> {
     pub(super) fn add(
         &self,
         command: Bytes,
-        term: Option<Term>,
+        retry: Retry,
         deadline: Time,
         reporter: SubmissionReporter<R>,
     ) {
         self.update_state(|state| {
             state.last_id += 1;
             state.reporters.insert(SubmissionId(state.last_id), reporter);
-            state.submissions.add(SubmissionId(state.last_id), command, term, deadline);
+            state.submissions.add(SubmissionId(state.last_id), command, retry, deadline);
         });
     }
 

@@ -385,6 +385,10 @@ impl<S: StateMachine> Replica<S> {
         self.cx.raft.set_tracing(is_enabled);
     }
 
+    pub(crate) fn reported_level(&self) -> u32 {
+        self.calls.reported_level()
+    }
+
     /// The last applied index.
     pub fn applied(&self) -> Index {
         self.cx.applied

@@ -24,6 +24,9 @@ pub struct Setup {
     pub log_bytes_max: Option<u64>,
     /// Whether it heals damage, and notices that it is an old copy. Off only to simulate version 0.1.0.
     pub guards_disk: bool,
+    /// From which level members tell each other what they have acknowledged. 0, except for a server whose
+    /// peers may be of version 0.1.0, which cannot read those messages.
+    pub sharing_level: u32,
     /// Whether it keeps within its disk. Off only for simulated disks without a size.
     pub watches_space: bool,
 }
@@ -39,6 +42,7 @@ impl Setup {
         let found_values = state.value_store().map(|it| storage.snapshots().open_values(it));
         let mut replica = Replica::new(self.config, recovered, state, self.waiting_max, now);
         replica.cx.raft.hasten_first_election();
+        replica.calls.sharing_level = self.sharing_level;
         if self.defers_state_calls {
             replica.calls.defer();
         }

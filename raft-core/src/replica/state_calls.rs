@@ -37,6 +37,8 @@ pub(super) struct StateCalls<S> {
     deferred: Option<Box<DeferredCalls>>,
     /// Whether the state keeps itself on disk.
     is_state_kept: bool,
+    /// See [`Setup::sharing_level`](super::setup::Setup::sharing_level).
+    pub sharing_level: u32,
     /// Why the state has ended the replica.
     pub failure: Option<Malformed>,
 }
@@ -69,7 +71,13 @@ struct DeferredCalls {
 impl<S: StateMachine> StateCalls<S> {
     pub fn new(state: S) -> StateCalls<S> {
         let is_state_kept = state.applied_position().is_some();
-        StateCalls { state: Some(state), deferred: None, is_state_kept, failure: None }
+        StateCalls {
+            state: Some(state),
+            deferred: None,
+            is_state_kept,
+            sharing_level: 0,
+            failure: None,
+        }
     }
 
     /// Makes a new replica hand out its calls as jobs.
@@ -219,7 +227,12 @@ impl<S: StateMachine> StateCalls<S> {
     }
 
     pub fn shares_acknowledgements(&self) -> bool {
-        self.fact(|it| it.shares_acknowledgements, S::shares_acknowledgements)
+        self.sharing_level <= self.fact(|it| it.level, S::cluster_level)
+    }
+
+    /// The level after the last job; 0 if calls are not deferred.
+    pub fn reported_level(&self) -> u32 {
+        self.deferred.as_ref().map_or(0, |it| it.facts.level)
     }
 
     pub fn is_short_of_memory(&self) -> bool {

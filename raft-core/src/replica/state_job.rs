@@ -52,7 +52,7 @@ pub(super) enum Done<R> {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Facts {
     pub snapshot_bytes: Option<u64>,
-    pub shares_acknowledgements: bool,
+    pub level: u32,
     pub is_short_of_memory: bool,
 }
 
@@ -60,7 +60,7 @@ impl Facts {
     pub fn of(state: &impl StateMachine) -> Facts {
         Facts {
             snapshot_bytes: state.snapshot_bytes(),
-            shares_acknowledgements: state.shares_acknowledgements(),
+            level: state.cluster_level(),
             is_short_of_memory: state.is_short_of_memory(),
         }
     }

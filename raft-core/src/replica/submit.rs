@@ -10,7 +10,7 @@
 //! The leader answers a batch only with the log position of each command. It does not send the
 //! state machine's replies. This node applies every entry itself, so it learns the outcome from its
 //! own log and gets the reply from its own state machine, even if the leader dies. A command is
-//! sent again only if the earlier attempt was certainly not applied.
+//! sent again only if the earlier attempt was certainly not applied, unless it has an id.
 //!
 //! A command may be bound to a term that this node leads. It is queued only while that term lasts,
 //! so it is sent only to this node, whose replica checks the term again when it appends.
@@ -43,6 +43,17 @@ pub(crate) const TERM_ENDED: ProposalRefusal = ProposalRefusal::NotLeader { lead
 /// Names a submitted command. The caller chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SubmissionId(pub u64);
+
+/// When a command is sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// If it was certainly not applied.
+    IfNotApplied,
+    /// The same, but only in this term.
+    InTerm(Term),
+    /// Also after an unknown outcome, because the state applies it only once.
+    Always,
+}
 
 /// What has become of a command. Each command ends with one of the last three.
 #[derive(Debug, PartialEq, Eq)]
@@ -112,8 +123,9 @@ pub struct Submissions<R> {
 struct Pending {
     id: SubmissionId,
     command: Bytes,
-    /// The only term in which it may be appended.
-    term: Option<Term>,
+    retry: Retry,
+    /// Whether an earlier attempt may be applied.
+    is_in_doubt: bool,
     deadline: Time,
     /// The error to report if the command is still queued at its deadline.
     refusal_at_deadline: ProposalRefusal,
@@ -125,6 +137,13 @@ struct SentBatch<R> {
     /// The state machine's replies since the batch was sent. This node might apply one of the
     /// commands before the leader has told us its position.
     recent_replies: BTreeMap<LogPosition, R>,
+}
+
+impl Pending {
+    /// The only term in which it may be appended.
+    fn term(&self) -> Option<Term> {
+        if let Retry::InTerm(term) = self.retry { Some(term) } else { None }
+    }
 }
 
 impl<R> Submissions<R> {
@@ -148,12 +167,13 @@ impl<R> Submissions<R> {
         }
     }
 
-    /// Queues a command, or refuses it. With a `term`, it is applied in that term or not at all.
-    pub fn add(&mut self, id: SubmissionId, command: Bytes, term: Option<Term>, deadline: Time) {
+    /// Queues a command, or refuses it.
+    pub fn add(&mut self, id: SubmissionId, command: Bytes, retry: Retry, deadline: Time) {
         self.count += 1;
         self.bytes += command.len() as u64;
+        let refusal_at_deadline = ProposalRefusal::Deadline;
         let pending =
-            Pending { id, command, term, deadline, refusal_at_deadline: ProposalRefusal::Deadline };
+            Pending { id, command, retry, is_in_doubt: false, deadline, refusal_at_deadline };
         // The counts already include the new command. If no other command is waiting, the new one is
         // accepted even if it exceeds the limits.
         let is_full = self.count_max < self.count || self.bytes_max < self.bytes;
@@ -202,7 +222,7 @@ impl<R> Submissions<R> {
             self.updates.push((next.id, Update::Sent));
             batch.extend(self.queued.pop_front());
         }
-        let commands = batch.iter().map(|it| (it.id, it.command.clone(), it.term)).collect();
+        let commands = batch.iter().map(|it| (it.id, it.command.clone(), it.term())).collect();
         self.sent = Some(SentBatch { leader, commands: batch, recent_replies: BTreeMap::new() });
         Some(Batch { leader, commands })
     }
@@ -223,7 +243,7 @@ impl<R> Submissions<R> {
             BatchResult::Unanswered(why) => {
                 self.retry_at = now + RETRY_INTERVAL;
                 let why = format!("the leader did not answer ({why})");
-                return commands.into_iter().for_each(|it| self.fail_as_unknown(it, &why));
+                return commands.into_iter().rev().for_each(|it| self.doubt(it, &why));
             }
         };
         assert_eq!(positions.len(), commands.len(), "each command of a batch needs an answer");
@@ -306,7 +326,7 @@ impl<R> Submissions<R> {
     }
 
     fn has_outlived_term(&self, pending: &Pending) -> bool {
-        pending.term.is_some() && pending.term != self.lead.map(|(_, term)| term)
+        pending.term().is_some() && pending.term() != self.lead.map(|(_, term)| term)
     }
 
     fn record_appended(&mut self, at: LogPosition, pending: Pending) {
@@ -345,7 +365,7 @@ impl<R> Submissions<R> {
         {
             let (at, pending) = first.remove_entry();
             if at.index <= self.replies_missed_through || at.term == self.last_applied.term {
-                self.fail_as_unknown(pending, "this node fell behind and never saw the entry");
+                self.doubt(pending, "this node fell behind and never saw the entry");
             } else {
                 self.queue_again(pending);
             }
@@ -385,7 +405,18 @@ impl<R> Submissions<R> {
     }
 
     fn refuse(&mut self, pending: Pending, refusal: ProposalRefusal) {
-        self.finish(pending, Update::NotApplied(refusal));
+        match pending.is_in_doubt {
+            true => self.fail_as_unknown(pending, &refusal.to_string()),
+            false => self.finish(pending, Update::NotApplied(refusal)),
+        }
+    }
+
+    /// An attempt has ended with an unknown outcome.
+    fn doubt(&mut self, pending: Pending, why: &str) {
+        match pending.retry == Retry::Always && !self.has_ended() {
+            true => self.queue_again(Pending { is_in_doubt: true, ..pending }),
+            false => self.fail_as_unknown(pending, why),
+        }
     }
 
     fn fail_as_unknown(&mut self, pending: Pending, why: &str) {
@@ -410,11 +441,29 @@ mod tests {
     }
 
     fn add(submissions: &mut Submissions<u8>, id: u64) {
-        submissions.add(SubmissionId(id), Bytes::from_static(b"command"), None, Time(1 << 40));
+        submissions.add(
+            SubmissionId(id),
+            Bytes::from_static(b"command"),
+            Retry::IfNotApplied,
+            Time(1 << 40),
+        );
     }
 
     fn last_update(submissions: &mut Submissions<u8>) -> Option<Update<u8>> {
         submissions.take_updates().pop().map(|(_, update)| update)
+    }
+
+    #[test]
+    fn a_command_with_an_id_is_repeated_and_then_never_refused() {
+        let mut submissions = Submissions::new(10, 1000);
+        submissions.add(SubmissionId(1), Bytes::new(), Retry::Always, Time(1 << 40));
+        submissions.next_batch(Time(0), LEADER).unwrap();
+        submissions.finish_batch(Time(0), BatchResult::Unanswered("timeout".to_owned()));
+        assert_eq!(last_update(&mut submissions), Some(Update::Queued));
+        submissions.next_batch(Time(1 << 39), LEADER).unwrap();
+        submissions.finish_batch(Time(1 << 39), BatchResult::NotSent);
+        assert!(submissions.next_batch(Time(1 << 40), LEADER).is_none());
+        assert!(matches!(last_update(&mut submissions), Some(Update::Unknown(_))));
     }
 
     fn sent_command() -> Submissions<u8> {
@@ -491,7 +540,7 @@ mod tests {
     const OWN_LEAD: Option<(NodeId, Term)> = Some((NodeId(2), Term(2)));
 
     fn add_in_term_2(submissions: &mut Submissions<u8>) -> Option<Update<u8>> {
-        submissions.add(SubmissionId(1), Bytes::new(), Some(Term(2)), Time(1 << 40));
+        submissions.add(SubmissionId(1), Bytes::new(), Retry::InTerm(Term(2)), Time(1 << 40));
         last_update(submissions)
     }
 

@@ -56,6 +56,8 @@ use std::{fmt, io};
 use bytes::Bytes;
 
 pub use in_memory::{InMemoryNetwork, InMemoryTransport};
+#[cfg(feature = "tls")]
+pub use tcp::Tls;
 pub use tcp::{AllowedPeers, TcpOptions, TcpTransport};
 
 use crate::message::Message;

@@ -4,6 +4,7 @@
 //! Implement [`TypedState`], wrap your state in a [`Typed`], and pass that to the node. This module
 //! encodes commands and snapshots; it never decides what a command does.
 
+mod memory;
 mod sample;
 pub(crate) mod shape;
 mod trace;
@@ -17,9 +18,13 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[doc(hidden)]
+pub use self::memory::Stamp;
+use self::memory::{Memory, Recall};
 pub(crate) use self::shape::StoredTypes;
 use self::walk::{Variants, walk};
 use crate::codec::user_value;
+use crate::session::{ApplyContext, Sessions};
 use crate::state_machine::{
     Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine, catch_panic,
     fallible_source,
@@ -32,6 +37,11 @@ use crate::types::LogPosition;
 ///   the entry. A member that cannot decode the entry fails, because skipping it would make that
 ///   member's state differ from theirs.
 const COMMAND_PREFIX: &[u8] = b"\xfftyp";
+
+const NEEDS_NEW_LEVEL: &str = "this cluster has run without sessions at their level: give `SESSIONS` a \
+    new level, as \"Commands that apply once\" in docs/embedding.md shows";
+const LACKS_SESSIONS: &str = "this cluster has sessions, but this program has none at its level: keep \
+    `SESSIONS` as it was";
 
 /// The most levels of structs, variants, options and collections in a new command. Stored commands
 /// have no limit.
@@ -102,11 +112,21 @@ pub trait TypedState: Serialize + DeserializeOwned + Send + 'static {
     type Reply: Send + 'static;
     /// The highest [level](crate::level) that this program supports.
     const CLUSTER_LEVEL_MAX: u32 = 0;
+    /// Turns on commands that apply once, and the time of [`ApplyContext`]; see [`session`](crate::session).
+    const SESSIONS: Option<Sessions<Self::Reply>> = None;
 
     /// Applies a committed command. Every member must get the same state and the same reply: do not
-    /// use a clock, random numbers, files, or the iteration order of a `HashMap`. Put the time or a
-    /// random number into the command instead.
-    fn apply(&mut self, command: Self::Command) -> Self::Reply;
+    /// use a clock, random numbers, files, or the iteration order of a `HashMap`.
+    ///
+    /// Implement either this method or [`apply_with`](TypedState::apply_with).
+    fn apply(&mut self, _command: Self::Command) -> Self::Reply {
+        panic!("{} implements neither `apply` nor `apply_with`", type_name::<Self>())
+    }
+
+    /// Like [`apply`](TypedState::apply), with the command's position and time.
+    fn apply_with(&mut self, command: Self::Command, _context: ApplyContext) -> Self::Reply {
+        self.apply(command)
+    }
 
     /// A command as bytes, for the log. If it fails, or the bytes cannot be decoded again, the command
     /// is [`Invalid`](crate::node::SubmitError::Invalid).
@@ -192,25 +212,42 @@ fn check_decoding<T: Serialize>(
 #[derive(Debug)]
 pub struct Typed<T> {
     state: T,
+    /// Stays empty without sessions.
+    memory: Memory,
     /// While a snapshot is being restored: the bytes that have arrived so far.
     restore_buffer: Vec<u8>,
     failure: OnceCell<Malformed>,
 }
 
 impl<T: TypedState> Typed<T> {
-    /// `initial` is the state before the first command. It must be the same on every member and at
-    /// every start. The node starts only if `initial` can be saved and loaded.
+    /// `initial` is the first state of a new cluster. The cluster stores that of one founder, and all
+    /// members take it from there. So at any other start, `initial` changes nothing. The node starts only
+    /// if it can be saved and loaded.
     pub fn new(initial: T) -> Typed<T> {
-        let typed = Typed { state: initial, restore_buffer: Vec::new(), failure: OnceCell::new() };
+        let (memory, restore_buffer, failure) = Default::default();
+        let typed = Typed { state: initial, memory, restore_buffer, failure };
         if let Err(why) = typed.save_and_verify() {
             typed.record_failure(why.0);
+        }
+        if T::SESSIONS.is_some_and(|it| T::CLUSTER_LEVEL_MAX < it.level) {
+            typed.record_failure("the level of `SESSIONS` is above `CLUSTER_LEVEL_MAX`".to_owned());
         }
         typed
     }
 
     /// Encodes a command for the log. Fails if it is nested more than 512 levels deep, or if the
-    /// encoded bytes cannot be decoded again.
+    /// encoded bytes cannot be decoded again. The command does not move [the time](ApplyContext::time).
     pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
+        let plain = Typed::<T>::encode_plain(command)?;
+        Ok(match Typed::<T>::has_always_had_sessions() {
+            true => Stamp { time_ms: 0, id: None }.encode(&plain),
+            false => plain,
+        })
+    }
+
+    /// The command without a [`Stamp`].
+    #[doc(hidden)]
+    pub fn encode_plain(command: &T::Command) -> Result<Bytes, Malformed> {
         let variants = walk(command, COMMAND_LEVELS_MAX)?;
         // Once in the log, a command that cannot be decoded would stop every member.
         let checked = T::encode_command(command)
@@ -229,9 +266,80 @@ impl<T: TypedState> Typed<T> {
             .state
             .save()
             .and_then(|it| check_decoding(T::load, &it, variants).map(|()| it.into()));
-        saved.map_err(|why| {
+        let saved: Bytes = saved.map_err(|why| {
             Malformed(format!("{why}; correct `save` and `load`, or the serde attributes"))
-        })
+        })?;
+        if self.sessions().is_some() { self.memory.save_with(&saved) } else { Ok(saved) }
+    }
+
+    fn load(&mut self, snapshot: &[u8]) -> Result<(), Malformed> {
+        let (memory, saved) = Memory::load_from(snapshot)?;
+        self.state = T::load(saved)?;
+        self.memory = match (self.sessions(), memory) {
+            (Some(_), None) => return Err(Malformed::new(NEEDS_NEW_LEVEL)),
+            (None, Some(memory)) if memory.time_ms != 0 => {
+                return Err(Malformed::new(LACKS_SESSIONS));
+            }
+            (_, memory) => memory.unwrap_or_default(),
+        };
+        Ok(())
+    }
+
+    /// Whether commands need a [`Stamp`].
+    #[doc(hidden)]
+    pub fn has_sessions(&self) -> bool {
+        self.sessions().is_some()
+    }
+
+    /// `None` below their level.
+    fn sessions(&self) -> Option<Sessions<T::Reply>> {
+        T::SESSIONS.filter(|it| it.level <= self.state.cluster_level())
+    }
+
+    fn has_always_had_sessions() -> bool {
+        T::SESSIONS.is_some_and(|it| it.level == 0)
+    }
+
+    fn apply_plain(
+        &mut self,
+        position: LogPosition,
+        command: &[u8],
+    ) -> Result<T::Reply, Malformed> {
+        let Some(encoded) = command.strip_prefix(COMMAND_PREFIX) else {
+            return Err(Malformed::new("these bytes are not a typed command: use `submit`"));
+        };
+        let command = T::decode_command(encoded).map_err(|why| {
+            self.record_failure(format!(
+                "entry {position}: {why}; run the version of the program that submitted it, or a newer one"
+            ))
+        })?;
+        let time_ms = self.sessions().map(|_| self.memory.time_ms);
+        Ok(self.state.apply_with(command, ApplyContext { position, time_ms }))
+    }
+
+    fn apply_stamped(
+        &mut self,
+        at: LogPosition,
+        stamp: Stamp,
+        command: &[u8],
+    ) -> Result<T::Reply, Malformed> {
+        let Some(sessions) = self.sessions() else {
+            return match command {
+                [] => self.apply_plain(at, command),
+                _ => Err(self.record_failure(format!("entry {at}: {LACKS_SESSIONS}"))),
+            };
+        };
+        self.memory.advance(&stamp);
+        let Some(id) = &stamp.id else { return self.apply_plain(at, command) };
+        match self.memory.recall(id, &stamp) {
+            Recall::Replied(reply) => (sessions.decode)(reply),
+            Recall::TooOld => Err(Malformed::new("the id is too old")),
+            Recall::New => {
+                let reply = self.apply_plain(at, command)?;
+                self.memory.remember(id.clone(), (sessions.encode)(&reply).ok().map(Bytes::from));
+                Ok(reply)
+            }
+        }
     }
 
     fn record_failure(&self, why: String) -> Malformed {
@@ -240,21 +348,21 @@ impl<T: TypedState> Typed<T> {
 }
 
 impl<T: TypedState> StateMachine for Typed<T> {
-    /// An error if the bytes did not come from [`Typed::encode`].
+    /// An error if the bytes did not come from [`Typed::encode`], or have an id that is too old.
     type Reply = Result<T::Reply, Malformed>;
 
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply {
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
-        let Some(encoded) = command.strip_prefix(COMMAND_PREFIX) else {
-            return Err(Malformed::new("these bytes are not a typed command: use `submit`"));
-        };
-        match T::decode_command(encoded) {
-            Ok(command) => Ok(self.state.apply(command)),
-            Err(why) => Err(self.record_failure(format!(
-                "entry {at}: {why}; run the version of the program that submitted it, or a newer one"
-            ))),
+        match Stamp::decode(command) {
+            Some((stamp, command)) => self.apply_stamped(at, stamp, command),
+            None if Typed::<T>::has_always_had_sessions()
+                && command.starts_with(COMMAND_PREFIX) =>
+            {
+                Err(self.record_failure(format!("entry {at}: {NEEDS_NEW_LEVEL}")))
+            }
+            None => self.apply_plain(at, command),
         }
     }
 
@@ -271,7 +379,10 @@ impl<T: TypedState> StateMachine for Typed<T> {
         match step {
             RestoreStep::Begin => self.restore_buffer.clear(),
             RestoreStep::Piece(piece) => self.restore_buffer.extend_from_slice(&piece),
-            RestoreStep::End => self.state = T::load(&std::mem::take(&mut self.restore_buffer))?,
+            RestoreStep::End => {
+                let snapshot = std::mem::take(&mut self.restore_buffer);
+                self.load(&snapshot)?;
+            }
         }
         Ok(())
     }

@@ -104,6 +104,11 @@ impl StoredTypes {
         })
     }
 
+    /// A backup holds no commands.
+    pub(crate) fn of_states(self) -> StoredTypes {
+        StoredTypes { commands: Vec::new(), ..self }
+    }
+
     /// Only snapshots hold a state, so until there is one, its type is free to change.
     pub(crate) fn in_use(self, has_snapshot: bool) -> StoredTypes {
         StoredTypes { states: if has_snapshot { self.states } else { Vec::new() }, ..self }

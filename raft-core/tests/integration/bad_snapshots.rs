@@ -40,7 +40,7 @@ impl StateMachine for Rows {
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
         let (fault, failure) = (self.fault, Arc::clone(&self.failure));
-        assert_ne!(fault, Fault::PanicInSnapshot);
+        assert!(fault != Fault::PanicInSnapshot || self.rows.is_empty());
         let rows = self.rows.clone().into_iter().enumerate();
         Box::new(rows.map_while(move |(number, row)| match fault {
             _ if number != 50 => Some(row),
@@ -73,8 +73,8 @@ fn open_with_100_rows(dir: &Path, fault: Fault) -> Node<Rows> {
     node
 }
 
-fn assert_has_no_snapshot_and_rows(dir: &Path, count: usize) {
-    assert_eq!(std::fs::read_dir(dir.join("snap")).map_or(0, Iterator::count), 0);
+fn assert_has_only_first_state_and_rows(dir: &Path, count: usize) {
+    assert_eq!(std::fs::read_dir(dir.join("snap")).map_or(0, Iterator::count), 1);
     let node = Node::open(dir, Rows::default()).unwrap();
     assert_eq!(node.read(|it| it.rows.len()).wait(), Ok(count));
 }
@@ -85,7 +85,7 @@ fn a_source_that_fails_its_state_machine_leaves_no_snapshot() {
     let node = open_with_100_rows(dir.path(), Fault::SetsFailure);
     assert!(node.snapshot_now().wait().is_err());
     assert!(matches!(node.stop(), Err(NodeFailure::StateMachine(_))));
-    assert_has_no_snapshot_and_rows(dir.path(), 100);
+    assert_has_only_first_state_and_rows(dir.path(), 100);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_fault_of_a_snapshot_fails_only_that_snapshot() {
         assert_eq!(node.metrics().snapshots_failed, 1);
         node.submit_bytes("row").wait().unwrap();
         node.stop().unwrap();
-        assert_has_no_snapshot_and_rows(dir.path(), 101);
+        assert_has_only_first_state_and_rows(dir.path(), 101);
     }
 }
 

@@ -1,8 +1,5 @@
 //! The handle for one term of leadership, and waiting for a change of the state.
 
-#[path = "../../examples/timed_jobs.rs"]
-mod timed_jobs;
-
 use std::time::{Duration, Instant};
 
 use raft_core::Leadership;
@@ -117,9 +114,4 @@ fn every_wait_ends_with_the_node() {
         assert!(receivers.iter().all(|it| it.recv().is_none()));
         assert!(matches!(lead.submit_bytes("late").wait(), Err(SubmitError::NotApplied(_))));
     }
-}
-
-#[test]
-fn the_example_runs_its_jobs() {
-    timed_jobs::main().unwrap();
 }

@@ -1,16 +1,15 @@
 //! A program that uses only what `docs/embedding.md` shows comes back from a lost majority, and from a backup.
 
-#[path = "../../examples/backup.rs"]
-mod backup;
-
 use raft_core::node::OpenError;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, thread};
 
 use raft_core::node::NewClusterError;
 use raft_core::prelude::*;
 use raft_core::storage::disk::{Disk, FileDisk};
+
+use crate::node_support::answer;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADDRESSES: [&str; 3] = ["a:1", "b:1", "c:1"];
@@ -31,17 +30,6 @@ type Member = Node<Typed<Numbers>>;
 
 fn empty() -> Typed<Numbers> {
     Typed::new(Numbers::default())
-}
-
-/// Repeats a request that an election has interrupted.
-fn answer<T, E: std::fmt::Debug>(request: impl Fn() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match request() {
-            Ok(answer) => return answer,
-            Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
-        }
-    }
 }
 
 fn add(node: &Member, number: u32) {
@@ -147,11 +135,6 @@ fn a_saved_state_becomes_three_nodes() {
     assert!(matches!(restore("one"), Err(NewClusterError::UsedTarget(_))));
     let options = MemberOptions { name: Some("one".to_owned()), ..MemberOptions::form(ADDRESSES) };
     assert_eq!(grow(start("new", "a:1", options), start), [1, 9]);
-}
-
-#[test]
-fn the_example_restores_its_backup() {
-    backup::main().unwrap();
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //! `cargo test -p raft-core-tests --test integration golden::`.
 
 mod awaiting;
+mod backups;
 mod bad_snapshots;
 mod bootstrap_backup;
 mod bootstrap_restart;
@@ -19,6 +20,7 @@ mod encrypted_disk;
 mod encrypted_log;
 mod ended_node;
 mod first_election;
+mod first_state;
 mod full_disk;
 mod golden;
 mod kept_state;
@@ -34,6 +36,7 @@ mod node_cluster;
 mod node_single;
 mod node_support;
 mod node_threads;
+mod operation;
 mod pitfalls;
 mod recover;
 mod repair;
@@ -41,6 +44,7 @@ mod replica_chaos;
 mod replica_log_limit;
 mod replica_outcomes;
 mod replica_snapshots;
+mod sessions;
 mod simulated_disk;
 mod simulated_disk_faults;
 mod slow_leader;
@@ -50,6 +54,8 @@ mod status;
 mod stored_types;
 mod support;
 mod thesis;
+#[cfg(feature = "tls")]
+mod tls;
 mod transports;
 mod typed_state;
 mod undelivered;

@@ -12,6 +12,7 @@ use raft_core::message::Message;
 use raft_core::node::{Discovery, RemoveError};
 use raft_core::prelude::*;
 use raft_core::storage::simulated_disk::SimulatedDisk;
+use raft_core::storage::trust::load_acknowledged;
 use raft_core::transport::{Endpoint, InMemoryTransport, MemberTransport, RequestError, Transport};
 
 use crate::node_support::{CommandList, TIMEOUT, applied_commands, options, wait_until};
@@ -393,4 +394,26 @@ fn three_damaged_members_repair_each_other() {
             assert_eq!(machine.node.damage_report().found, 1);
         }
     });
+}
+
+/// Regression: at level 0, only the leader that had got the acknowledgement noticed it.
+#[test]
+fn an_old_copy_of_a_disk_is_noticed_after_all_members_have_restarted() {
+    let (network, options) =
+        (InMemoryNetwork::new(), with_test_settings(MemberOptions::form(THREE_ADDRESSES)));
+    let machines = start_three(&network, &options);
+    let old_copy = machines[0].disk.durable_image();
+    let tables = || machines[1..].iter().map(|it| it.disk.durable_image().start_process());
+    machines[0].node.submit_bytes("second").wait().unwrap();
+    let (id, last) = (machines[0].node.id(), machines[0].node.status().core.applied);
+    wait_until(&machines[0].node, |_| {
+        let mut tables = tables().map(|it| load_acknowledged(&*it).unwrap().unwrap_or_default());
+        tables.all(|table| last <= table.of(id).0)
+    });
+    let mut disks = Vec::from_iter(machines.into_iter().map(|it| (it.address, it.disk)));
+    disks[0].1 = old_copy;
+    let start = |(address, disk)| try_start(&network, address, disk, options.clone()).unwrap();
+    let machines = Vec::from_iter(disks.into_iter().map(start));
+    wait_until(&machines[0].node, |it| it.failure.is_some());
+    assert_eq!(applied_commands(&machines[1].node), "first second");
 }

@@ -61,7 +61,9 @@ fn the_newest_entries_can_be_read_until_the_node_stops() {
         Some(Vec::from_iter(entries.into_iter().map(|entry| entry.payload)))
     };
     assert_eq!(payloads(2).unwrap(), ["b", "c"].map(|it| Payload::Command(it.into())));
-    assert_eq!(payloads(usize::MAX).unwrap().len() as u64, handle.status().core.last_entry.index.0);
+    // The first state has taken the place of entry 1.
+    let count = handle.status().core.last_entry.index.0 - 1;
+    assert_eq!(payloads(usize::MAX).unwrap().len() as u64, count);
     node.stop().unwrap();
     assert_eq!(payloads(2), None);
 }

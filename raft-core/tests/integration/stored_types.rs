@@ -164,10 +164,9 @@ fn an_older_program_does_not_make_a_directory_forget_a_variant() {
 }
 
 #[test]
-fn the_type_of_the_state_matters_once_there_is_a_snapshot() {
+fn the_type_of_the_state_matters_from_the_first_start() {
     let dir = tempfile::tempdir().unwrap();
-    Node::open(dir.path(), program::<(), Transfer>()).unwrap().submit(()).wait().unwrap();
-    Node::open(dir.path(), program::<(), Original>()).unwrap().snapshot_now().wait().unwrap();
+    Node::open(dir.path(), program::<(), Original>()).unwrap();
     let refusal = Node::open(dir.path(), program::<(), Inserted>()).err().unwrap().to_string();
     assert!(refusal.contains("Pin"), "{refusal}");
     Node::open(dir.path(), program::<(), Appended>()).unwrap();

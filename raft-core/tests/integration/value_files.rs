@@ -664,6 +664,18 @@ fn a_saved_state_is_restored_only_with_all_its_values() {
     map.assert_has(0..3);
 }
 
+#[test]
+fn a_backup_has_the_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name| dir.path().join(name);
+    let node = Node::open(path("old"), Map::new()).unwrap();
+    (0..3).for_each(|key| node.submit_bytes(put(key)).wait().unwrap());
+    node.back_up(path("backup")).unwrap();
+    Node::restore_backup(path("backup"), path("new"), None, Map::new()).unwrap();
+    let node = Node::open(path("new"), Map::new()).unwrap();
+    node.read(Map::clone).wait().unwrap().assert_has(0..3);
+}
+
 /// Forms a cluster from a state that never is in memory as a whole, and reads it back.
 fn form_from_spilled_values(disk: Arc<dyn Disk>) {
     let mut dir = DataDir::open(disk.clone(), Some("node1"), 1).unwrap();

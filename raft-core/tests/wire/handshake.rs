@@ -13,8 +13,10 @@ fn exchange<T>(
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let opened = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let (accepted, timeout) = (listener.accept().unwrap().0, Duration::from_secs(600));
-    near(&mut DeadlineStream::new(&opened, timeout)).unwrap();
-    far(&mut DeadlineStream::new(&accepted, timeout)).unwrap()
+    let [mut opened, mut accepted] =
+        [opened, accepted].map(|it| Stream::new(it.into(), None, &AllowedPeers::Loopback).unwrap());
+    near(&mut DeadlineStream::new(&mut opened, timeout)).unwrap();
+    far(&mut DeadlineStream::new(&mut accepted, timeout)).unwrap()
 }
 
 #[test]

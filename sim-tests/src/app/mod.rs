@@ -86,8 +86,46 @@ pub trait App: Sized + fmt::Debug + 'static {
     #[doc(hidden)]
     const BINDS_TO_TERMS: bool = false;
 
+    /// From which level members tell each other what they have acknowledged.
+    #[doc(hidden)]
+    const SHARING_LEVEL: u32 = 0;
+
+    /// Whether a request may be in the log several times, and must change the state only once.
+    #[doc(hidden)]
+    const REPEATS_COMMANDS: bool = false;
+
     /// An empty state.
     fn empty_state() -> Self::State;
+    /// Another state, which an embedded node is given wherever that must change nothing.
+    #[doc(hidden)]
+    fn wrong_first_state() -> Self::State {
+        Self::empty_state()
+    }
+    /// Like [`make_request`](App::make_request), with the state of the node that will get the request.
+    #[doc(hidden)]
+    fn make_request_at(
+        _at: (Option<&Self::State>, Time),
+        op: &ClientOp,
+        id: OpId,
+        last_answer: Option<&Self::Answer>,
+    ) -> Self::Request {
+        Self::make_request(op, id, last_answer)
+    }
+    /// Whether the library's sessions apply this command once.
+    #[doc(hidden)]
+    fn has_id(_command: &Bytes) -> bool {
+        false
+    }
+    /// Whether this is how the sessions refuse an id.
+    #[doc(hidden)]
+    fn is_too_old(_reply: &<Self::State as StateMachine>::Reply) -> bool {
+        false
+    }
+    /// A digest of what a repeat must leave as it is.
+    #[doc(hidden)]
+    fn digest_of_data(state: &Self::State) -> u64 {
+        whole_state_digest(state)
+    }
     /// The empty state of a program that supports the levels up to `level_max`.
     fn empty_state_up_to_level(_level_max: u32) -> Self::State {
         Self::empty_state()

@@ -57,11 +57,20 @@ pub struct ObservedState<A: App> {
     is_restoring: bool,
     /// `None` if the state begins empty at each start.
     database: Option<Database>,
-    /// Each event, with the digest of its reply if it has one.
-    events: RefCell<VecDeque<(StateEvent, u64)>>,
-    taken_reply_digest: Cell<u64>,
+    /// Each event, with the effect of its command if it has one.
+    events: RefCell<VecDeque<(StateEvent, Effect)>>,
+    taken_effect: Cell<Effect>,
     restore_error: Option<Malformed>,
     injected_failure: Arc<OnceLock<Malformed>>,
+}
+
+/// What a command has done.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Effect {
+    pub reply_digest: u64,
+    /// Measured only with [`App::REPEATS_COMMANDS`].
+    pub has_changed_data: bool,
+    pub is_too_old: bool,
 }
 
 /// Something that happened to a state machine.
@@ -95,14 +104,17 @@ pub enum StateEvent {
 impl<A: App> ObservedState<A> {
     /// The empty state of a program that supports the levels up to `level_max`.
     pub(crate) fn up_to_level(level_max: u32) -> ObservedState<A> {
-        let (inner, events) = (A::empty_state_up_to_level(level_max), RefCell::default());
+        ObservedState::of(A::empty_state_up_to_level(level_max))
+    }
+
+    pub(crate) fn of(inner: A::State) -> ObservedState<A> {
         ObservedState {
             inner,
             replies: Replies::default(),
             is_restoring: false,
             database: None,
-            events,
-            taken_reply_digest: Cell::new(0),
+            events: RefCell::default(),
+            taken_effect: Cell::default(),
             restore_error: None,
             injected_failure: Arc::default(),
         }
@@ -140,14 +152,18 @@ impl<A: App> ObservedState<A> {
 
     /// Removes and returns the oldest event.
     pub fn take_event(&self) -> Option<StateEvent> {
-        let (event, reply_digest) = self.events.borrow_mut().pop_front()?;
-        self.taken_reply_digest.set(reply_digest);
+        let (event, effect) = self.events.borrow_mut().pop_front()?;
+        self.taken_effect.set(effect);
         Some(event)
     }
 
-    /// The digest of the reply in the event that was taken last.
-    pub fn taken_reply_digest(&self) -> u64 {
-        self.taken_reply_digest.get()
+    /// The effect of the command in the event that was taken last.
+    pub(crate) fn taken_effect(&self) -> Effect {
+        self.taken_effect.get()
+    }
+
+    pub(crate) fn shares_acknowledgements(&self) -> bool {
+        A::SHARING_LEVEL <= self.inner.cluster_level()
     }
 
     fn value_read_count(&self) -> Option<u64> {
@@ -166,6 +182,8 @@ impl<A: App> StateMachine for ObservedState<A> {
 
     fn apply(&mut self, at: LogPosition, command: &Bytes) -> Self::Reply {
         let read_count = self.value_read_count();
+        let data = |state: &A::State| A::REPEATS_COMMANDS.then(|| A::digest_of_data(state));
+        let data_before = data(&self.inner);
         let reply = self.inner.apply(at, command);
         assert_eq!(self.value_read_count(), read_count, "`apply` has read the disk at {at}");
         let reply_digest = A::digest_reply(&reply);
@@ -174,11 +192,16 @@ impl<A: App> StateMachine for ObservedState<A> {
         let is_digest_due = at.index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES);
         let state_digest = is_digest_due.then(|| StateDigest::at_index::<A>(at.index, &self.inner));
         let replies_digest = self.replies.digest;
+        let (has_changed_data, is_too_old) =
+            (data(&self.inner) != data_before, A::is_too_old(&reply));
+        let effect = Effect { reply_digest, has_changed_data, is_too_old };
         let applied =
             StateEvent::Applied { at, command: command.clone(), replies_digest, state_digest };
-        self.events.get_mut().push_back((applied, reply_digest));
+        self.events.get_mut().push_back((applied, effect));
         if is_digest_due && let Err(reason) = A::validate(&self.inner) {
-            self.events.get_mut().push_back((StateEvent::Invalid { at, reason }, 0));
+            self.events
+                .get_mut()
+                .push_back((StateEvent::Invalid { at, reason }, Effect::default()));
         }
         let level = self.inner.cluster_level();
         if A::IS_EMBEDDED
@@ -187,7 +210,9 @@ impl<A: App> StateMachine for ObservedState<A> {
         {
             let goal = A::LEVEL_MAX;
             let reason = format!("`cluster_level` is {level} after the command for level {goal}");
-            self.events.get_mut().push_back((StateEvent::Invalid { at, reason }, 0));
+            self.events
+                .get_mut()
+                .push_back((StateEvent::Invalid { at, reason }, Effect::default()));
         }
         if at.index.0.is_multiple_of(FLUSH_INTERVAL_ENTRIES) {
             self.set_applied_position(at);
@@ -218,8 +243,8 @@ impl<A: App> StateMachine for ObservedState<A> {
         self.inner.value_store()
     }
 
-    fn shares_acknowledgements(&self) -> bool {
-        self.inner().shares_acknowledgements()
+    fn cluster_level(&self) -> u32 {
+        self.inner.cluster_level()
     }
 
     fn snapshot_bytes(&self) -> Option<u64> {
@@ -238,7 +263,9 @@ impl<A: App> StateMachine for ObservedState<A> {
         if is_last_step {
             self.replies.digest = 0;
             let state_digest = StateDigest::with_whole_digest::<A>(&self.inner);
-            self.events.get_mut().push_back((StateEvent::Restored { state_digest }, 0));
+            self.events
+                .get_mut()
+                .push_back((StateEvent::Restored { state_digest }, Effect::default()));
         }
         Ok(())
     }

@@ -3,15 +3,17 @@
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::marker::PhantomData;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::Time;
+use raft_core::typed::Stamp;
+use raft_core::types::{Index, LogPosition, Term, Time};
 use twox_hash::XxHash64;
 
 use super::{AnswerKind, App, Call, CallInput, CallStep, NodeView, OpId, whole_state_digest};
-use crate::plan::ClientOp;
+use crate::plan::{ClientOp, OpKind};
 
 /// A state machine that can be simulated. Every `SimpleApp` is an [`App`].
 pub trait SimpleApp: StateMachine<Reply: Hash> + Default + fmt::Debug {
@@ -27,6 +29,16 @@ pub trait SimpleApp: StateMachine<Reply: Hash> + Default + fmt::Debug {
     #[doc(hidden)]
     const USES_LEADERSHIP: bool = false;
 
+    /// See [`App::REPEATS_COMMANDS`].
+    #[doc(hidden)]
+    const REPEATS: Option<Repeats<Self>> = None;
+
+    /// Like [`command`](SimpleApp::command), for a node that has this state.
+    #[doc(hidden)]
+    fn command_at(&self, _now: Time, op: &ClientOp, id: OpId) -> Option<Bytes> {
+        Self::command(op, id)
+    }
+
     /// The command for a simulated client operation; `None` for a read. `id` is unique.
     fn command(op: &ClientOp, id: OpId) -> Option<Bytes>;
 
@@ -34,6 +46,15 @@ pub trait SimpleApp: StateMachine<Reply: Hash> + Default + fmt::Debug {
     fn validate(&self) -> Result<(), String> {
         Ok(())
     }
+}
+
+/// What the simulator has to know about a state whose commands are repeated.
+#[doc(hidden)]
+pub struct Repeats<S: StateMachine> {
+    /// Whether clients also repeat commands without an id.
+    pub of_all_commands: bool,
+    pub is_too_old: fn(&S::Reply) -> bool,
+    pub digest_of_data: fn(&S) -> u64,
 }
 
 /// How a request to a [`SimpleApp`] failed.
@@ -56,6 +77,7 @@ impl<S: SimpleApp> App for S {
     const IS_EMBEDDED: bool = S::USES_SUBMIT;
     const BINDS_TO_TERMS: bool = S::USES_LEADERSHIP;
     const LEVEL_MAX: u32 = S::HIGHEST_LEVEL;
+    const REPEATS_COMMANDS: bool = S::REPEATS.is_some();
 
     fn empty_state() -> S {
         S::default()
@@ -63,6 +85,47 @@ impl<S: SimpleApp> App for S {
 
     fn make_request(op: &ClientOp, id: OpId, _last_answer: Option<&Self::Answer>) -> Option<Bytes> {
         S::command(op, id)
+    }
+
+    fn wrong_first_state() -> S {
+        let (mut state, timeout) = (S::default(), Duration::ZERO);
+        for number in 0..8 {
+            let op =
+                ClientOp { client: 0, kind: OpKind::Put, key: number, size: 8, timeout, via: None };
+            let position = LogPosition::new(Index(u64::from(number) + 2), Term(1));
+            if let Some(command) =
+                state.command_at(Time(0), &op, OpId(u32::MAX - u32::from(number)))
+            {
+                state.apply(position, &command);
+            }
+        }
+        state
+    }
+
+    fn make_request_at(
+        (state, now): (Option<&S>, Time),
+        op: &ClientOp,
+        id: OpId,
+        _last_answer: Option<&Self::Answer>,
+    ) -> Option<Bytes> {
+        state.unwrap_or(&S::default()).command_at(now, op, id)
+    }
+
+    fn has_id(command: &Bytes) -> bool {
+        S::REPEATS.is_some() && Stamp::decode(command).is_some_and(|(it, _)| it.id.is_some())
+    }
+
+    fn is_too_old(reply: &S::Reply) -> bool {
+        S::REPEATS.is_some_and(|it| (it.is_too_old)(reply))
+    }
+
+    fn digest_of_data(state: &S) -> u64 {
+        S::REPEATS.map_or(0, |it| (it.digest_of_data)(state))
+    }
+
+    fn is_safe_to_retry(request: &Option<Bytes>) -> bool {
+        let repeats_all = S::REPEATS.is_some_and(|it| it.of_all_commands);
+        request.as_ref().is_some_and(|command| repeats_all || <S as App>::has_id(command))
     }
 
     fn is_write(request: &Option<Bytes>) -> bool {

@@ -145,7 +145,8 @@ impl HistoryRecorder {
         }
         staging.last_index = at.index;
         let log_index = LogIndex { cluster, index: at.index };
-        let reply_digest = view.replica(machine).expect("it applies").state().taken_reply_digest();
+        let reply_digest =
+            view.replica(machine).expect("it applies").state().taken_effect().reply_digest;
         let command = staging.apply(entry, reply_digest, &mut self.marks).map_err(|what| {
             Violation { rule: Rule::Linearizable, details: format!("entry {log_index} {what}") }
         })?;

@@ -29,7 +29,10 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         // An absurdly high term: a node that accepted it might run out of terms for later
         // elections. The codec refuses `u64::MAX`. The node itself has to ignore the lower terms.
         let highest_term = raft.term().max(message.term).0;
-        invalid.term = Term(*rng.pick(&[highest_term + 2 * TERM_JUMP_MAX, 1 << 62, u64::MAX]));
+        // A node without a term believes any that a clock can give.
+        let lowest =
+            if raft.term() == Term(0) { 1 << 54 } else { highest_term + 2 * TERM_JUMP_MAX };
+        invalid.term = Term(*rng.pick(&[lowest, 1 << 62, u64::MAX]));
         return Some(invalid);
     }
     if message.body.is_reply() && rng.below(4) == 0 {

@@ -19,6 +19,7 @@ use raft_core::bootstrap::BootstrapDecision;
 use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
+use raft_core::internal::persist_decision_with_state;
 use raft_core::internal::{StateJob, next_valid_piece};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::Membership;
@@ -205,17 +206,25 @@ pub(super) enum Stray {
 
 impl FormingProcess {
     /// Writes the decision to the disk, which then belongs to a cluster.
-    pub(super) fn write_decision(
+    pub(super) fn write_decision<A: App>(
         &mut self,
+        has_first_state: bool,
         options: &StorageOptions,
-    ) -> Result<ClusterId, StorageError> {
+    ) -> Result<ClusterId, OpenError> {
         let (founding, decision) =
             self.decision.as_ref().expect("the driver has made its decision");
         founding.store(&**self.dir.disk())?;
-        persist_decision(&mut self.dir, decision, options).map_err(|error| match error {
-            OpenError::Storage(error) => error,
-            other => panic!("cannot store the bootstrap decision in a new directory: {other}"),
-        })
+        if !has_first_state {
+            return persist_decision(&mut self.dir, decision, options);
+        }
+        let state = if self.is_first_founder() { A::empty_state() } else { A::wrong_first_state() };
+        persist_decision_with_state(&mut self.dir, decision, &state, options)
+    }
+
+    /// Whether it forms a cluster in which no name comes before its own.
+    fn is_first_founder(&self) -> bool {
+        let Some((_, BootstrapDecision::Form(formation))) = &self.decision else { return false };
+        formation.membership.members().all(|(_, it)| self.dir.meta().name <= it.name)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::rights::Principal;
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Files, Layout};
-use crate::store::fingerprint::{COMPARE_LEVEL, Fingerprinter};
+use crate::store::fingerprint::Fingerprinter;
 use crate::store::history::History;
 use crate::store::level::{self, LEVEL_MAX, LINK_LEVEL};
 use crate::store::other_versions::{advice_for_unknown_format, is_of_older_program};
@@ -590,10 +590,6 @@ impl StateMachine for SharedStore {
 
     fn cluster_level(&self) -> u32 {
         self.read().level()
-    }
-
-    fn shares_acknowledgements(&self) -> bool {
-        COMPARE_LEVEL <= self.cluster_level()
     }
 
     fn cluster_level_max(&self) -> u32 {

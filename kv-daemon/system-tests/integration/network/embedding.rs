@@ -1,12 +1,6 @@
-//! Runs raft-core's conformance test for transports on the daemon's transport. Also checks that the
-//! `web_counter` example works.
-
-#[path = "../../../examples/web_counter.rs"]
-#[expect(dead_code, reason = "the test does not call the example's `main`")]
-mod web_counter;
+//! Runs raft-core's conformance test for transports on the daemon's transport.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_daemon::cluster::transport::{LocalNode, PeerServer, PeerThreads, Peers, PeersConfig};
 use raft_core::membership::{Member, Membership};
@@ -16,7 +10,6 @@ use raft_core::transport::{Endpoint, Transport, conformance};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-use crate::support::http::{Connection, Request};
 use crate::support::peers::{FakeService, bind_listeners, close_listener, hello_of, serve};
 
 /// Adapts a node of the conformance test to `LocalNode`, the trait through which the daemon's
@@ -86,26 +79,4 @@ fn start_transport(node: Arc<dyn Endpoint>) -> (String, DaemonTransport) {
 fn the_transport_of_the_daemon_passes_the_conformance_test() {
     conformance::check_messages(start_transport).unwrap();
     conformance::check_peer_down(start_transport).unwrap();
-}
-
-#[test]
-fn the_web_counter_adds_and_reports_an_error_after_its_node_stopped() {
-    let (dir, transport) =
-        (tempfile::tempdir().unwrap(), TcpTransport::bind("127.0.0.1:0").unwrap());
-    let options = MemberOptions {
-        form_after: Some(Duration::ZERO),
-        ..MemberOptions::form([transport.address()])
-    };
-    let node = Node::open_member(dir.path(), options, Typed::default(), transport).unwrap();
-    let runtime = new_runtime();
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let port = listener.local_addr().unwrap().port();
-    runtime.spawn(web_counter::serve(node.handle(), listener));
-    let mut connection = Connection::to_port(port);
-    let mut response_text = |request| connection.call(&request).unwrap().text().to_owned();
-    assert_eq!(response_text(Request::post("/add/5", b"")), "5\n");
-    assert_eq!(response_text(Request::post("/add/2", b"")), "7\n");
-    assert_eq!(response_text(Request::get("/")), "7\n");
-    node.stop().unwrap();
-    assert!(response_text(Request::post("/add/1", b"")).contains("was not applied"));
 }

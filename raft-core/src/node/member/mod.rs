@@ -84,7 +84,7 @@ struct MemberNode<S: StateMachine, T> {
     node: OnceLock<Handle<S>>,
 }
 
-/// The interface through which a [`Node`](super::Node) uses its [`MemberNode`]. It hides the transport type.
+/// The interface through which a [`Handle`] uses its [`MemberNode`]. It hides the transport type.
 pub(super) trait RunningMember: Send + Sync {
     /// Asks the leader to remove a member. Does not retry.
     fn request_removal(&self, leader: NodeId, id: NodeId) -> Result<(), RemoveError>;

@@ -10,15 +10,14 @@ use std::time::Duration;
 use super::protocol::{Answer, Request};
 use super::repairing::Peers;
 use super::{MemberNode, MemberOptions, STATUS_POLL_INTERVAL};
-use crate::bootstrap::{BootstrapDecision, Identity};
-use crate::cluster::{Driver, Standing};
+use crate::bootstrap::Identity;
+use crate::cluster::{Driver, Settings, Standing};
 use crate::membership::{LearnerGoal, Membership};
 use crate::node::clock::Clock;
+use crate::node::first_state::{is_first_state, persist_decision_with_state};
 use crate::node::open::open_disk;
 use crate::node::recover::UNKNOWN_ADDRESS;
-use crate::node::{
-    Handle, Node, OpenError, OpenedNode, lock, persist_decision, random_bits, worker,
-};
+use crate::node::{Handle, Node, OpenError, OpenedNode, lock, random_bits, worker};
 use crate::repair::Source;
 use crate::repair::witness::Witness;
 use crate::state_machine::StateMachine;
@@ -26,7 +25,7 @@ use crate::storage::Founding;
 use crate::storage::disk::Disk;
 use crate::storage::meta::DataDir;
 use crate::transport::{MemberTransport, RequestError};
-use crate::types::Time;
+use crate::types::{LogPosition, Time};
 use crate::write::RecoveredState;
 
 /// The pause before the first start after a restore or a recovery asks its peers again.
@@ -54,7 +53,8 @@ impl<S: StateMachine> Node<S> {
     /// Never start a node on a *copy* or an old backup of a directory: the node would have
     /// forgotten its votes, and is not always noticed. Use an empty directory instead.
     ///
-    /// `state` is the state before the first command. [The top of the crate](crate) has an example.
+    /// A new cluster stores the `state` of one founder as its first state, and all members take that one.
+    /// At any other start, `state` changes nothing. [The top of the crate](crate) has an example.
     pub fn open_member(
         dir: impl AsRef<Path>,
         options: MemberOptions,
@@ -109,7 +109,8 @@ impl<S: StateMachine> Node<S> {
         is_abandoned: Arc<AtomicBool>,
     ) -> Result<Node<S>, OpenError> {
         let address = transport.address();
-        let settings = options.to_settings(&address)?;
+        let settings =
+            Settings { has_first_state: is_first_state(&state), ..options.to_settings(&address)? };
         let (name, level_max) = (options.name.as_deref(), state.cluster_level_max());
         let dir = DataDir::open_up_to_level(Arc::clone(&disk), name, random_bits(), level_max)?;
         options.node.check(dir.meta().node_id)?;
@@ -134,6 +135,7 @@ impl<S: StateMachine> Node<S> {
             cluster: OnceLock::new(),
             node: OnceLock::new(),
         });
+        let is_new = dir.meta().cluster.is_none();
         member.load_cluster(&dir)?;
         member.transport.listen(member.clone()).map_err(OpenError::Transport)?;
         let mut last_standing = None;
@@ -144,9 +146,9 @@ impl<S: StateMachine> Node<S> {
         };
         let started = member.start(dir, options, state, &mut report);
         let mut node = started.inspect_err(|_| member.transport.close())?;
-        let decision = lock(&member.driver).decision().cloned();
+        let is_founder = lock(&member.driver).proposed_cluster() == member.cluster.get().copied();
         node.member = Some(member);
-        if let Some(BootstrapDecision::Form(_)) = decision {
+        if is_founder && is_new {
             node.raise_level_of_new_cluster();
         }
         Ok(node)
@@ -173,8 +175,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         report: &mut dyn FnMut(&Standing),
     ) -> Result<Node<S>, OpenError> {
         let give_up_at = self.clock.now() + options.join_timeout;
-        let mut is_joining = false;
-        if dir.meta().cluster.is_none() {
+        let is_new = dir.meta().cluster.is_none();
+        if is_new {
             // A state from another directory must not make this node take a member's place.
             let kept = state.applied_position().map(|at| RecoveredState::default().continues(at));
             kept.transpose().map_err(|why| OpenError::WrongState(why.0))?;
@@ -182,11 +184,10 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             let mut checked = BTreeSet::new();
             self.check_types_of_peers(&mut checked)?;
             let decision = self.find_cluster(give_up_at, report)?;
-            is_joining = matches!(decision, BootstrapDecision::Join(_));
             self.check_types_of_peers(&mut checked)?;
             let founding = lock(&self.driver).founding();
             founding.store(&*self.disk)?;
-            persist_decision(&mut dir, &decision, &options.node.storage)?;
+            persist_decision_with_state(&mut dir, &decision, &state, &options.node.storage)?;
             self.load_cluster(&dir)?;
         }
         report(&self.standing());
@@ -206,6 +207,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         }
         // A weak reference avoids a cycle: the member holds a handle to the node.
         let member = Arc::downgrade(self);
+        node.shared.member.get_or_init(|| member.clone());
         node.shared.submissions.forward_batch.get_or_init(|| {
             Box::new(move |leader, commands| match member.upgrade() {
                 Some(member) => member.forward(leader, commands),
@@ -215,7 +217,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         let (member, handle) = (Arc::clone(self), node.handle());
         let run = move || member.stay_in_touch(&handle);
         node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
-        if is_joining {
+        if is_new {
             self.wait_until_joined(&node, give_up_at, report)?;
         }
         Ok(node)
@@ -261,7 +263,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         Ok(())
     }
 
-    /// Waits until this node knows that a committed membership includes it. A node that replaces a
+    /// Waits until this node knows that a committed membership includes it, and that a majority has the
+    /// first state. A node that replaces a
     /// voter also waits until it is a voter itself, because until then the cluster lacks one
     /// working voter. A node that is still catching up at `give_up_at` only logs a warning.
     fn wait_until_joined(
@@ -279,7 +282,8 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
             let (members, id) = (&status.core.committed_membership, self.me.node_id);
             let is_replacing =
                 matches!(members.learners().get(&id), Some(LearnerGoal::Replacement(_)));
-            if members.contains(id) && !members.is_joint() && !is_replacing {
+            let is_founded = LogPosition::FIRST.index < status.core.committed;
+            if members.contains(id) && !members.is_joint() && !is_replacing && is_founded {
                 return Ok(());
             }
             if self.gives_up(give_up_at) {

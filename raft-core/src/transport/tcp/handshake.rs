@@ -21,6 +21,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use super::stream::Stream;
 use super::{AllowedPeers, connect};
 
 /// The first bytes of a greeting. The final `1` is the version of the whole protocol.
@@ -41,7 +42,7 @@ pub(super) enum Purpose {
 /// A connection with one deadline for all its reads and writes. Bytes that trickle in do not extend
 /// the deadline. Callers read only when they expect bytes, so end of stream is an error.
 pub(super) struct DeadlineStream<'a> {
-    stream: &'a TcpStream,
+    stream: &'a mut Stream,
     started_at: Instant,
     timeout: Duration,
 }
@@ -52,11 +53,11 @@ pub(super) fn open(
     purpose: Purpose,
     allowed_peers: &AllowedPeers,
     timeout: Duration,
-) -> io::Result<TcpStream> {
-    let stream = connect(address, timeout)?;
-    let mut deadline_stream = DeadlineStream::new(&stream, timeout);
+) -> io::Result<Stream> {
+    let mut stream = Stream::new(connect(address, timeout)?.into(), Some(address), allowed_peers)?;
+    let mut deadline_stream = DeadlineStream::new(&mut stream, timeout);
     let our_greeting = new_greeting(purpose, allowed_peers)?;
-    deadline_stream.write_all(&our_greeting)?;
+    deadline_stream.send(&our_greeting)?;
     let (their_greeting, _) = read_greeting(&mut deadline_stream)?;
     check_both_or_neither_have_secret(&our_greeting, &their_greeting)?;
     #[cfg(feature = "secret")]
@@ -69,15 +70,15 @@ pub(super) fn open(
 
 /// Performs the acceptor's side of the handshake that [`open`] starts.
 pub(super) fn accept(
-    stream: &TcpStream,
+    stream: &mut Stream,
     allowed_peers: &AllowedPeers,
     timeout: Duration,
 ) -> io::Result<Purpose> {
-    stream.set_nodelay(true)?;
+    stream.socket.set_nodelay(true)?;
     let mut deadline_stream = DeadlineStream::new(stream, timeout);
     let (their_greeting, purpose) = read_greeting(&mut deadline_stream)?;
     let our_greeting = new_greeting(purpose, allowed_peers)?;
-    deadline_stream.write_all(&our_greeting)?;
+    deadline_stream.send(&our_greeting)?;
     check_both_or_neither_have_secret(&our_greeting, &their_greeting)?;
     #[cfg(feature = "secret")]
     if let AllowedPeers::Secret(secret) = allowed_peers {
@@ -93,6 +94,8 @@ fn new_greeting(purpose: Purpose, allowed_peers: &AllowedPeers) -> io::Result<Gr
     greeting[MAGIC.len()] = purpose as u8;
     match allowed_peers {
         AllowedPeers::Loopback | AllowedPeers::TrustedNetwork => {}
+        #[cfg(feature = "tls")]
+        AllowedPeers::Tls(_) => {}
         #[cfg(feature = "secret")]
         AllowedPeers::Secret(_) => {
             greeting[MAGIC.len() + 1] = 1;
@@ -111,7 +114,8 @@ fn read_greeting(from: &mut DeadlineStream<'_>) -> io::Result<(Greeting, Purpose
     match purpose.filter(|_| greeting.starts_with(MAGIC)) {
         Some(purpose) => Ok((greeting, *purpose)),
         None => Err(io::Error::other(
-            "the other end is not a TcpTransport of this version: check the address",
+            "the other end is not a TcpTransport of this version: check the address, and that both ends or \
+             neither use TLS",
         )),
     }
 }
@@ -166,23 +170,29 @@ mod proof {
 }
 
 impl DeadlineStream<'_> {
-    pub(super) fn new(stream: &TcpStream, timeout: Duration) -> DeadlineStream<'_> {
+    pub(super) fn new(stream: &mut Stream, timeout: Duration) -> DeadlineStream<'_> {
         DeadlineStream { stream, started_at: Instant::now(), timeout }
     }
 
-    /// Calls `attempt` (a read or write) with the remaining time. Retries after a timeout or an
+    pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write_all(bytes).and_then(|()| self.flush())
+    }
+
+    /// Calls `attempt` with the remaining time as a timeout of the socket. Retries after a timeout or an
     /// interruption until the deadline has passed.
-    fn retry_until_deadline(
-        &self,
-        mut attempt: impl FnMut(Duration) -> io::Result<usize>,
-    ) -> io::Result<usize> {
+    fn retry_until_deadline<T>(
+        &mut self,
+        set_timeout: fn(&TcpStream, Option<Duration>) -> io::Result<()>,
+        mut attempt: impl FnMut(&mut Stream) -> io::Result<T>,
+    ) -> io::Result<T> {
         loop {
             let time_left = self.timeout.saturating_sub(self.started_at.elapsed());
             if time_left.is_zero() {
                 let text = format!("no answer within {:?}", self.timeout);
                 return Err(io::Error::new(io::ErrorKind::TimedOut, text));
             }
-            match attempt(time_left) {
+            set_timeout(&self.stream.socket, Some(time_left))?;
+            match attempt(self.stream) {
                 Err(error) if super::is_retryable(&error) => {}
                 result => return result,
             }
@@ -192,10 +202,7 @@ impl DeadlineStream<'_> {
 
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut stream = self.stream;
-        let try_read =
-            |time_left| stream.set_read_timeout(Some(time_left)).and_then(|()| stream.read(buffer));
-        match self.retry_until_deadline(try_read)? {
+        match self.retry_until_deadline(TcpStream::set_read_timeout, |it| it.read(buffer))? {
             0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")),
             read_bytes => Ok(read_bytes),
         }
@@ -204,13 +211,13 @@ impl Read for DeadlineStream<'_> {
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut stream = self.stream;
-        self.retry_until_deadline(|time_left| {
-            stream.set_write_timeout(Some(time_left)).and_then(|()| stream.write(bytes))
-        })
+        self.retry_until_deadline(TcpStream::set_write_timeout, |it| it.write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        match self.stream.has_unsent_bytes() {
+            true => self.retry_until_deadline(TcpStream::set_write_timeout, Stream::flush),
+            false => Ok(()),
+        }
     }
 }

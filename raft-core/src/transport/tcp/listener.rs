@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, BytesMut};
 
 use super::handshake::{self, Purpose};
+use super::stream::Stream;
 use super::{PING, PING_INTERVAL, Shared, connect, requests};
 use crate::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use crate::membership::MEMBERS_MAX;
@@ -123,22 +124,24 @@ fn start_reader(shared: &Arc<Shared>, connection_id: u64, stream: TcpStream) -> 
     Ok(())
 }
 
-fn serve_connection(shared: &Shared, stream: &TcpStream) {
-    let mut peer = None;
-    let purpose = handshake::accept(stream, &shared.options.access, shared.options.timeout);
-    let is_control_connection = matches!(purpose, Ok(Purpose::Control));
-    let result = purpose.and_then(|purpose| match purpose {
-        Purpose::Requests => requests::serve_requests(shared, stream),
-        _ => read_messages(shared, stream, &mut peer),
+fn serve_connection(shared: &Shared, socket: &Arc<TcpStream>) {
+    let (options, mut peer, mut is_control_connection) = (&shared.options, None, false);
+    let result = Stream::new(Arc::clone(socket), None, &options.access).and_then(|mut stream| {
+        let purpose = handshake::accept(&mut stream, &options.access, options.timeout)?;
+        is_control_connection = purpose == Purpose::Control;
+        match purpose {
+            Purpose::Requests => requests::serve_requests(shared, &mut stream),
+            _ => read_messages(shared, &mut stream, &mut peer),
+        }
     });
-    if let (Err(error), Ok(from)) = (result, stream.peer_addr()) {
+    if let (Err(error), Ok(from)) = (result, socket.peer_addr()) {
         // Connections break whenever a peer stops, and unknown clients must not flood the log. So
         // warn only about invalid data.
         let is_invalid_data = error.kind() == io::ErrorKind::InvalidData;
         let level = if is_invalid_data { log::Level::Warn } else { log::Level::Debug };
         log::log!(level, "closing the connection from {from}: {error}");
     }
-    let _ = stream.shutdown(Shutdown::Both);
+    let _ = socket.shutdown(Shutdown::Both);
     if let Some(peer) = peer.filter(|_| is_control_connection) {
         report_if_peer_is_down(shared, peer);
     }
@@ -147,13 +150,13 @@ fn serve_connection(shared: &Shared, stream: &TcpStream) {
 /// Passes messages to the node until the connection ends. `peer` is set to their sender.
 fn read_messages(
     shared: &Shared,
-    mut stream: &TcpStream,
+    stream: &mut Stream,
     peer: &mut Option<NodeId>,
 ) -> io::Result<()> {
     // This timeout is long because it is only a fallback. The sender pings regularly and has a
     // shorter timeout, so the sender notices a failure first.
-    stream.set_read_timeout(Some(shared.options.timeout * 5))?;
-    stream.set_write_timeout(Some(shared.options.timeout))?;
+    stream.socket.set_read_timeout(Some(shared.options.timeout * 5))?;
+    stream.socket.set_write_timeout(Some(shared.options.timeout))?;
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_CHUNK_BYTES]);
     let (mut last_pong_at, mut is_buffer_large) = (Instant::now(), false);
@@ -166,6 +169,7 @@ fn read_messages(
         if PING_INTERVAL / 2 <= last_pong_at.elapsed() {
             // Send a pong: one byte that tells the sender that the connection still works.
             stream.write_all(&[0])?;
+            stream.flush()?;
             last_pong_at = Instant::now();
         }
         buffer.extend_from_slice(&chunk[..bytes_read]);

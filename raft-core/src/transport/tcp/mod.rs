@@ -15,6 +15,9 @@ mod handshake;
 mod listener;
 mod requests;
 mod sender;
+mod stream;
+#[cfg(feature = "tls")]
+mod tls;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
@@ -23,6 +26,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
+#[cfg(feature = "tls")]
+pub use self::tls::Tls;
 use super::names::Lookup;
 use super::{Endpoint, MemberTransport, RequestError, Transport};
 use crate::bootstrap::PeerSpec;
@@ -51,7 +56,7 @@ use crate::node::lock;
 /// Heartbeats and votes have a connection of their own, so they never wait behind entries or
 /// snapshots. Queues are bounded, and every frame (encoded message) has a checksum. The transport
 /// notices at once when a peer's process ends. It notices a failure of the peer's machine or of the
-/// network after [`TcpOptions::timeout`]. Nothing is encrypted: see [`AllowedPeers`].
+/// network after [`TcpOptions::timeout`]. [`AllowedPeers`] says whether traffic is encrypted.
 #[derive(Clone)]
 pub struct TcpTransport {
     shared: Arc<Shared>,
@@ -77,7 +82,7 @@ pub struct TcpOptions {
 }
 
 /// Who may connect to a [`TcpTransport`]. Whoever is connected can read and change all data of the
-/// cluster. The variant `Secret` exists only with the feature `secret`.
+/// cluster. The variants `Secret` and `Tls` exist only with the features `secret` and `tls`.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum AllowedPeers {
@@ -96,10 +101,14 @@ pub enum AllowedPeers {
     /// The transport does **not** encrypt, and does not protect the bytes after the handshake.
     /// Whoever can read the traffic sees all data. An attacker can take over a connection by
     /// changing or redirecting the traffic, or by listening at a member's address. And a stranger
-    /// can still open so many connections that the node accepts no more. If that matters, use a VPN
-    /// such as WireGuard, or a transport with TLS.
+    /// can still open so many connections that the node accepts no more. If that matters, use `Tls`,
+    /// or a VPN such as WireGuard.
     #[cfg(feature = "secret")]
     Secret(Vec<u8>),
+    /// Only nodes with a certificate from the cluster's authority. All traffic is encrypted. Needs the
+    /// feature `tls`.
+    #[cfg(feature = "tls")]
+    Tls(Tls),
 }
 
 /// What the threads of a transport share.
@@ -142,6 +151,10 @@ impl TcpTransport {
                 true => format!("[{host}]:{}", local_address.port()),
                 false => format!("{host}:{}", local_address.port()),
             });
+        #[cfg(feature = "tls")]
+        if let AllowedPeers::Tls(tls) = &options.access {
+            tls.check_address(&advertised_address).map_err(invalid)?;
+        }
         let shared = Shared {
             options,
             advertised_address,
@@ -204,8 +217,8 @@ impl TcpOptions {
             AllowedPeers::Loopback if !local_address.ip().is_loopback() => {
                 return Err(format!(
                     "anyone who can reach {local_address} would control the cluster: use \
-                     TcpTransport::bind_with, and set `access` to AllowedPeers::Secret (feature `secret`) \
-                     or AllowedPeers::TrustedNetwork"
+                     TcpTransport::bind_with, and set `access` to AllowedPeers::Tls (feature `tls`), \
+                     AllowedPeers::Secret (feature `secret`) or AllowedPeers::TrustedNetwork"
                 ));
             }
             #[cfg(feature = "secret")]
@@ -252,6 +265,8 @@ impl fmt::Debug for AllowedPeers {
             AllowedPeers::TrustedNetwork => "TrustedNetwork",
             #[cfg(feature = "secret")]
             AllowedPeers::Secret(_) => "Secret(..)",
+            #[cfg(feature = "tls")]
+            AllowedPeers::Tls(_) => "Tls(..)",
         })
     }
 }

@@ -12,7 +12,6 @@
 mod wire;
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -20,6 +19,7 @@ use bytes::Bytes;
 
 use super::Shared;
 use super::handshake::{self, DeadlineStream, Purpose};
+use super::stream::Stream;
 use crate::codec::FRAME_BYTES_MAX;
 use crate::membership::MEMBERS_MAX;
 use crate::node::lock;
@@ -37,7 +37,7 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Idle connections for reuse, each with the peer's address and the time when it became idle.
 #[derive(Default)]
-pub(super) struct IdleConnections(Mutex<Vec<(String, TcpStream, Instant)>>);
+pub(super) struct IdleConnections(Mutex<Vec<(String, Stream, Instant)>>);
 
 /// Sends a request, and waits for its answer.
 pub(super) fn send_request(
@@ -48,7 +48,7 @@ pub(super) fn send_request(
 ) -> Result<Bytes, RequestError> {
     let not_sent = |error: io::Error| RequestError::NotSent(error.to_string());
     let options = &shared.options;
-    let stream = match shared.idle_connections.take(address) {
+    let mut stream = match shared.idle_connections.take(address) {
         Some(stream) => stream,
         None => handshake::open(
             address,
@@ -58,7 +58,7 @@ pub(super) fn send_request(
         )
         .map_err(not_sent)?,
     };
-    let mut deadline_stream = DeadlineStream::new(&stream, timeout);
+    let mut deadline_stream = DeadlineStream::new(&mut stream, timeout);
     // If this fails, the end of the request was not written, so the peer can never process the
     // request.
     write_record(&mut deadline_stream, request).map_err(not_sent)?;
@@ -72,7 +72,7 @@ pub(super) fn send_request(
 }
 
 /// Answers the requests on an accepted connection until it ends.
-pub(super) fn serve_requests(shared: &Shared, stream: &TcpStream) -> io::Result<()> {
+pub(super) fn serve_requests(shared: &Shared, stream: &mut Stream) -> io::Result<()> {
     loop {
         let request = read_record(&mut DeadlineStream::new(stream, SERVE_TIMEOUT))?;
         let Some(node) = shared.node() else { return Ok(()) };
@@ -84,19 +84,20 @@ pub(super) fn serve_requests(shared: &Shared, stream: &TcpStream) -> io::Result<
 
 impl IdleConnections {
     /// A connection to this address that is still open, as far as this machine knows.
-    fn take(&self, address: &str) -> Option<TcpStream> {
+    fn take(&self, address: &str) -> Option<Stream> {
         let mut idle = lock(&self.0);
         idle.retain(|(_, _, since)| since.elapsed() < IDLE_TIMEOUT);
         let index = idle.iter().position(|(to, _, _)| to == address)?;
         let (_, stream, _) = idle.swap_remove(index);
         drop(idle);
-        stream.set_nonblocking(true).ok()?;
-        let is_open = stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
-        stream.set_nonblocking(false).ok()?;
-        (is_open && !names::has_moved(address, stream.peer_addr().ok()?)).then_some(stream)
+        stream.socket.set_nonblocking(true).ok()?;
+        let is_open =
+            stream.socket.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
+        stream.socket.set_nonblocking(false).ok()?;
+        (is_open && !names::has_moved(address, stream.socket.peer_addr().ok()?)).then_some(stream)
     }
 
-    fn put_back(&self, address: &str, stream: TcpStream) {
+    fn put_back(&self, address: &str, stream: Stream) {
         let mut idle = lock(&self.0);
         if idle.len() < MEMBERS_MAX {
             idle.push((address.to_owned(), stream, Instant::now()));
@@ -113,7 +114,8 @@ fn write_record(writer: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
     let (first, rest) = bytes.split_at(bytes.len().min(COPIED_BYTES_MAX));
     writer
         .write_all(&[&len.to_le_bytes(), &crc32fast::hash(bytes).to_le_bytes(), first].concat())?;
-    writer.write_all(rest)
+    writer.write_all(rest)?;
+    writer.flush()
 }
 
 fn read_record(reader: &mut impl Read) -> io::Result<Bytes> {

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::handshake::{self, Purpose};
+use super::stream::Stream;
 use super::{PING, PING_INTERVAL, Shared, is_retryable};
 use crate::codec::FrameBuffer;
 use crate::message::Message;
@@ -47,7 +47,7 @@ struct Sender {
 }
 
 struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     address: String,
     opened_at: Instant,
     last_checked_at: Instant,
@@ -166,22 +166,24 @@ impl Sender {
             messages.into_iter().for_each(|message| frames.put(cluster, &message));
         }
         loop {
-            if !frames.is_empty() {
-                match connection.stream.write_vectored(&frames.slices()) {
-                    Ok(written) => frames.advance(written),
-                    Err(error) if is_retryable(&error) => {}
-                    Err(error) => return Err(error),
-                }
+            let written = match frames.is_empty() {
+                true => connection.stream.flush().map(|()| 0),
+                false => connection.stream.write_vectored(&frames.slices()),
+            };
+            match written {
+                Ok(written) => frames.advance(written),
+                Err(error) if is_retryable(&error) => {}
+                Err(error) => return Err(error),
             }
             let is_ping_due = PING_INTERVAL <= connection.last_checked_at.elapsed();
             if is_ping_due {
                 self.check_connection(&mut connection)?;
             }
-            if frames.is_empty() {
+            if frames.is_empty() && !connection.stream.has_unsent_bytes() {
                 if is_ping_due {
-                    handshake::DeadlineStream::new(&connection.stream, self.shared.options.timeout)
-                        .write_all(&PING)?;
-                    connection.stream.set_write_timeout(Some(PING_INTERVAL))?;
+                    let timeout = self.shared.options.timeout;
+                    handshake::DeadlineStream::new(&mut connection.stream, timeout).send(&PING)?;
+                    connection.stream.socket.set_write_timeout(Some(PING_INTERVAL))?;
                 }
                 return Ok(connection);
             }
@@ -192,7 +194,7 @@ impl Sender {
         let (address, options) = (self.address()?, &self.shared.options);
         let stream = handshake::open(&address, self.purpose, &options.access, options.timeout)
             .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
-        stream.set_write_timeout(Some(PING_INTERVAL))?;
+        stream.socket.set_write_timeout(Some(PING_INTERVAL))?;
         Ok(Connection {
             stream,
             address,
@@ -211,9 +213,9 @@ impl Sender {
         // Have a recent answer ready for the next connection.
         names::known(&connection.address);
         connection.last_checked_at = Instant::now();
-        connection.stream.set_nonblocking(true)?;
+        connection.stream.socket.set_nonblocking(true)?;
         let read_result = connection.stream.read(&mut [0; 256]);
-        connection.stream.set_nonblocking(false)?;
+        connection.stream.socket.set_nonblocking(false)?;
         match read_result {
             Ok(0) => return Err(io::Error::other("it has closed the connection")),
             Ok(_) => connection.last_pong_at = connection.last_checked_at,

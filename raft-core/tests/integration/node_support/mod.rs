@@ -212,3 +212,30 @@ pub fn applied_commands(node: &Handle<CommandList>) -> String {
         .wait()
         .expect("the read failed")
 }
+
+/// Repeats a request that an election has interrupted.
+pub fn answer<T, E: std::fmt::Debug>(request: impl Fn() -> Result<T, E>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match request() {
+            Ok(answer) => return answer,
+            Err(error) => assert!(Instant::now() < deadline, "{error:?}"),
+        }
+    }
+}
+
+/// Makes an authority, and a certificate for 127.0.0.1, in `ca.pem`, `node.pem` and `node-key.pem`.
+pub fn write_certificates(dir: &std::path::Path) {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+    let (mut ca, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(DnType::CommonName, dir.display().to_string());
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+    let node = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &ca);
+    std::fs::create_dir_all(dir).unwrap();
+    for (file, pem) in
+        [("ca", ca.pem()), ("node", node.unwrap().pem()), ("node-key", key.serialize_pem())]
+    {
+        std::fs::write(dir.join(format!("{file}.pem")), pem).unwrap();
+    }
+}

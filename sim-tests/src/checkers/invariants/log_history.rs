@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use raft_core::membership::Membership;
 use raft_core::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
+use raft_core::write::SnapshotMeta;
 use twox_hash::XxHash64;
 
 use super::raft_state::RaftState;
@@ -89,6 +90,20 @@ impl LogHistory {
                 }
             }
         }
+    }
+
+    /// A first state takes the place of entry 1, which is committed from the beginning.
+    pub fn record_founding(&mut self, node: NodeId, snapshot: &SnapshotMeta) -> CheckResult {
+        let position = snapshot.position;
+        if position.index != Index(1) {
+            return Ok(());
+        }
+        if self.committed_entry_terms.is_empty() {
+            self.committed_entry_terms.push(position.term);
+            self.committer_terms.push(position.term);
+        }
+        let entry = Entry { position, payload: Payload::Membership(snapshot.membership.clone()) };
+        self.record_append(node, &LogPositions::default(), &entry)
     }
 
     /// I10: one membership change at a time, and the quorums of consecutive memberships overlap.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_core::types::Time;
 
+use crate::app::observed::ObservedState;
 use crate::app::{AnswerKind, App, OpId};
 use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{OpEnd, TraceEvent};
@@ -51,7 +52,10 @@ impl<A: App> World<A> {
             client.target = via;
         }
         let to = client.target;
-        let request = A::make_request(&planned_op, id, client.last_answers.get(&planned_op.key));
+        let state = self.hosts[to].running().map(|it| it.replica.state());
+        let state = state.filter(|it| !it.is_restoring()).map(ObservedState::inner);
+        let last_answer = client.last_answers.get(&planned_op.key);
+        let request = A::make_request_at((state, self.now), &planned_op, id, last_answer);
         self.emit(TraceEvent::OpBegun { op: id, planned: &planned_op, to, request: &request });
         self.clients[usize::from(client_id)].open_op = Some(OpenOp {
             id,

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
-use raft_core::internal::{Batch, BatchResult, ReadKind, ReplicaDriver, SubmissionId, Update};
+use raft_core::internal::{
+    Batch, BatchResult, ReadKind, ReplicaDriver, Retry, SubmissionId, Update,
+};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::types::{Index, LogPosition, ProposalId, ReadId, Term, Time};
 
@@ -39,10 +41,14 @@ impl<A: App> World<A> {
         let is_patient =
             self.now + LONG_TIMEOUT < Time(0) + self.plan.fault_phase && self.rng.coin();
         let deadline = if is_patient { self.local_time(machine) + LONG_TIMEOUT } else { deadline };
-        let term = self.draw_term(machine);
-        term.inspect(|term| self.submission_checker.on_bound(SubmissionId(id.0), *term));
+        let retry = match A::has_id(&command) {
+            true => Retry::Always,
+            false => self.draw_term(machine).map_or(Retry::IfNotApplied, Retry::InTerm),
+        };
+        let op = if let Caller::Client(_, op) = self.calls[&id].caller { Some(op) } else { None };
+        self.submission_checker.on_submitted(SubmissionId(id.0), retry, op);
         let running = self.hosts[machine].running_mut().expect("it submits");
-        running.embedded.submissions.add(SubmissionId(id.0), command, term, deadline);
+        running.embedded.submissions.add(SubmissionId(id.0), command, retry, deadline);
         self.report_submissions(machine);
     }
 
@@ -241,12 +247,12 @@ impl<A: App> World<A> {
 
     pub(super) fn check_applied_submission(&mut self, machine: Machine, at: LogPosition) {
         let Some(running) = self.hosts[machine].running() else { return };
-        let reply_digest = running.replica.state().taken_reply_digest();
+        let effect = running.replica.state().taken_effect();
         let led_term = running.embedded.led_terms.last().copied().unwrap_or_default();
         let is_in_time = ensure(led_term <= at.term, Rule::Linearizable, || {
             format!("{machine} applies {at} after it has got the leadership of term {led_term}")
         });
-        let result = self.submission_checker.on_applied(running.cluster, at, reply_digest);
+        let result = self.submission_checker.on_applied(running.cluster, at, effect);
         self.record_submission_check(result.and(is_in_time));
     }
 
@@ -316,10 +322,20 @@ impl<A: App> World<A> {
         rng.log_uniform_duration(Duration::from_micros(5), Duration::from_millis(2))
     }
 
+    /// Whether the cluster stores a first state. In the other embedded runs, states keep themselves on disk.
+    pub(super) fn has_first_state(&self) -> bool {
+        A::IS_EMBEDDED && Rng::stream(self.plan.seed, "database", 0).coin()
+    }
+
+    /// Whether one founder stores it. Otherwise the logs begin as those of 0.7.0.
+    pub(super) fn forms_with_first_state(&self) -> bool {
+        self.has_first_state() && Rng::stream(self.plan.seed, "first state", 0).below(3) != 0
+    }
+
     /// The database of a process that starts; `None` if states begin empty in this run. An operator
     /// who meddles with a directory deletes the database that belongs to it.
     pub(super) fn database_at_start(&self, machine: Machine) -> Option<Database> {
-        if !A::IS_EMBEDDED || Rng::stream(self.plan.seed, "database", 0).coin() {
+        if !A::IS_EMBEDDED || self.has_first_state() {
             return None;
         }
         let host = &self.hosts[machine];

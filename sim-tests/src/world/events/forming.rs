@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_core::bootstrap::{BootstrapDecision, NodeState};
 use raft_core::cluster::{Input, Standing};
 use raft_core::membership::Membership;
+use raft_core::node::OpenError;
 use raft_core::types::Time;
 
 use crate::app::App;
@@ -138,18 +139,29 @@ impl<A: App> World<A> {
 
     /// Writes the agreed membership. The process then becomes a node.
     pub(in crate::world) fn finish_forming(&mut self, machine: Machine) {
+        let has_first_state = self.forms_with_first_state();
         let host = &mut self.hosts[machine];
         let seed = host.rng.bits();
         let Process::Forming(mut process) = std::mem::replace(&mut host.process, Process::Opening)
         else {
             return;
         };
-        match process.write_decision(&storage_options(&self.plan.settings, seed)) {
+        let options = storage_options(&self.plan.settings, seed);
+        match process.write_decision::<A>(has_first_state, &options) {
             Ok(cluster) => {
                 self.emit_on_machine(machine, MachineEvent::ClusterFormed(cluster));
                 self.run_node(machine, process.dir);
             }
-            Err(error) => self.exit_process(machine, Exit::from_storage_error(&error)),
+            Err(error) => self.exit_after_first_write(machine, error),
+        }
+    }
+
+    pub(super) fn exit_after_first_write(&mut self, machine: Machine, error: OpenError) {
+        match error {
+            OpenError::Storage(error) => {
+                self.exit_process(machine, Exit::from_storage_error(&error))
+            }
+            other => self.record_violation(Rule::I14, format!("{machine} cannot start: {other}")),
         }
     }
 }

@@ -80,9 +80,7 @@ impl<A: App> World<A> {
 
     /// The first program gets a notice or a value message. Nobody asks a removed node for its level.
     pub(super) fn on_unknown_message(&mut self, from: Machine, to: Machine) {
-        if self.is_certainly_member(to, self.hosts[to].id)
-            && !A::empty_state().shares_acknowledgements()
-        {
+        if self.is_certainly_member(to, self.hosts[to].id) && A::SHARING_LEVEL != 0 {
             self.record_violation(
                 Rule::I20,
                 format!("{from} sends what the program of {to} cannot read"),
@@ -96,7 +94,7 @@ impl<A: App> World<A> {
         let unknown = disk.paths().into_iter().find(|it| it == ACKED_FILE || it.ends_with(".pack"));
         if let Some(path) = unknown.filter(|_| disk.wrong_file().is_none())
             && self.is_certainly_member(machine, self.hosts[machine].id)
-            && !A::empty_state().shares_acknowledgements()
+            && A::SHARING_LEVEL != 0
         {
             self.record_violation(
                 Rule::I20,

@@ -9,7 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::Setup;
+use raft_core::internal::{Setup, keep_first_state};
 use raft_core::log_writer::SnapshotFileReader;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
@@ -83,8 +83,10 @@ impl<A: App> World<A> {
     }
 
     fn driver_settings(&mut self, machine: Machine) -> Settings {
+        let has_first_state = self.forms_with_first_state();
         let is_only_founder = self.other_initial_members(machine).next().is_none();
         let (host, mut settings) = (&mut self.hosts[machine], Settings::default());
+        settings.has_first_state = has_first_state;
         settings.damaged_dir = host.replaces_damaged_disk.then(|| "data".to_owned());
         match host.start_flags {
             StartFlags::Join { is_voter } => {
@@ -123,7 +125,7 @@ impl<A: App> World<A> {
             self.check_files_of_first_program(machine);
         }
         let lacks_only_inodes = self.lacks_only_inodes(machine);
-        let (storage, recovered) = match self.recover(machine, &dir) {
+        let (mut storage, mut recovered) = match self.recover(machine, &dir) {
             Ok(opened) => opened,
             Err(error @ StorageError::NoSpace { .. }) if lacks_only_inodes => {
                 return self
@@ -141,10 +143,19 @@ impl<A: App> World<A> {
             self.marks.hit(CoverageMark::IgnoredWrongSnapshot);
         }
         let snapshot_store = storage.snapshots().clone();
-        let recovered_copy = recovered.clone();
         let settings = self.plan.settings_of(machine);
         let levels = dir.level_mark().report();
         let mut state = ObservedState::<A>::up_to_level(levels.level_max());
+        if self.has_first_state() {
+            let needs_it = recovered.snapshot.is_none() && !recovered.entries.is_empty();
+            if !needs_it {
+                state = ObservedState::of(A::wrong_first_state());
+            }
+            if let Err(error) = keep_first_state((&mut storage, &mut recovered), state.inner()) {
+                return self.exit_after_first_write(machine, error);
+            }
+        }
+        let recovered_copy = recovered.clone();
         if let Some(Err(why)) = self.database_at_start(machine).map(|it| state.keep_in(it)) {
             return self
                 .record_violation(Rule::I14, format!("{machine} cannot load its state: {why}"));
@@ -162,6 +173,7 @@ impl<A: App> World<A> {
             waiting_max: settings.waiting_max as usize,
             defers_state_calls: self.has_apply_threads(),
             log_bytes_max: self.plan.log_bytes_max().filter(|_| !A::IS_EMBEDDED),
+            sharing_level: A::SHARING_LEVEL,
             guards_disk: !host.has_first_program(),
             watches_space: self.space.is_limited(),
         };

@@ -226,6 +226,7 @@ impl<A: App> World<A> {
 
     /// Runs the storage calls that are in progress, but stops the disk after `disk_ops` operations.
     fn run_storage_calls_partially(&mut self, machine: Machine, disk_ops: u8) {
+        let has_first_state = self.forms_with_first_state();
         let settings = &self.plan.settings;
         let host = &mut self.hosts[machine];
         let local_time = host.clock.read(self.now);
@@ -255,7 +256,8 @@ impl<A: App> World<A> {
             }
             Process::Forming(process) => {
                 if process.decision.is_some() {
-                    let _ = process.write_decision(&storage_options(settings, seed));
+                    let _ = process
+                        .write_decision::<A>(has_first_state, &storage_options(settings, seed));
                 }
             }
             Process::Running(running) => {

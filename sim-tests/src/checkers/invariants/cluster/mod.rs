@@ -368,6 +368,7 @@ impl<A: App> ClusterRules<A> {
     ) -> CheckResult {
         let disk = self.disks.entry(node).or_default();
         disk.durable.check_recovered(node, recovered, &disk.issued_log)?;
+        recovered.snapshot.iter().try_for_each(|it| self.log_history.record_founding(node, it))?;
         let mut positions = LogPositions::new(recovered.log_start);
         for entry in &recovered.entries {
             self.log_history.record_append(node, &positions, entry)?;

@@ -40,7 +40,7 @@ impl<A: App> World<A> {
     pub(super) fn drill_lone_copy(&mut self) -> Option<()> {
         let machine = *self.rng.pick(&self.voters());
         let others = Vec::from_iter(self.plan.peers(machine));
-        if others.len() < 2 || !self.state_on(machine).shares_acknowledgements() {
+        if others.len() < 2 || self.state_on(machine).cluster_level() < A::SHARING_LEVEL {
             return Some(());
         }
         for other in others.iter().rev() {
@@ -77,7 +77,7 @@ impl<A: App> World<A> {
             return Some(());
         }
         let machine = voters.swap_remove(self.rng.below(voters.len() as u64) as usize);
-        let is_sharing = self.state_on(machine).shares_acknowledgements();
+        let is_sharing = A::SHARING_LEVEL <= self.state_on(machine).cluster_level();
         self.wait(self.a_while())?;
         self.copy_disk(machine);
         let unaware = (is_sharing && self.rng.coin()).then(|| *self.rng.pick(&voters));

@@ -8,7 +8,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::consensus::event::ProposalRefusal::{Busy, NotLeader, Stopped};
 use raft_core::consensus::event::{ReadRefusal, TransferFailure};
 use raft_core::internal::{
-    BatchResult, ReadKind, ReplicaDriver, SubmissionId, Submissions, Update,
+    BatchResult, ReadKind, ReplicaDriver, Retry, SubmissionId, Submissions, Update,
 };
 use raft_core::node::{OpenError, RecoverError, form_with_state};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
@@ -159,7 +159,7 @@ fn a_stop_answers_everybody_who_waits() -> Checked {
 fn a_command_whose_reply_is_missed_has_an_unknown_outcome() -> Checked {
     plain_and_encrypted(|dir, _| {
         let (mut node, mut queue) = (dir.start()?, Submissions::new(1, 1));
-        queue.add(SubmissionId(0), "once".into(), None, Time::NEVER);
+        queue.add(SubmissionId(0), "once".into(), Retry::IfNotApplied, Time::NEVER);
         queue.next_batch(node.now, Some(NodeId(2)));
         let at = |index| LogPosition::new(Index(index), Term(1));
         let outcomes =
@@ -175,7 +175,9 @@ fn a_command_whose_reply_is_missed_has_an_unknown_outcome() -> Checked {
 #[test]
 fn only_unsent_commands_count_as_not_applied() -> Checked {
     let (mut queue, command) = (Submissions::<()>::new(9, u64::MAX), Bytes::from(vec![0; 1 << 19]));
-    (0..4).for_each(|it| queue.add(SubmissionId(it), command.clone(), None, Time::NEVER));
+    (0..4).for_each(|it| {
+        queue.add(SubmissionId(it), command.clone(), Retry::IfNotApplied, Time::NEVER)
+    });
     let leader = Some(NodeId(2));
     for result in [BatchResult::Unsendable, BatchResult::Answered(vec![Ok(LAST); 2])] {
         let count = queue.next_batch(Time(0), leader).map(|it| it.commands.len());
@@ -183,7 +185,7 @@ fn only_unsent_commands_count_as_not_applied() -> Checked {
         queue.finish_batch(Time(0), result);
     }
     queue.end(UnknownOutcomeCause::Stopped);
-    queue.add(SubmissionId(4), command, None, Time::NEVER);
+    queue.add(SubmissionId(4), command, Retry::IfNotApplied, Time::NEVER);
     let ends = Vec::from_iter(queue.take_updates().into_iter().filter_map(|(_, it)| match it {
         Update::NotApplied(refusal) => Some(Some(refusal)),
         Update::Unknown(_) => Some(None),
