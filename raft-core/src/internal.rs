@@ -33,6 +33,7 @@ use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
 pub use crate::storage::disk::volume::is_volume;
 use crate::storage::disk::{Disk, FileDisk};
 use crate::storage::error::StorageError;
+pub use crate::storage::first_file::FILE as FIRST_STATE_FILE;
 use crate::storage::meta::{KEY_FILE, META_FILE};
 pub use crate::storage::ownership::is_wrong_place;
 use crate::storage::packs::PACK_DIR;

@@ -37,13 +37,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::user_value;
 use crate::state_machine::Malformed;
+use crate::typed::digest_of_type;
 use crate::types::LogPosition;
 
 const NAME_BYTES_MAX: usize = 128;
 
 /// The value of [`TypedState::SESSIONS`](crate::TypedState::SESSIONS), for replies of the type `R`.
 pub struct Sessions<R> {
-    pub(crate) level: u32,
+    /// The level from which they are on.
+    pub level: u32,
+    pub(crate) digest_of_type: fn() -> u32,
     pub(crate) encode: fn(&R) -> Result<Vec<u8>, Malformed>,
     pub(crate) decode: fn(&[u8]) -> Result<R, Malformed>,
 }
@@ -52,7 +55,12 @@ impl<R: Serialize + DeserializeOwned> Sessions<R> {
     /// Turns sessions on from this [level](crate::level). A new program takes 0. One that has clusters
     /// already takes a new level, because its earlier versions cannot read what sessions store.
     pub const fn from_level(level: u32) -> Sessions<R> {
-        Sessions { level, encode: user_value::encode, decode: user_value::decode }
+        Sessions {
+            level,
+            digest_of_type: digest_of_type::<R>,
+            encode: user_value::encode,
+            decode: user_value::decode,
+        }
     }
 }
 
@@ -117,12 +125,13 @@ impl ApplyContext {
     }
 
     /// The latest time that a member's clock has shown when it submitted this command or an earlier
-    /// one, in whole milliseconds. It never goes back, and stands still between commands.
+    /// one, in whole milliseconds. It never goes back, and stands still between commands. Below
+    /// the level of the sessions, and so for the command that raises it, the time is [`UNIX_EPOCH`].
     ///
     /// # Panics
-    /// If the state has no [`SESSIONS`](crate::TypedState::SESSIONS), or is below their level.
+    /// If the state has no [`SESSIONS`](crate::TypedState::SESSIONS).
     pub fn time(self) -> SystemTime {
-        let ms = self.time_ms.expect("commands have a time only from the level of `SESSIONS` on");
+        let ms = self.time_ms.expect("commands have a time only if the state has `SESSIONS`");
         UNIX_EPOCH + Duration::from_millis(ms)
     }
 }

@@ -125,6 +125,18 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Lets a [`Typed`](crate::typed::Typed) refuse a log before it is replayed. Not offered to programs.
+    #[doc(hidden)]
+    fn check_stored_command(&self, _command: &Bytes) -> Result<(), Malformed> {
+        Ok(())
+    }
+
+    /// Lets a [`Typed`](crate::typed::Typed) add the time to the command for a level. Not offered to programs.
+    #[doc(hidden)]
+    fn stamp_level_command(&self, _level: u32, command: Bytes, _time_ms: u64) -> Bytes {
+        command
+    }
+
     /// The [level](crate::level) of the state: 0 until a command has raised it.
     fn cluster_level(&self) -> u32 {
         0

@@ -192,7 +192,8 @@ impl<T: Simulated> SimpleApp for Typed<T> {
         let issued_ms = now.since(Time(0)).as_millis() as u64 * CLOCK_SPEED;
         let has_id = T::REPEATS_COMMANDS || !id.0.is_multiple_of(8);
         let id = has_id.then(|| format!("{issued_ms}-{id}").parse().expect("the id is valid"));
-        Some(Stamp { time_ms: issued_ms + random % CLOCK_SKEW_MS_MAX, id }.encode(&command))
+        let time_ms = issued_ms + random % CLOCK_SKEW_MS_MAX;
+        Some(Stamp { level: T::SESSIONS?.level, time_ms, id }.encode(&command))
     }
 
     fn validate(&self) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! The client library's values in JSON, its updates, and a watch as a stream.
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::{FutureExt, StreamExt};
 use kv_client::{Client, Error, Expiry, Precondition, PutOptions, Settings, WatchOptions};
 
 use crate::support::TIMEOUT;
@@ -47,7 +47,9 @@ fn concurrent_updates_lose_nothing_and_keep_the_time_to_live() {
 #[test]
 fn a_watch_is_a_stream() {
     with_client(async |_, client| {
-        let watcher = client.watch(WatchOptions::default()).await;
+        let mut watcher = client.watch(WatchOptions::default()).await;
+        let outside_of_tokio = || StreamExt::next(&mut watcher).now_or_never();
+        assert_eq!(std::thread::scope(|it| it.spawn(outside_of_tokio).join().unwrap()), None);
         let keys = tokio::spawn(watcher.map(|it| it.unwrap().key).take(3).collect::<Vec<_>>());
         for key in [b"a", b"b", b"c"] {
             client.put(key, "1", Precondition::Always).await.unwrap();

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::handle::Handle;
-use super::random_bits;
+use super::lock;
 use crate::state_machine::{
     RestoreStep, SnapshotSource, StateMachine, next_valid_piece, snapshot_or_error,
 };
@@ -46,7 +46,9 @@ impl<S: StateMachine> Handle<S> {
     /// After an error or a crash, `file` is as it was. It replaces only a backup of the same cluster, so
     /// that a cluster which has started empty cannot overwrite the last good one. The file is not encrypted.
     pub fn back_up(&self, file: impl AsRef<Path>) -> io::Result<()> {
-        let (file, cluster) = (&path::absolute(file)?, self.shared.cluster);
+        // A link stays, and its target is replaced.
+        let file = &fs::canonicalize(&file).or_else(|_| path::absolute(&file))?;
+        let (cluster, _one_at_a_time) = (self.shared.cluster, lock(&self.shared.backup));
         let explain = |error: io::Error| {
             io::Error::new(error.kind(), format!("cannot back up to {}: {error}", file.display()))
         };
@@ -57,7 +59,9 @@ impl<S: StateMachine> Handle<S> {
             (header, snapshot_or_error(state), state.value_store().cloned())
         });
         let (header, source, values) = view.wait().map_err(io::Error::other).map_err(explain)?;
-        let temporary = file.with_added_extension(format!("{:x}.tmp", random_bits()));
+        let temporary = file.with_added_extension(format!("{:x}.tmp", self.id().0));
+        // A crash may have left it.
+        let _ = fs::remove_file(&temporary);
         let saved = write(&temporary, &header, source, values)
             .and_then(|()| fs::rename(&temporary, file))
             .and_then(|()| File::open(file.parent().unwrap_or(file))?.sync_all());
@@ -120,7 +124,8 @@ pub(super) fn load(file: &Path, state: &mut impl StateMachine) -> io::Result<()>
         match records.read()? {
             (VALUE, value) => values.push(value),
             (PIECE, piece) => state.restore(RestoreStep::Piece(piece)).map_err(invalid)?,
-            (END, _) => break,
+            (END, _) if records.take(1).is_err() => break,
+            (END, _) => return Err(invalid("it is damaged, with bytes after its end")),
             _ => return Err(invalid("it has a record that only a newer program reads")),
         }
     }

@@ -14,7 +14,7 @@ use crate::membership::Member;
 use crate::state_machine::{Malformed, STACK_BYTES, StateMachine, catch_panic};
 use crate::storage::disk::{Disk, FileDisk};
 use crate::storage::error::StorageError;
-use crate::storage::{StorageOptions, meta};
+use crate::storage::{StorageOptions, first_file, meta};
 use crate::types::{LogPosition, Term};
 use crate::values::ValueId;
 
@@ -136,7 +136,11 @@ fn recover(
 ) -> Result<RecoveryReport> {
     let survivors = Survivors::open(old, |_, _| Ok(()))?;
     let check = |exclusions: &[_], remains: &Remains<'_>| {
-        check_whole(exclusions, remains, &survivors.damage)
+        check_whole(exclusions, remains, &survivors.damage)?;
+        match remains.begins_without_snapshot() && old.iter().any(|it| first_file::exists(&**it)) {
+            true => Err(NewClusterError::Gap("the cluster's first state".to_owned())),
+            false => Ok(()),
+        }
     };
     // The snapshot is read once more after the check, and that can fail too.
     let mut has_gap = false;

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -26,13 +27,13 @@ const AHEAD_MS_MAX: u64 = 60_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnceError {
-    /// The deadline has passed, or the node cannot go on. Submit the command again with the same id, at
+    /// The deadline has passed, or the node is stopping or full. Submit the command again with the same id, at
     /// any member.
     Unknown(String),
     /// The cluster does not remember ids this old, and so has refused this attempt. Only the state can
     /// tell whether an earlier one was applied.
     TooOld,
-    /// The command was not submitted, and a repeat would fail too. The text says what to change.
+    /// This attempt was not applied, and a repeat would fail too. The text says what to change.
     Invalid(Malformed),
 }
 
@@ -42,8 +43,8 @@ impl<T: TypedState> Handle<Typed<T>> {
     /// command by itself after an unknown outcome, until
     /// [`NodeOptions::request_timeout`](super::NodeOptions::request_timeout) has passed.
     ///
-    /// The state needs [`SESSIONS`](TypedState::SESSIONS). The cluster remembers an id for ten minutes from
-    /// its issue, or less once all ids and replies take 32 MiB.
+    /// The state needs [`SESSIONS`](TypedState::SESSIONS). The cluster remembers the newest ids, until they
+    /// take 32 MiB with their replies. It refuses older ones, and any unknown id after ten minutes.
     pub fn submit_once(
         &self,
         id: &CommandId,
@@ -61,9 +62,15 @@ impl<T: TypedState> Handle<Typed<T>> {
         id: &CommandId,
         command: T::Command,
     ) -> Submission<T::Reply, OnceError> {
-        // With sessions on, the state refuses a command from here for no other reason.
-        let (reporter, submission) =
-            new_submission(|reply: Result<T::Reply, _>| reply.map_err(|_| OnceError::TooOld));
+        // The state refuses a command from here for one of two reasons.
+        let (level, needed) =
+            (Arc::clone(&self.shared.level), T::SESSIONS.map_or(0, |it| it.level));
+        let (reporter, submission) = new_submission(move |reply: Result<T::Reply, _>| {
+            reply.map_err(|_| match level.load(Ordering::Relaxed) < needed {
+                true => OnceError::Invalid(Malformed(below_level(needed))),
+                false => OnceError::TooOld,
+            })
+        });
         match self.stamp_with_id(id, &command) {
             Ok(command) => {
                 let deadline = self.shared.clock.deadline(deadline);
@@ -80,12 +87,9 @@ impl<T: TypedState> Handle<Typed<T>> {
             return invalid("the state has no `SESSIONS`".to_owned());
         };
         if self.level_mark().report().prepared() < level {
-            return invalid(format!("sessions begin at level {level}: call `finish_upgrade`"));
+            return invalid(below_level(level));
         }
-        if self.shared.level.load(Ordering::Relaxed) < level {
-            return Err(SubmitError::Unknown(format!("this node is not at level {level} yet")));
-        }
-        let stamp = Stamp { time_ms: clock_ms(), id: Some(id.clone()) };
+        let stamp = Stamp { level, time_ms: clock_ms(), id: Some(id.clone()) };
         if stamp.time_ms + AHEAD_MS_MAX < id.issued_ms {
             return invalid("its id was issued in the future: correct the clocks".to_owned());
         }
@@ -96,7 +100,7 @@ impl<T: TypedState> Handle<Typed<T>> {
     pub(super) fn stamp(&self, command: &T::Command) -> Result<Bytes, Malformed> {
         let command = Typed::<T>::encode_plain(command)?;
         let Some(level) = T::SESSIONS.map(|it| it.level) else { return Ok(command) };
-        let stamp = Stamp { time_ms: clock_ms(), id: None };
+        let stamp = Stamp { level, time_ms: clock_ms(), id: None };
         if level <= self.shared.level.load(Ordering::Relaxed) {
             return Ok(stamp.encode(&command));
         }
@@ -107,6 +111,10 @@ impl<T: TypedState> Handle<Typed<T>> {
         }
         Ok(command)
     }
+}
+
+fn below_level(level: u32) -> String {
+    format!("sessions begin at level {level}: call `finish_upgrade`")
 }
 
 impl From<SubmitError> for OnceError {
@@ -131,9 +139,9 @@ impl fmt::Display for OnceError {
             ),
             OnceError::TooOld => f.write_str(
                 "the id is too old to tell whether its command was applied before: read the state \
-                 before you submit the command with a new id",
+                 before you submit the command with a new id, whose time is in milliseconds",
             ),
-            OnceError::Invalid(why) => write!(f, "the command was not submitted: {why}"),
+            OnceError::Invalid(why) => write!(f, "the command was refused: {why}"),
         }
     }
 }

@@ -232,6 +232,10 @@ impl<'a> Remains<'a> {
         Some((voters, since, if is_certain { self.last_entry } else { since }))
     }
 
+    pub(super) fn begins_without_snapshot(&self) -> bool {
+        self.log.log_start == LogPosition::ORIGIN
+    }
+
     fn lost_count(&self) -> u64 {
         self.gaps.iter().map(|(first, last)| last.0 - first.0 + 1).sum()
     }

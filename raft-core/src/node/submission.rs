@@ -129,7 +129,7 @@ pub(super) fn new_submission<
     T: Send + 'static,
     E: From<SubmitError> + Send + 'static,
 >(
-    convert: fn(R) -> Result<T, E>,
+    convert: impl FnOnce(R) -> Result<T, E> + Send + 'static,
 ) -> (SubmissionReporter<R>, Submission<T, E>) {
     let (responder, result) =
         ticket(|| Err(SubmitError::Unknown(UnknownOutcomeCause::Failed.to_string()).into()));

@@ -8,6 +8,7 @@ use super::handle::Handle;
 use super::open::Node;
 use crate::level::{LevelReport, LevelReports, UpgradeStep, next_step};
 use crate::proposals::Outcome;
+use crate::session::clock_ms;
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
@@ -54,7 +55,9 @@ pub(super) fn finish_on_leader<S: StateMachine>(
             UpgradeStep::Raise(confirmation) => confirmation,
         };
         let goal = confirmation.level();
-        let query = move |state: &S| state.cluster_level_command(goal);
+        let query = move |state: &S| {
+            Some(state.stamp_level_command(goal, state.cluster_level_command(goal)?, clock_ms()))
+        };
         let command =
             node.read_with_deadline(deadline, query).wait().map_err(|why| unknown(&why))?;
         let no_command = || format!("`cluster_level_command` returns no command for level {goal}");

@@ -27,6 +27,7 @@ pub mod disk;
 #[cfg(feature = "encryption")]
 pub mod encrypted;
 pub mod error;
+pub(crate) mod first_file;
 #[doc(hidden)]
 pub mod format;
 pub(crate) mod founding;

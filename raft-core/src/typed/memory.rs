@@ -18,9 +18,10 @@ use crate::state_machine::Malformed;
 const STAMP_PREFIX: &[u8] = b"\xffses";
 const SNAPSHOT_PREFIX: &[u8] = b"\xffraft sessions 1\xff";
 
-/// For how long after its issue an id is remembered. Like the next two, this is part of `apply`.
-const KEPT_MS: u64 = 10 * 60_000;
-/// Beyond this size, the oldest ids are forgotten early.
+/// How long after its issue a new id is accepted. Like the next two, this is part of `apply`.
+const AGE_MS_MAX: u64 = 10 * 60_000;
+/// Beyond this size, the oldest ids are forgotten. Age is no reason: an id from a clock that is ahead would
+/// grow old by that clock, and then all ids up to its time would be refused.
 const BYTES_MAX: usize = 32 << 20;
 /// What an id takes beside its name and its reply.
 const OVERHEAD_BYTES: usize = 96;
@@ -28,6 +29,8 @@ const OVERHEAD_BYTES: usize = 96;
 /// What the submitting node adds to a command.
 #[derive(Serialize, Deserialize)]
 pub struct Stamp {
+    /// The level from which its program has sessions.
+    pub level: u32,
     /// Its clock, in milliseconds since 1970.
     pub time_ms: u64,
     /// `None` for a command that is not repeated.
@@ -66,23 +69,13 @@ pub(super) enum Recall<'a> {
 }
 
 impl Memory {
-    /// Ages count from each stamp, not from the state's time. That never goes back, so one wrong clock
-    /// would otherwise make all later ids too old.
-    pub fn advance(&mut self, stamp: &Stamp) {
-        self.time_ms = self.time_ms.max(stamp.time_ms);
-        while let Some(oldest) = self.replies.first_entry()
-            && (BYTES_MAX < self.bytes || is_too_old(oldest.key(), stamp))
-        {
-            let (id, reply) = oldest.remove_entry();
-            self.bytes -= size_of_entry(&id, &reply);
-            self.forgotten = Some(id);
-        }
-    }
-
+    /// The age counts from the stamp. The state's time never goes back, so after one wrong clock it would
+    /// make all ids too old.
     pub fn recall(&self, id: &CommandId, stamp: &Stamp) -> Recall<'_> {
+        let is_too_old = id.issued_ms < stamp.time_ms.saturating_sub(AGE_MS_MAX);
         match self.replies.get(id) {
             Some(reply) => reply.as_deref().map_or(Recall::TooOld, Recall::Replied),
-            None if Some(id) <= self.forgotten.as_ref() || is_too_old(id, stamp) => Recall::TooOld,
+            None if is_too_old || Some(id) <= self.forgotten.as_ref() => Recall::TooOld,
             None => Recall::New,
         }
     }
@@ -90,6 +83,12 @@ impl Memory {
     pub fn remember(&mut self, id: CommandId, reply: Option<Bytes>) {
         self.bytes += size_of_entry(&id, &reply);
         self.replies.insert(id, reply);
+        while BYTES_MAX < self.bytes
+            && let Some((id, reply)) = self.replies.pop_first()
+        {
+            self.bytes -= size_of_entry(&id, &reply);
+            self.forgotten = Some(id);
+        }
     }
 
     /// Puts the memory in front of a saved state.
@@ -109,10 +108,6 @@ impl Memory {
         let (own, state) = parts.ok_or_else(|| Malformed::new("its sessions end too early"))?;
         Ok((Some(user_value::decode(own)?), state))
     }
-}
-
-fn is_too_old(id: &CommandId, stamp: &Stamp) -> bool {
-    id.issued_ms < stamp.time_ms.saturating_sub(KEPT_MS)
 }
 
 fn size_of_entry(id: &CommandId, reply: &Option<Bytes>) -> usize {

@@ -177,6 +177,11 @@ pub fn from_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Malformed> {
     value
 }
 
+/// Changes with any change of the type that serde can see.
+pub(crate) fn digest_of_type<T: DeserializeOwned>() -> u32 {
+    crc32fast::hash(&to_bincode(&trace::shape_of::<T>()).expect("a shape can be encoded"))
+}
+
 thread_local! {
     /// The type that [`from_bincode`] has last been asked for, and the number of bytes.
     static LAST_DECODED: Cell<(&'static str, usize)> = const { Cell::new(("", 0)) };
@@ -214,6 +219,8 @@ pub struct Typed<T> {
     state: T,
     /// Stays empty without sessions.
     memory: Memory,
+    /// A digest of the type of the replies. It precedes each one in `memory`, so that no other type reads it.
+    reply_type: [u8; 4],
     /// While a snapshot is being restored: the bytes that have arrived so far.
     restore_buffer: Vec<u8>,
     failure: OnceCell<Malformed>,
@@ -225,12 +232,22 @@ impl<T: TypedState> Typed<T> {
     /// if it can be saved and loaded.
     pub fn new(initial: T) -> Typed<T> {
         let (memory, restore_buffer, failure) = Default::default();
-        let typed = Typed { state: initial, memory, restore_buffer, failure };
+        let reply_type = T::SESSIONS.map_or(0, |it| (it.digest_of_type)()).to_le_bytes();
+        let typed = Typed { state: initial, memory, reply_type, restore_buffer, failure };
         if let Err(why) = typed.save_and_verify() {
             typed.record_failure(why.0);
         }
-        if T::SESSIONS.is_some_and(|it| T::CLUSTER_LEVEL_MAX < it.level) {
-            typed.record_failure("the level of `SESSIONS` is above `CLUSTER_LEVEL_MAX`".to_owned());
+        let can_rise_to = |level| {
+            level <= T::CLUSTER_LEVEL_MAX
+                && T::cluster_level_command(T::CLUSTER_LEVEL_MAX).is_some()
+        };
+        if let Some(level) =
+            T::SESSIONS.map(|it| it.level).filter(|it| 0 < *it && !can_rise_to(*it))
+        {
+            typed.record_failure(format!(
+                "`SESSIONS` begin at level {level}, which needs `CLUSTER_LEVEL_MAX`, `cluster_level` and \
+                 `cluster_level_command`"
+            ));
         }
         typed
     }
@@ -240,7 +257,7 @@ impl<T: TypedState> Typed<T> {
     pub fn encode(command: &T::Command) -> Result<Bytes, Malformed> {
         let plain = Typed::<T>::encode_plain(command)?;
         Ok(match Typed::<T>::has_always_had_sessions() {
-            true => Stamp { time_ms: 0, id: None }.encode(&plain),
+            true => Stamp { level: 0, time_ms: 0, id: None }.encode(&plain),
             false => plain,
         })
     }
@@ -313,7 +330,7 @@ impl<T: TypedState> Typed<T> {
                 "entry {position}: {why}; run the version of the program that submitted it, or a newer one"
             ))
         })?;
-        let time_ms = self.sessions().map(|_| self.memory.time_ms);
+        let time_ms = T::SESSIONS.map(|_| self.memory.time_ms);
         Ok(self.state.apply_with(command, ApplyContext { position, time_ms }))
     }
 
@@ -324,19 +341,31 @@ impl<T: TypedState> Typed<T> {
         command: &[u8],
     ) -> Result<T::Reply, Malformed> {
         let Some(sessions) = self.sessions() else {
-            return match command {
-                [] => self.apply_plain(at, command),
-                _ => Err(self.record_failure(format!("entry {at}: {LACKS_SESSIONS}"))),
+            return match stamp.level {
+                // A program that has turned them on by mistake. It cannot load this cluster's snapshots.
+                0 => Err(Malformed::new(NEEDS_NEW_LEVEL)),
+                level if level <= self.state.cluster_level() => {
+                    Err(self.record_failure(format!("entry {at}: {LACKS_SESSIONS}")))
+                }
+                _ if stamp.id.is_some() => Err(Malformed::new("the level has not risen yet")),
+                // The command that raises the level brings the first time.
+                _ => self.apply_plain(at, command).inspect(|_| {
+                    self.memory.time_ms = self.sessions().map_or(0, |_| stamp.time_ms);
+                }),
             };
         };
-        self.memory.advance(&stamp);
+        self.memory.time_ms = self.memory.time_ms.max(stamp.time_ms);
         let Some(id) = &stamp.id else { return self.apply_plain(at, command) };
         match self.memory.recall(id, &stamp) {
-            Recall::Replied(reply) => (sessions.decode)(reply),
-            Recall::TooOld => Err(Malformed::new("the id is too old")),
+            Recall::Replied(reply) if let Some(reply) = reply.strip_prefix(&self.reply_type) => {
+                (sessions.decode)(reply).inspect_err(|why| log::error!("{id} is refused: {why}"))
+            }
+            Recall::Replied(_) | Recall::TooOld => Err(Malformed::new("the id is too old")),
             Recall::New => {
                 let reply = self.apply_plain(at, command)?;
-                self.memory.remember(id.clone(), (sessions.encode)(&reply).ok().map(Bytes::from));
+                let encoded =
+                    (sessions.encode)(&reply).map(|it| [&self.reply_type, &it[..]].concat());
+                self.memory.remember(id.clone(), encoded.ok().map(Bytes::from));
                 Ok(reply)
             }
         }
@@ -355,15 +384,11 @@ impl<T: TypedState> StateMachine for Typed<T> {
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
-        match Stamp::decode(command) {
-            Some((stamp, command)) => self.apply_stamped(at, stamp, command),
-            None if Typed::<T>::has_always_had_sessions()
-                && command.starts_with(COMMAND_PREFIX) =>
-            {
-                Err(self.record_failure(format!("entry {at}: {NEEDS_NEW_LEVEL}")))
-            }
-            None => self.apply_plain(at, command),
+        if let Some((stamp, command)) = Stamp::decode(command) {
+            return self.apply_stamped(at, stamp, command);
         }
+        self.check_stored_command(command).map_err(|why| self.record_failure(why.0))?;
+        self.apply_plain(at, command)
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotSource> {
@@ -398,6 +423,20 @@ impl<T: TypedState> StateMachine for Typed<T> {
             commands: Vec::from_iter(has_default_commands.then(trace::shape_of::<T::Command>)),
             states: Vec::from_iter(has_default_state.then(trace::shape_of::<T>)),
         })
+    }
+
+    fn check_stored_command(&self, command: &Bytes) -> Result<(), Malformed> {
+        match Typed::<T>::has_always_had_sessions() && command.starts_with(COMMAND_PREFIX) {
+            true => Err(Malformed::new(NEEDS_NEW_LEVEL)),
+            false => Ok(()),
+        }
+    }
+
+    fn stamp_level_command(&self, goal: u32, command: Bytes, time_ms: u64) -> Bytes {
+        match T::SESSIONS.filter(|it| (1..=goal).contains(&it.level)) {
+            Some(Sessions { level, .. }) => Stamp { level, time_ms, id: None }.encode(&command),
+            None => command,
+        }
     }
 
     fn cluster_level(&self) -> u32 {

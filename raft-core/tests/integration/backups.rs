@@ -85,7 +85,7 @@ fn a_backup_with_any_damage_is_refused_and_leaves_no_directory() {
     for offset in 0..good.len() {
         let mut changed = good.clone();
         changed[offset] ^= 0x10;
-        for bytes in [&changed, &good[..offset]] {
+        for bytes in [&changed, &good[..offset], &[&good[..], &[0]].concat()] {
             fs::write(dir.path().join("backup"), bytes).unwrap();
             let error = restore(dir.path(), "new", Typed::<Account>::default()).unwrap_err();
             assert!(error.to_string().contains("damaged"), "at {offset}: {error}");

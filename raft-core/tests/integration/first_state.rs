@@ -59,15 +59,35 @@ fn the_state_of_a_later_start_changes_nothing() {
     sell_restart_and_grow(tempfile::tempdir().unwrap().path());
 }
 
+/// Forms a cluster as 0.7.0 did.
+fn form_without_first_state(dir: &Path) {
+    let mut old = DataDir::open(Arc::new(FileDisk::open(dir).unwrap()), Some("a"), 1).unwrap();
+    let me = (old.meta().node_id, Member { name: "a".to_owned(), address: "a:1".to_owned() });
+    form(&mut old, &Membership::of_voters([me]), &options().storage).unwrap();
+}
+
 #[test]
 fn a_directory_without_a_first_state_stores_that_of_its_next_start() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = Arc::new(FileDisk::open(dir.path().join("a")).unwrap());
-    let mut old = DataDir::open(disk, Some("a"), 1).unwrap();
-    let me = (old.meta().node_id, Member { name: "a".to_owned(), address: "a:1".to_owned() });
-    form(&mut old, &Membership::of_voters([me]), &options().storage).unwrap();
-    drop(old);
+    form_without_first_state(&dir.path().join("a"));
     sell_restart_and_grow(dir.path());
+}
+
+#[test]
+fn a_log_is_not_replayed_on_another_state_when_the_first_one_is_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|it| dir.path().join(it));
+    form_without_first_state(&old);
+    Node::open(&old, seats(100)).unwrap().submit(80).wait().unwrap();
+    for snapshot in std::fs::read_dir(old.join("snap")).unwrap() {
+        std::fs::write(snapshot.unwrap().path(), "damaged").unwrap();
+    }
+    let refusal = Node::recover([&old], &new, seats(0)).unwrap_err().to_string();
+    assert!(refusal.contains("first state"), "{refusal}");
+    let refusal = Node::open(&old, seats(50)).err().unwrap().to_string();
+    assert!(refusal.contains("first state") && refusal.ends_with("FIRST"), "{refusal}");
+    std::fs::remove_file(old.join("FIRST")).unwrap();
+    assert_eq!(free_and_sold(&Node::open(&old, seats(100)).unwrap()), (20, 80));
 }
 
 /// Regression: their linearizable reads differed.

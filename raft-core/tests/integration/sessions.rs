@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use raft_core::prelude::*;
 use raft_core::typed::Stamp;
 use raft_core::types::{Index, Term};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::node_support::{answer, options, start_members};
@@ -35,7 +36,7 @@ impl<const FROM: u32, const LEVEL_MAX: u32> TypedState for Tally<FROM, LEVEL_MAX
         if FROM == NO_SESSIONS { None } else { Some(Sessions::from_level(FROM)) };
 
     fn apply_with(&mut self, command: Command, context: ApplyContext) -> (u64, String) {
-        self.last = (FROM <= self.level).then(|| (context.position(), context.time()));
+        self.last = (FROM != NO_SESSIONS).then(|| (context.position(), context.time()));
         match command {
             Command::Count(bytes) => {
                 self.count += 1;
@@ -68,7 +69,7 @@ fn count_once<T: TypedState<Command = Command, Reply = (u64, String)>>(
 /// Applies a command with the id `ISSUED-NAME`, from a node whose clock shows `time_ms`. `None` is a refusal.
 fn apply(state: &mut Typed<New>, time_ms: u64, id: &str, reply_bytes: usize) -> Option<u64> {
     let command = Typed::<New>::encode_plain(&Command::Count(reply_bytes)).unwrap();
-    let entry = Stamp { time_ms, id: Some(id.parse().unwrap()) }.encode(&command);
+    let entry = Stamp { level: 0, time_ms, id: Some(id.parse().unwrap()) }.encode(&command);
     state.apply(LogPosition::new(Index(2), Term(2)), &entry).ok().map(|it| it.0)
 }
 
@@ -117,12 +118,11 @@ fn no_error_says_that_a_command_was_not_applied() {
 }
 
 #[test]
-fn a_forgotten_id_is_refused_also_by_a_slow_clock() {
+fn after_ten_minutes_only_a_known_id_is_answered() {
     let state = &mut Typed::default();
-    assert_eq!(apply(state, 0, "0-a", 0), Some(1));
     assert_eq!(apply(state, 10 * MINUTE_MS, "0-a", 0), Some(1));
-    assert_eq!(apply(state, 10 * MINUTE_MS + 1, "0-a", 0), None);
-    assert_eq!(apply(state, 0, "0-a", 0), None);
+    assert_eq!(apply(state, 10 * MINUTE_MS + 1, "0-a", 0), Some(1));
+    assert_eq!(apply(state, 10 * MINUTE_MS + 1, "0-b", 0), None);
     assert_eq!(state.count, 1);
 }
 
@@ -141,8 +141,10 @@ fn the_oldest_replies_are_forgotten_when_they_take_too_much() {
 fn the_time_never_goes_back_and_one_wrong_clock_does_not_end_the_sessions() {
     let (state, far) = (&mut Typed::default(), 1 << 42);
     assert_eq!(apply(state, far, &format!("{far}-a"), 0), Some(1));
-    assert_eq!(apply(state, 5, "5-b", 0), Some(2));
-    assert_eq!(state.last.unwrap().1, UNIX_EPOCH + Duration::from_millis(far));
+    let later = far + 60 * MINUTE_MS;
+    assert_eq!(apply(state, later, &format!("{later}-a"), 0), Some(2));
+    assert_eq!(apply(state, 5, "5-b", 0), Some(3));
+    assert_eq!(state.last.unwrap().1, UNIX_EPOCH + Duration::from_millis(later));
 }
 
 #[test]
@@ -166,6 +168,8 @@ fn an_existing_cluster_turns_sessions_on_at_a_new_level() {
     let refusal = Node::open(dir.path(), Typed::<New>::default()).err().unwrap().to_string();
     assert!(refusal.contains("give `SESSIONS` a new level"), "{refusal}");
 
+    assert!(Typed::<Tally<2, 1>>::default().failure().is_some());
+
     // Until the level rises, the old program can come back.
     let node = Node::open(dir.path(), Typed::<Tally<1, 1>>::default()).unwrap();
     assert!(count_once(&node, &id).unwrap_err().to_string().contains("finish_upgrade"));
@@ -175,11 +179,52 @@ fn an_existing_cluster_turns_sessions_on_at_a_new_level() {
     drop(Node::open(dir.path(), Typed::<Plain>::default()).unwrap());
 
     let node = Node::open(dir.path(), Typed::<Tally<1, 1>>::default()).unwrap();
+    let late = Typed::<Tally<1, 1>>::encode(&Command::Count(0)).unwrap();
     node.finish_upgrade().unwrap();
-    assert_eq!([count_once(&node, &id), count_once(&node, &id)], [Ok(3), Ok(3)]);
+    node.submit_bytes(late).wait().unwrap().unwrap();
+    assert!(UNIX_EPOCH < node.read(|it| it.last.unwrap().1).wait().unwrap());
+    assert_eq!([count_once(&node, &id), count_once(&node, &id)], [Ok(4), Ok(4)]);
+    drop(node);
+    // This returns before the node has replayed its log up to the level.
+    let (state, transport) = (Typed::<Tally<1, 1>>::default(), InMemoryNetwork::new().bind("a:1"));
+    let node =
+        Node::open_member(dir.path(), MemberOptions::form(["a:1"]), state, transport).unwrap();
+    assert_eq!(count_once(&node, &id), Ok(4));
     drop(node);
     let refusal = Node::open(dir.path(), Typed::<Tally<NO_SESSIONS, 1>>::default()).err().unwrap();
     assert!(refusal.to_string().contains("keep `SESSIONS` as it was"), "{refusal}");
+}
+
+#[test]
+fn a_reply_is_never_read_as_another_type() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct One<R>(std::marker::PhantomData<R>);
+
+    impl<R: From<u8> + Serialize + DeserializeOwned + Send + 'static> TypedState for One<R> {
+        type Command = ();
+        type Reply = R;
+        const SESSIONS: Option<Sessions<R>> = Some(Sessions::from_level(0));
+
+        fn apply(&mut self, (): ()) -> R {
+            R::from(1)
+        }
+    }
+
+    let (dir, id) = (tempfile::tempdir().unwrap(), CommandId::random());
+    let node = Node::open(dir.path(), Typed::<One<u64>>::default()).unwrap();
+    assert_eq!(node.submit_once(&id, ()).wait(), Ok(1));
+    node.snapshot_now().wait().unwrap();
+    drop(node);
+    let node = Node::open(dir.path(), Typed::<One<f64>>::default()).unwrap();
+    assert_eq!(node.submit_once(&id, ()).wait(), Err(OnceError::TooOld));
+}
+
+#[test]
+fn a_member_that_has_sessions_by_mistake_does_not_stop_the_others() {
+    let mut state = Typed::<Plain>::default();
+    let command = Typed::<New>::encode(&Command::Count(0)).unwrap();
+    assert!(state.apply(LogPosition::new(Index(2), Term(2)), &command).is_err());
+    assert_eq!((state.count, state.failure()), (0, None));
 }
 
 #[test]

@@ -52,7 +52,11 @@ fn only_a_node_with_a_certificate_of_the_authority_is_answered() {
     for stranger in
         [access(dir.path(), "a", "b"), access(dir.path(), "b", "b"), AllowedPeers::Loopback]
     {
-        assert!(matches!(ask(stranger), Err(RequestError::NotSent(_))));
+        let result = ask(stranger);
+        assert!(
+            matches!(&result, Err(RequestError::NotSent(why)) if why.contains("TLS")),
+            "{result:?}"
+        );
     }
 }
 

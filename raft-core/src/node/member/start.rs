@@ -21,9 +21,9 @@ use crate::node::{Handle, Node, OpenError, OpenedNode, lock, random_bits, worker
 use crate::repair::Source;
 use crate::repair::witness::Witness;
 use crate::state_machine::StateMachine;
-use crate::storage::Founding;
 use crate::storage::disk::Disk;
 use crate::storage::meta::DataDir;
+use crate::storage::{Founding, first_file};
 use crate::transport::{MemberTransport, RequestError};
 use crate::types::{LogPosition, Time};
 use crate::write::RecoveredState;
@@ -198,7 +198,7 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         )?;
         lock(&self.driver).check_restart(&opened.membership());
         self.check_first_start(&opened.membership(), give_up_at)?;
-        let values = state.value_store().cloned();
+        let (values, has_first_state) = (state.value_store().cloned(), is_first_state(&state));
         let mut node = Node::start(opened, state, self.transport.clone())?;
         values.inspect(|store| self.source.read_values_from(store));
         self.node.get_or_init(|| node.handle());
@@ -219,6 +219,9 @@ impl<S: StateMachine, T: MemberTransport> MemberNode<S, T> {
         node.threads.push(worker::spawn(&node.shared, "member", run).map_err(OpenError::Thread)?);
         if is_new {
             self.wait_until_joined(&node, give_up_at, report)?;
+            if has_first_state && node.status().core.snapshot != LogPosition::ORIGIN {
+                first_file::create(&*self.disk);
+            }
         }
         Ok(node)
     }

@@ -58,7 +58,16 @@ pub(super) fn open(
     let mut deadline_stream = DeadlineStream::new(&mut stream, timeout);
     let our_greeting = new_greeting(purpose, allowed_peers)?;
     deadline_stream.send(&our_greeting)?;
-    let (their_greeting, _) = read_greeting(&mut deadline_stream)?;
+    let (their_greeting, _) =
+        read_greeting(&mut deadline_stream).map_err(|error| match error.kind() {
+            kind @ (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
+                io::Error::new(
+                    kind,
+                    format!("{error}; if that lasts, check that both ends or neither use TLS"),
+                )
+            }
+            _ => error,
+        })?;
     check_both_or_neither_have_secret(&our_greeting, &their_greeting)?;
     #[cfg(feature = "secret")]
     if let AllowedPeers::Secret(secret) = allowed_peers {

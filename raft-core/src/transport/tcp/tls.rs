@@ -64,7 +64,8 @@ impl Tls {
         let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
         let verifier = verifier.build().map_err(about(authority))?;
         let own = of_clients.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
-        own.map_err(|why| format!("a member with {} would refuse it: {why}", authority.display()))
+        own.map_err(|why| format!("a member with {} would refuse it ({why}). It must be a current X.509 v3 certificate \
+                that this authority has signed, for servers and clients, and no authority itself", authority.display()))
             .map_err(about(certificate))?;
 
         let server = ServerConfig::builder_with_provider(provider.clone())

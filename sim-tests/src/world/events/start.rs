@@ -9,7 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{Setup, keep_first_state};
+use raft_core::internal::{FIRST_STATE_FILE, Setup, keep_first_state};
 use raft_core::log_writer::SnapshotFileReader;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
@@ -147,8 +147,10 @@ impl<A: App> World<A> {
         let levels = dir.level_mark().report();
         let mut state = ObservedState::<A>::up_to_level(levels.level_max());
         if self.has_first_state() {
-            let needs_it = recovered.snapshot.is_none() && !recovered.entries.is_empty();
-            if !needs_it {
+            // After damage, the operator follows the advice of the refusal.
+            if recovered.snapshot.is_none() && !recovered.entries.is_empty() {
+                let _ = dir.disk().remove(FIRST_STATE_FILE);
+            } else {
                 state = ObservedState::of(A::wrong_first_state());
             }
             if let Err(error) = keep_first_state((&mut storage, &mut recovered), state.inner()) {
