@@ -85,7 +85,7 @@ fn flags_of_siblings(config: &Config) -> Option<String> {
         let is_default_dir = config.flags.data_dir.is_none() && dir.ends_with(&name);
         flags.push(match is_default_dir {
             true => format!("--id {name}"),
-            false => format!("--id {name} --data-dir {}", dir.display()),
+            false => format!("--id {name} --data-dir {}", shell_word(&dir)),
         });
     }
     flags.sort();

@@ -195,7 +195,12 @@ fn a_mirror_leaves_out_the_keys_that_expire_and_deletes_their_copies() {
 
     let running = mirror(source.port(), target.port(), "--include-expiring");
     wait_until("all keys are copied", || keys(&target) == keys(&source));
+    source.put("/kv/binary", b"\xff");
+    wait_until("the key is copied", || keys(&target) == keys(&source));
     drop(running);
+    for key in ["binary?ttl=1h", "session?ttl=1h"] {
+        source.put(&format!("/kv/{key}"), b"renewed");
+    }
     mirror(source.port(), target.port(), "").wait_for_log_text("following");
     assert_eq!(keys(&target), ["last", "lock"]);
 }

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{self, Path};
+use std::time::Instant;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,7 @@ use crate::state_machine::{
     RestoreStep, SnapshotSource, StateMachine, next_valid_piece, snapshot_or_error,
 };
 use crate::typed::{StoredTypes, from_bincode, to_bincode};
-use crate::types::ClusterId;
+use crate::types::{ClusterId, Index};
 use crate::values::ValueStore;
 
 const MAGIC: &[u8; 16] = b"raft-core saved1";
@@ -31,6 +32,8 @@ const END: u8 = 4;
 #[derive(Serialize, Deserialize)]
 struct Header {
     cluster: ClusterId,
+    /// An index that was committed when the backup was taken.
+    committed: Index,
     level: u32,
     types: Option<StoredTypes>,
 }
@@ -43,8 +46,8 @@ impl<S: StateMachine> Handle<S> {
     /// [`Node::restore_backup`](super::Node::restore_backup). It works on any member, and the backup has
     /// every command that was acknowledged before. In async code, call it through [`unblock`](super::unblock).
     ///
-    /// After an error or a crash, `file` is as it was. It replaces only a backup of the same cluster, so
-    /// that a cluster which has started empty cannot overwrite the last good one. The file is not encrypted.
+    /// After an error or a crash, `file` is as it was. It replaces only an earlier backup of the same
+    /// cluster, so that a cluster which has lost data cannot overwrite the last good one. The file is not encrypted.
     pub fn back_up(&self, file: impl AsRef<Path>) -> io::Result<()> {
         // A link stays, and its target is replaced.
         let file = &fs::canonicalize(&file).or_else(|_| path::absolute(&file))?;
@@ -52,13 +55,19 @@ impl<S: StateMachine> Handle<S> {
         let explain = |error: io::Error| {
             io::Error::new(error.kind(), format!("cannot back up to {}: {error}", file.display()))
         };
-        check_replaceable(file, cluster).map_err(explain)?;
+        let previous = index_of_previous(file, cluster).map_err(explain)?;
         let view = self.read(move |state| {
-            let header =
-                Header { cluster, level: state.cluster_level(), types: state.stored_types() };
-            (header, snapshot_or_error(state), state.value_store().cloned())
+            let facts = (state.cluster_level(), state.stored_types());
+            (facts, snapshot_or_error(state), state.value_store().cloned())
         });
-        let (header, source, values) = view.wait().map_err(io::Error::other).map_err(explain)?;
+        let refused = |why| explain(io::Error::other(why));
+        let ((level, types), source, values) = view.wait().map_err(refused)?;
+        let deadline = Instant::now().checked_add(self.shared.request_timeout);
+        let committed = self.read_barrier(deadline).wait().map_err(refused)?;
+        if committed < previous {
+            return Err(explain(in_the_way("a later backup, so this cluster has lost commands")));
+        }
+        let header = Header { cluster, committed, level, types };
         let temporary = file.with_added_extension(format!("{:x}.tmp", self.id().0));
         // A crash may have left it.
         let _ = fs::remove_file(&temporary);
@@ -69,16 +78,22 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-fn check_replaceable(file: &Path, cluster: ClusterId) -> io::Result<()> {
-    let what = match open(file) {
-        Ok((header, _)) if header.cluster == cluster => return Ok(()),
-        Ok(_) => "the backup of another cluster",
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(_) if fs::metadata(file).is_ok_and(|it| it.is_file() && it.len() == 0) => return Ok(()),
-        Err(error) if error.kind() == ErrorKind::InvalidData => "no backup, or a damaged one",
-        Err(error) => return Err(error),
-    };
-    Err(io::Error::new(ErrorKind::AlreadyExists, format!("it is {what}; move it away first")))
+/// Fails unless `file` is missing, empty, or a backup of this cluster.
+fn index_of_previous(file: &Path, cluster: ClusterId) -> io::Result<Index> {
+    let is_empty = || fs::metadata(file).is_ok_and(|it| it.is_file() && it.len() == 0);
+    match open(file) {
+        Ok((header, _)) if header.cluster == cluster => Ok(header.committed),
+        Ok(_) => Err(in_the_way("the backup of another cluster")),
+        Err(error) if error.kind() == ErrorKind::NotFound || is_empty() => Ok(Index::ZERO),
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            Err(in_the_way("no backup, or a damaged one"))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn in_the_way(what: &str) -> io::Error {
+    io::Error::new(ErrorKind::AlreadyExists, format!("it is {what}; move it away first"))
 }
 
 fn write(

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raft_core::node::NewClusterError;
 use raft_core::prelude::*;
+use raft_core::storage::simulated_disk::SimulatedDisk;
 use serde::{Deserialize, Serialize};
 
 use crate::node_support::CommandList;
@@ -115,4 +116,24 @@ fn a_backup_replaces_only_one_of_its_own_cluster() {
     }
     restore(dir.path(), "new", Typed::<Account>::default()).unwrap();
     assert_eq!(open(dir.path().join("new")).read(|it| it.paid).wait(), Ok(10));
+}
+
+#[test]
+fn a_restored_disk_that_goes_back_does_not_replace_its_later_backup() {
+    let (dir, disk) = (tempfile::tempdir().unwrap(), SimulatedDisk::default());
+    let (file, empty) = (|name| dir.path().join(name), Typed::<Account>::default);
+    pay_and_back_up(dir.path());
+    Node::restore_backup_on(file("backup"), disk.start_process(), None, empty()).unwrap();
+    let old_copy = disk.durable_image();
+    let pay_and_back_up = |disk: SimulatedDisk, count| {
+        let (options, transport) =
+            (MemberOptions::form(["a:1"]), InMemoryNetwork::new().bind("a:1"));
+        let node = Node::open_member_on(disk.start_process(), options, empty(), transport).unwrap();
+        (0..count).for_each(|_| node.submit(1).wait().unwrap());
+        assert_eq!(node.read(|it| it.paid).wait(), Ok(5 + count));
+        node.back_up(file("later"))
+    };
+    pay_and_back_up(disk, 10).unwrap();
+    let error = pay_and_back_up(old_copy, 0).unwrap_err();
+    assert!(error.to_string().contains("a later backup"), "{error}");
 }

@@ -8,6 +8,7 @@ mod admission;
 mod changes;
 mod cluster;
 mod discovery;
+mod former_values;
 mod mark;
 mod merge;
 mod one_way;

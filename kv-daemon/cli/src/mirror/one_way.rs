@@ -15,6 +15,7 @@ use kv_service::internal::room::{Effect, Size};
 
 use super::admission::{Admitted, record_of_source};
 use super::cluster::{Cluster, Listed, Remote, copy_if, read};
+use super::former_values::has_had;
 use super::mark::{after, has_mark_name};
 use super::merge::Hints;
 use super::pair::Pair;
@@ -193,7 +194,9 @@ impl OneWay {
                 }
             }
             // An earlier mirror may have copied a key that expires now. Only its value can show that.
-            for (key, is_copy) in self.compare_values(ends.target, &expiring).await? {
+            for (key, value) in self.read_target(ends.target, &expiring).await? {
+                let is_copy = value == expiring[&key]
+                    || has_had(&source.client, &key, &value).await == Ok(true);
                 match is_copy {
                     true => batch.add(key, 0, None),
                     false => doubtful_count += 1,
@@ -227,19 +230,18 @@ impl OneWay {
         Ok(())
     }
 
-    /// For each of these keys that the target has without a lease: whether it has this value there.
-    async fn compare_values(
+    /// The values of those of these keys that the target has without a lease.
+    async fn read_target(
         &mut self,
         target: &Remote,
         values: &BTreeMap<Bytes, Bytes>,
-    ) -> Result<BTreeMap<Bytes, bool>, Stop> {
+    ) -> Result<BTreeMap<Bytes, Bytes>, Stop> {
         let (map, mut found) = (&mut self.target_map, BTreeMap::new());
         let mut read = async || {
             let reads = values.keys().map(|key| (key.clone(), Operation::Get(key.clone())));
             let on_read = |key: Bytes, result| {
                 if let OperationResult::Got(Some(record @ Record { lease: 0, .. })) = result {
-                    let is_equal = record.value == values[&key];
-                    found.insert(key, is_equal);
+                    found.insert(key, record.value);
                 }
             };
             batch::execute(&target.client, map, reads.collect(), on_read).await
