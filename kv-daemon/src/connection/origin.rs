@@ -38,7 +38,7 @@ pub enum Host<'a> {
 impl<'a> Host<'a> {
     pub fn parse(text: &'a str) -> Host<'a> {
         let is_port = |it: &str| it.bytes().all(|it| it.is_ascii_digit());
-        let host = text.rsplit_once(':').filter(|it| is_port(it.1)).map_or(text, |it| it.0);
+        let host = split_at_last(text, b':').filter(|it| is_port(it.1)).map_or(text, |it| it.0);
         let is_ipv6 =
             |it: &str| it.split('%').next().is_some_and(|it| it.parse::<Ipv6Addr>().is_ok());
         if !host.bytes().all(|it| it.is_ascii_alphanumeric() || b".-_".contains(&it)) {
@@ -47,7 +47,7 @@ impl<'a> Host<'a> {
             return if is_address { Host::Harmless } else { Host::Malformed };
         }
         let name = host.strip_suffix('.').unwrap_or(host);
-        match name.rsplit_once('.') {
+        match split_at_last(name, b'.') {
             Some((_, last))
                 if !last.eq_ignore_ascii_case("localhost") && name.parse::<Ipv4Addr>().is_err() =>
             {
@@ -61,6 +61,12 @@ impl<'a> Host<'a> {
     pub fn is(&self, name: &str) -> bool {
         matches!(self, Host::Public(it) if it.eq_ignore_ascii_case(name))
     }
+}
+
+/// Like `rsplit_once`, whose search is made for long texts. Each request pays for this one.
+fn split_at_last(text: &str, separator: u8) -> Option<(&str, &str)> {
+    let at = text.bytes().rposition(|it| it == separator)?;
+    Some((&text[..at], &text[at + 1..]))
 }
 
 #[cfg(test)]

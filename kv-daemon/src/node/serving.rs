@@ -409,6 +409,7 @@ impl KvNode {
     }
 
     /// Collects the state of this node that `Call::step` needs to choose the next step.
+    #[inline]
     fn local_view<'a>(
         &self,
         raft: &RunningRaft,
