@@ -115,6 +115,8 @@ pub mod decisions {
     pub mod dependencies {}
     #[doc = include_str!("decisions/encryption-at-rest.md")]
     pub mod encryption_at_rest {}
+    #[doc = include_str!("decisions/first-state.md")]
+    pub mod first_state {}
     #[doc = include_str!("decisions/grpc-on-h2.md")]
     pub mod grpc_on_h2 {}
     #[doc = include_str!("decisions/heartbeat-responses-detect-lost-appends.md")]

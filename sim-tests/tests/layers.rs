@@ -327,9 +327,11 @@ fn forbidden_names_do_not_appear() {
 fn only_the_real_disk_opens_files() {
     for file in rust_files(&workspace_root().join("raft-core/src")) {
         let real_disk = ["storage/disk.rs", "disk/open_file.rs", "disk/volume.rs"];
-        let is_real_disk = real_disk.iter().any(|it| file.ends_with(it));
+        // Backups and certificates are the program's files, outside of any data directory.
+        let of_program = ["node/backup.rs", "tcp/tls.rs"];
+        let may_open = real_disk.iter().chain(&of_program).any(|it| file.ends_with(it));
         assert!(
-            is_real_disk || !has_word(&names_in_file(&file), "std::fs"),
+            may_open || !has_word(&names_in_file(&file), "std::fs"),
             "{}: std::fs",
             file.display()
         );
