@@ -82,7 +82,7 @@ fn a_new_node_logs_the_flags_that_select_neighboring_data_directories() {
     let dir = sandbox.path("data/third").display().to_string();
     let third = start("third", &["--data-dir", &dir]);
     let old_data_dir = sandbox.path("data/old");
-    third.wait_for_log_text(&format!(" or --id old --data-dir {}", old_data_dir.display()));
+    third.wait_for_log_text(&format!(" or --id old --data-dir '{}'", old_data_dir.display()));
 }
 
 #[test]
