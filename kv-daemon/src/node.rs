@@ -72,6 +72,7 @@ use kv_service::internal::history::RevisionTimes;
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::files::Layout;
+use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{Identity, PeerSpec};
 use raft_core::cluster::{Driver, Settings};
@@ -127,6 +128,8 @@ pub struct KvNode {
     pub rights: rights::RightsState,
     /// Whether every write gets into the audit log.
     pub audits_writes: bool,
+    /// The highest level that the flags allow.
+    pub level_max: u32,
     streamed_puts: uploads::StreamedPuts,
     driver: Mutex<Driver>,
     /// What `driver` said after its last step.
@@ -138,8 +141,6 @@ pub struct KvNode {
     /// Whether this node has just formed its cluster, and waits for the level to rise.
     is_raising_level: AtomicBool,
     is_stopping: AtomicBool,
-    /// See [`KvNode::holds_requests`].
-    holds_requests: AtomicBool,
     /// Whether the data directory has ever held data of release ac9c422.
     comes_from_ac9c422: AtomicBool,
     /// Signals every change of leadership.
@@ -243,6 +244,7 @@ impl KvNode {
             surroundings: Mutex::default(),
             tokens: None,
             own_names: None,
+            level_max: LEVEL_MAX,
             token_gate: AtomicU8::default(),
             rights: rights::RightsState::default(),
             streamed_puts: Mutex::default(),
@@ -251,7 +253,6 @@ impl KvNode {
             join_orders: OnceLock::new(),
             is_raising_level: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
-            holds_requests: AtomicBool::new(false),
             comes_from_ac9c422: AtomicBool::new(false),
             leadership_changes: watch::channel(()).0,
         }
@@ -280,15 +281,6 @@ impl KvNode {
     /// Refuses whatever involves other clusters, unless this cluster is the member that the shard map means.
     pub fn require_original(&self) -> Result<(), Reason> {
         self.verdict().check_speaking(&self.require_raft()?.store)
-    }
-
-    /// Whether requests are refused until a shard map of release ac9c422 is in force.
-    pub fn holds_requests(&self) -> bool {
-        self.holds_requests.load(Ordering::Acquire)
-    }
-
-    pub fn set_holds_requests(&self, holds_requests: bool) {
-        self.holds_requests.store(holds_requests, Ordering::Release);
     }
 
     pub fn set_comes_from_ac9c422(&self, is_old: bool) {

@@ -73,6 +73,16 @@ pub fn share_acknowledgements_from(node: &mut OpenedNode, level: u32) {
     node.sharing_level = level;
 }
 
+/// Keeps a node from standing for election, from its start until [`stand_aside`] ends that.
+pub fn begin_aside(node: &mut OpenedNode) {
+    node.stands_aside = true;
+}
+
+/// See [`ReplicaDriver::stand_aside`].
+pub fn stand_aside<S: StateMachine>(node: &Handle<S>, stands_aside: bool) {
+    node.shared.stands_aside.store(stands_aside, Ordering::Relaxed);
+}
+
 /// The damage of a node, and its background tasks that fail.
 pub fn findings<S: StateMachine>(node: &Handle<S>) -> &Findings {
     &node.shared.findings

@@ -85,6 +85,8 @@ pub struct Upkeep {
     pub answers_kept_for: Duration,
     /// How long slots may be frozen, or the store paused; see [`FREEZE_TIMEOUT`].
     pub freeze_timeout: Duration,
+    /// The lowest level at which the program serves. Nothing is due below it, where nobody can renew a lease.
+    pub floor: u32,
 }
 
 /// The leader's timers for leases and saved answers. They are not replicated.
@@ -122,6 +124,9 @@ impl Upkeep {
         term: Term,
         applied_index: Index,
     ) -> Vec<Bytes> {
+        if self.rests(store) {
+            return Vec::new();
+        }
         let compact_to =
             store.due_compaction_revision(self.history_bytes_max, CHANGES_PER_COMPACTION_MAX);
         let mut timers = store.leader_timers();
@@ -155,6 +160,11 @@ impl Upkeep {
         commands
     }
 
+    /// Whether the leader proposes no maintenance at all.
+    pub fn rests(&self, store: &SharedStore) -> bool {
+        store.with_store(Store::level) < self.floor
+    }
+
     /// Like `due_commands`, for a driver that can load references. An upload may stall for half as
     /// long as answers are kept.
     #[doc(hidden)]
@@ -165,6 +175,9 @@ impl Upkeep {
         now: Time,
         term: Term,
     ) -> Vec<Bytes> {
+        if self.rests(store) {
+            return Vec::new();
+        }
         let mut timers = store.leader_timers();
         timers.begin_term(term);
         let view = store.view();

@@ -7,6 +7,7 @@ use carp::ClusterName;
 use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
 use kv_client::ServerUrl;
 use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use kv_service::text::parse_bool;
 use kv_service::units::{parse_duration, parse_size};
 use raft_core::storage::Scrubber;
@@ -19,9 +20,9 @@ use super::{Config, Flags};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 #[command(about = None, long_about = None)]
 pub(crate) struct AddedFlags {
-    /// Let the cluster rise no higher than this level. With 0, a new cluster stays open to nodes of
-    /// version 0.1.0. Default: the highest level of this program
-    #[arg(long, env = "KV_MAX_LEVEL", value_name = "LEVEL")]
+    /// Let the cluster rise no higher than this level. With 10, the lowest, a new cluster stays open
+    /// to nodes of 0.7.0. Default: the highest level of this program
+    #[arg(long, env = "KV_MAX_LEVEL", value_name = "LEVEL", value_parser = parse_max_level)]
     pub max_level: Option<u32>,
     /// Also serve /livez, /readyz, /health and /metrics on this port, without TLS and tokens
     #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
@@ -82,6 +83,12 @@ pub(crate) struct AddedFlags {
     pub etcd_version: String,
 }
 
+fn parse_max_level(text: &str) -> Result<u32, String> {
+    text.parse().ok().filter(|it| LEVEL_FLOOR <= *it).ok_or_else(|| {
+        format!("this program serves only from level {LEVEL_FLOOR} on: give at least that, or leave the flag out")
+    })
+}
+
 fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
     let example = "expected a name and a URL, such as cluster-1=http://10.0.0.1:8001";
     let (name, url) = text.split_once('=').ok_or(example)?;
@@ -94,6 +101,10 @@ fn parse_disk_quota(text: &str) -> Result<u64, String> {
 }
 
 impl AddedFlags {
+    pub fn level_max(&self) -> u32 {
+        self.max_level.unwrap_or(LEVEL_MAX).min(LEVEL_MAX)
+    }
+
     /// The shares and quotas for the machine as it is now. Reads files.
     pub fn shares(&self, config: &Config) -> Shares {
         Shares {

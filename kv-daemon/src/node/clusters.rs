@@ -207,12 +207,6 @@ pub async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<Clu
     None
 }
 
-/// The level of a cluster; `None` if no node answers.
-pub async fn fetch_level(node: &KvNode, member: &Member) -> Option<u64> {
-    let finding = survey(node, member, Epoch(u64::MAX), node.deadlines().brief).await;
-    finding.report.is_ok().then_some(finding.level)
-}
-
 /// Asks several clusters at once; see [`survey`]. The error is a human-readable reason, also for a
 /// cluster without a map.
 pub async fn fetch_reports<'a>(

@@ -1,13 +1,11 @@
 //! What a node does before it starts on a directory of release ac9c422. The formats are in
 //! `kv_service::store::legacy`.
 
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
 use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
 use raft_core::internal::creation_error;
-use raft_core::node::{Handle, OpenedNode};
+use raft_core::node::OpenedNode;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
@@ -16,12 +14,6 @@ use raft_core::types::{Entry, Index, LogPosition, Payload};
 /// An empty file that marks a directory which has held data of ac9c422. After two snapshots,
 /// nothing else shows that.
 pub const ORIGIN_FILE: &str = "FROM-ac9c422";
-
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// How many times a follower sees a leader that has not confirmed the map before it serves anyway.
-/// A leader that runs 21019b6f never confirms it.
-const UNCONFIRMED_CHECKS_MAX: u32 = 100;
 
 /// Finds out what became of a shard map of ac9c422, before the node votes or appends anything.
 pub fn map_state(opened: &OpenedNode) -> Result<MapState, StorageError> {
@@ -79,36 +71,6 @@ pub fn slots_arriving_message(slot_count: usize) -> String {
          the other nodes of this cluster already serve with the new version, this node was merely \
          behind: move its data directory away and start it again"
     )
-}
-
-/// Proposes the shard map of ac9c422 in today's format whenever this node leads, until that is no
-/// longer needed. Calls `hold_requests` with true while a write could get ahead of the map. That
-/// also concerns a node that gets the old map from its leader only now.
-pub async fn confirm_map(
-    handle: Handle<SharedStore>,
-    store: SharedStore,
-    hold_requests: impl Fn(bool),
-) {
-    let mut unconfirmed_checks: u32 = 0;
-    loop {
-        let (status, deadline) = (handle.status(), Some(Instant::now() + CONFIRM_TIMEOUT));
-        if status.is_stop_requested || status.failure.is_some() {
-            return;
-        }
-        if handle.read_barrier(deadline).await.is_ok() {
-            let Some(command) = store.view().legacy_map_command() else {
-                return hold_requests(false);
-            };
-            hold_requests(status.is_leader() || unconfirmed_checks < UNCONFIRMED_CHECKS_MAX);
-            if status.is_leader() {
-                handle.propose(command, deadline).await;
-            } else if unconfirmed_checks == UNCONFIRMED_CHECKS_MAX {
-                log::warn!("the leader ignores the shard map of release ac9c422: upgrade it");
-            }
-            unconfirmed_checks = unconfirmed_checks.saturating_add(u32::from(!status.is_leader()));
-        }
-        tokio::time::sleep(CONFIRM_INTERVAL).await;
-    }
 }
 
 /// Does for the store of a stopped node what a start would do. The error is a message for the user.

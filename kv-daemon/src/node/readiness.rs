@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use kv_service::internal::serving::Verdict;
 use kv_service::internal::{Purpose, Readiness, Unready};
 use kv_service::request::Reason;
+use kv_service::store::level::LEVEL_FLOOR;
 use raft_core::node::NodeStatus;
 
 use super::{KvNode, RunningRaft};
@@ -19,6 +20,22 @@ impl KvNode {
     pub fn require_serving(&self) -> Result<&RunningRaft, Reason> {
         self.readiness().verdict(None, Purpose::Cluster)?;
         self.require_raft()
+    }
+
+    /// See [`Readiness::check_floor`].
+    pub fn require_floor(&self) -> Result<(), Reason> {
+        let readiness = Readiness { floor: LEVEL_FLOOR, ..Readiness::default() };
+        Ok(readiness.check_floor(self.require_raft()?.cluster_level())?)
+    }
+
+    /// Which members keep old data from migrating, and what to do.
+    pub fn wait_for_members(&self) -> Option<String> {
+        self.require_floor().err().and_then(|_| self.surroundings().wait_for_members.clone())
+    }
+
+    pub fn set_wait_for_members(&self, why: Option<String>) {
+        let known = std::mem::replace(&mut self.surroundings().wait_for_members, why.clone());
+        why.filter(|it| known.as_ref() != Some(it)).inspect(|why| log::warn!("{why}"));
     }
 
     pub fn verdict(&self) -> Verdict {
@@ -42,7 +59,7 @@ impl KvNode {
             lacks_store: lacks_store.map(Box::new),
             has_empty_log: false,
             serving: self.verdict(),
-            is_raising_level: self.is_raising_level(),
+            floor: LEVEL_FLOOR,
             has_certificates: self.has_certificates(),
             token_gate: self.token_gate(),
             may_lack_rights: self.rights.is_unsure.load(Ordering::Relaxed),

@@ -56,6 +56,9 @@ impl KvNode {
         if let Some(why) = self.integrity().repair.clone() {
             return (self.without_secret_keys(why), self.started_at.elapsed());
         }
+        if let Some(why) = self.wait_for_members() {
+            return (why, self.started_at.elapsed());
+        }
         let work = if self.cluster().is_some() { "reading the log" } else { "creating the log" };
         let driver = self.driver();
         let (why, time) =
@@ -82,9 +85,6 @@ impl KvNode {
 
     /// Why this node's data must not be used; `None` if it can be used.
     pub(super) fn refusal_reason(&self, status: &NodeStatus) -> Option<Reason> {
-        if self.holds_requests() {
-            return Some(Reason::Restoring);
-        }
         // The usual case takes no lock.
         let may_be_removed = status.core.is_removed || status.core.membership.is_empty();
         if !may_be_removed && !self.doubts_cluster() {

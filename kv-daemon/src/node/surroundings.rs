@@ -23,6 +23,8 @@ pub struct Surroundings {
     pub different_settings: Vec<String>,
     /// When the log has last named a client that was turned away.
     pub outsider_logged_at: Option<Instant>,
+    /// See [`KvNode::wait_for_members`].
+    pub wait_for_members: Option<String>,
     pub stuck_move: Option<String>,
     /// What the leader has found wrong with the shard map, or with the other clusters.
     pub store_problems: Vec<String>,

@@ -6,10 +6,10 @@ use futures_util::FutureExt;
 use kv_service::internal::serving::Event;
 use kv_service::store::fingerprint::COMPARE_LEVEL;
 use kv_service::store::legacy::MapState;
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::shared::SharedStore;
 use raft_core::internal::{
-    begin_empty, call_state_in_passes, set_replaced_dir, share_acknowledgements_from,
+    begin_aside, begin_empty, call_state_in_passes, set_replaced_dir, share_acknowledgements_from,
 };
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
 use raft_core::storage::meta::DataDir;
@@ -25,7 +25,7 @@ use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::admin::join;
-use crate::node::tasks::first_level::{self, Founder};
+use crate::node::tasks::rise::{self, Founder};
 use crate::node::tasks::{
     compare, damaged_keys, disk_reports, import, joining, map_sync, membership, missing_keys,
     peer_settings, rights, serving, stuck_moves, upkeep,
@@ -59,6 +59,11 @@ impl NodeTask {
         }
         let (mut founder, had_cluster) = (None, dir.meta().cluster.is_some());
         if !had_cluster {
+            // Before any founder can count on it.
+            let mark = dir.level_mark().clone();
+            run_blocking(move || mark.prepare(LEVEL_FLOOR))
+                .await?
+                .map_err(|it| storage_error_exit(&it))?;
             let decision = self.find_cluster(&dir).await?;
             founder = Founder::of(&decision);
             dir = self.bootstrap(dir, decision).await?;
@@ -72,6 +77,7 @@ impl NodeTask {
             .cluster
             .ok_or_else(|| Exit::other("the data directory does not belong to a cluster"))?;
         load_cluster(&self.node, &dir)?;
+        let may_stand = self.wait_for_members(&dir).await?;
         let disk = Arc::clone(dir.disk());
         self.offer_copies(Arc::clone(&disk));
         let program = Program::of_this_node(dir.level_mark(), self.added.leader_priority);
@@ -92,6 +98,9 @@ impl NodeTask {
         opened_node.limit_log(shares.log);
         call_state_in_passes(&mut opened_node);
         begin_empty(&mut opened_node);
+        if !may_stand {
+            begin_aside(&mut opened_node);
+        }
         share_acknowledgements_from(&mut opened_node, COMPARE_LEVEL);
         opened_node.set_scrub_interval(self.added.scrub_interval());
 
@@ -125,29 +134,27 @@ impl NodeTask {
         let (node, background) = (Arc::clone(&self.node), tokio::runtime::Handle::current());
         peers.attach(Arc::new(handle.clone()), Arc::new(ForwardedRequests { node, background }));
         self.peer_server.accept_peer_messages(peers.clone());
-        if founder.is_none() && handle.level_mark().report().prepared() == 0
-            || self.node.holds_requests()
-        {
-            let node = Arc::clone(&self.node);
-            let hold_requests = move |holds| node.set_holds_requests(holds);
-            spawn::task(legacy::confirm_map(handle.clone(), store.clone(), hold_requests));
-        }
         handle.set_leader_priority(self.added.leader_priority);
         self.node.set_raising_level(founder.is_some());
         let repair_timeout = self.node.deadlines_for_client().work;
         let raft = RunningRaft::new(cluster, handle.clone(), store, peers, shares, repair_timeout);
         self.node.set_raft(raft);
-        if let Some(founder) = founder {
-            spawn::task(first_level::raise_new_cluster(Arc::clone(&self.node), founder));
-        }
         let node = || Arc::clone(&self.node);
         let retention = self.added.retention(self.config.quota_bytes());
         let peer_server = || self.peer_server.clone();
         for (task, work) in [
             ("follow the shard map", map_sync::run(node()).boxed()),
-            ("name damaged keys", damaged_keys::run(node()).boxed()),
             ("import slots", import::run(node()).boxed()),
             ("watch moves of slots", stuck_moves::run(node()).boxed()),
+            ("get the rights of other clusters", rights::spread(node()).boxed()),
+            ("check its place in the shard map", serving::run(node(), Arc::clone(&disk)).boxed()),
+            ("report missing keys", missing_keys::run(node(), Arc::clone(&disk)).boxed()),
+        ] {
+            self.node.spawn_watched(task, rise::after_floor(node(), work));
+        }
+        for (task, work) in [
+            ("raise its level", rise::run(node(), founder).boxed()),
+            ("name damaged keys", damaged_keys::run(node()).boxed()),
             ("end leases and compact", upkeep::run(node(), retention).boxed()),
             ("report its disk", disk_reports::run(node(), peer_server(), shares.history).boxed()),
             (
@@ -155,9 +162,6 @@ impl NodeTask {
                 membership::run(node(), peer_server(), Arc::clone(&disk)).boxed(),
             ),
             ("follow the rights", rights::follow(node(), Arc::clone(&disk), peer_server()).boxed()),
-            ("get the rights of other clusters", rights::spread(node()).boxed()),
-            ("check its place in the shard map", serving::run(node(), Arc::clone(&disk)).boxed()),
-            ("report missing keys", missing_keys::run(node(), Arc::clone(&disk)).boxed()),
             ("compare settings", peer_settings::run(node(), Arc::clone(&disk)).boxed()),
         ] {
             self.node.spawn_watched(task, work);
@@ -201,7 +205,7 @@ impl NodeTask {
 
     /// Lets other nodes ask for the levels of this directory, and prepare one.
     pub fn offer_levels(&self, dir: &DataDir) {
-        dir.level_mark().limit(self.added.max_level.unwrap_or(LEVEL_MAX));
+        dir.level_mark().limit(self.node.level_max);
         self.peer_server.set_level_mark(dir.level_mark().clone());
     }
 
@@ -222,8 +226,7 @@ impl NodeTask {
                 let message = legacy::slots_arriving_message(count);
                 return Err(Exit { code: 14, message }.into());
             }
-            MapState::Unconfirmed => self.node.set_holds_requests(true),
-            MapState::Settled | MapState::Dropped => {}
+            MapState::Settled | MapState::Unconfirmed | MapState::Dropped => {}
         }
         let (is_old, mut opened) =
             run_blocking(move || (legacy::record_origin(&opened, &*disk), opened)).await?;

@@ -14,11 +14,12 @@ use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into, verify};
 use kv_service::internal::rights::{QUOTAS_LEVEL, renew_rights, with_rights};
 use kv_service::internal::{DataOrigin, keep_share_of, level_of_backup};
 use kv_service::store::files::Layout;
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{Formation, Identity, cluster_formed_by};
 use raft_core::internal::{form_from_backup, packs_for_backup};
 use raft_core::node::random_bits;
+use raft_core::state_machine::StateMachine;
 use raft_core::storage::LevelMark;
 use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::DataDir;
@@ -103,10 +104,10 @@ pub fn prepare(
         let file = BufReader::new(File::open(backup).map_err(|it| it.to_string())?);
         let (content, level) = if EtcdSnapshot::open(backup, config, flags)?.is_some() {
             let hash = blake3::Hasher::new().update_reader(file).map(|it| it.finalize());
-            (hash.map_err(|it| it.to_string())?.to_string(), level_for_etcd(flags))
+            (hash.map_err(|it| it.to_string())?.to_string(), flags.level_max())
         } else {
             let VerifiedBackup { info, digest } = verify(file).map_err(|it| it.to_string())?;
-            (digest.to_string(), level_of_backup(&info))
+            (digest.to_string(), level_of_backup(&info).max(LEVEL_FLOOR))
         };
         let AddedFlags { restore_alone, restore_partial, restore_revision_bump, .. } = flags;
         let map = read_map(flags)?.map(|it| (it.to_json(), &config.cluster_name));
@@ -139,7 +140,7 @@ pub fn restore(
         if let Some(snapshot) = of_etcd {
             snapshot.remarks.iter().for_each(|remark| log::warn!("--restore {name}: {remark}"));
             let summary = format!("{}, from {name}", snapshot.summary());
-            snapshot.load_into(&store, level_for_etcd(flags), spill)?;
+            snapshot.load_into(&store, flags.level_max(), spill)?;
             if flags.restore_revision_bump.is_some() {
                 renew_revisions(&mut store, flags);
             }
@@ -150,6 +151,9 @@ pub fn restore(
         let restored =
             restore_into(&mut store, BufReader::new(file), Some(Layout::STANDARD), spill);
         let (VerifiedBackup { info, digest }, set) = restored.map_err(|error| error.to_string())?;
+        if store.cluster_level() < LEVEL_FLOOR {
+            store.apply(info.last_entry(), &encode_raise(LEVEL_FLOOR));
+        }
         adapt(&mut store, &info, set, config, flags)?;
         let BackupInfo { revision, cluster, .. } = &info;
         let keys = if flags.restore_map.is_some() { store.view().key_count() } else { info.keys };
@@ -178,10 +182,6 @@ pub fn restore(
 fn renew_revisions(store: &mut SharedStore, flags: &AddedFlags) {
     let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default();
     store.renew_revisions(DataOrigin::Backup, flags.restore_revision_bump, unix_time);
-}
-
-fn level_for_etcd(flags: &AddedFlags) -> u32 {
-    flags.max_level.unwrap_or(LEVEL_MAX).min(LEVEL_MAX)
 }
 
 /// Otherwise the node would refuse its own peers.

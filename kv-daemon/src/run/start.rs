@@ -109,6 +109,7 @@ impl Server {
             added.add_to(config.to_json()),
         );
         node.tokens = tokens;
+        node.level_max = added.level_max();
         node.own_names =
             OwnNames::new(&config, added, node.sharding.initial_map.as_ref(), &security);
         node.surroundings().missing_id_advice = forgotten_id::advice(&config, &data_dir_opener);

@@ -65,7 +65,8 @@ fn check_json<T: std::fmt::Debug + PartialEq + Serialize + DeserializeOwned>(
 #[test]
 fn bodies_keep_their_json() {
     check_json("level-request", [("prepare", PrepareLevel { node_id: NodeId(0xa1), level: 10 })]);
-    let levels = NodeLevels { version: "0.7.0".into(), max_level: 10, prepared_level: 9 };
+    let levels =
+        NodeLevels { version: "0.7.0".into(), max_level: 10, prepared_level: 9, floor: None };
     check_json("level-answer", [("prepared", levels)]);
     let (id, address) = (Some("00000000000000a1".into()), "a:1".to_owned());
     let update = UpdateMemberRequest { address: Some(address.clone()), voter: None };

@@ -180,6 +180,7 @@ impl Raft {
     fn count_pre_votes(&mut self) {
         if let Role::PreCandidate(campaign) = &self.role
             && campaign.vote_result(&self.common) == VoteResult::Won
+            && !self.common.stands_aside
         {
             self.start_election(false);
         }

@@ -272,6 +272,9 @@ impl CommonState {
 
     /// Whether this node may start an election.
     pub(crate) fn may_campaign(&self) -> bool {
+        if self.stands_aside {
+            return false;
+        }
         let (log, me) = (&self.log, self.config.id);
         let was_voter = || !log.is_membership_committed() && log.previous_membership().is_voter(me);
         let is_blocking = self.blocking_position == Some(log.last());

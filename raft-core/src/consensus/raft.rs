@@ -75,6 +75,8 @@ pub(crate) struct CommonState {
     started_at: Option<Time>,
     /// Set once this node has stepped down because its appends did not arrive.
     pub(crate) resignation: Option<Resignation>,
+    /// See [`Raft::stand_aside`].
+    pub(crate) stands_aside: bool,
     /// The id of the last request that this node sent.
     pub(crate) last_request_id: u64,
     /// How many messages were dropped; see [`Status::dropped_messages`].
@@ -127,6 +129,7 @@ impl Raft {
             transfer_deadline: None,
             started_at: None,
             resignation: None,
+            stands_aside: false,
             last_request_id,
             dropped_message_count: 0,
             is_tracing: false,
@@ -152,6 +155,11 @@ impl Raft {
             follower.election_deadline =
                 follower.election_deadline.min(common.new_election_deadline());
         }
+    }
+
+    /// While `stands_aside`, this node starts no election. It still votes, and a leader goes on leading.
+    pub(crate) fn stand_aside(&mut self, stands_aside: bool) {
+        self.common.stands_aside = stands_aside;
     }
 
     /// Handles an event. Time never goes back: if an earlier call passed a later `now`, that time

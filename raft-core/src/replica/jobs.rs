@@ -60,6 +60,8 @@ pub trait ReplicaDriver<S: StateMachine> {
     fn confirm_snapshot(&mut self);
     /// From now on this node does not want the lead, and a transfer is not an operator's choice.
     fn announce_stop(&mut self);
+    /// While `stands_aside`, this node starts no election. It still votes, and a leader goes on leading.
+    fn stand_aside(&mut self, stands_aside: bool);
     /// The voters that are slow, as far as this voter knows.
     fn slow_nodes(&self) -> &[SlowNode];
     /// How far this node was behind at the end of the last pass.
@@ -138,6 +140,10 @@ impl<S: StateMachine> ReplicaDriver<S> for Replica<S> {
 
     fn announce_stop(&mut self) {
         self.leadership.announce_stop();
+    }
+
+    fn stand_aside(&mut self, stands_aside: bool) {
+        self.cx.raft.stand_aside(stands_aside);
     }
 
     fn slow_nodes(&self) -> &[SlowNode] {

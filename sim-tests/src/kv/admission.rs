@@ -1,10 +1,10 @@
 //! Runs the daemon's rules for admitting a write, and checks their decisions. While faults strike, some
-//! calls find their node short of memory, or its cluster about to rise.
+//! calls find their node short of memory.
 
 use kv_service::call::{Call, Input, LocalView, Step};
 use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
-use kv_service::request::{LeaseAction, Reason, Request};
+use kv_service::request::{Reason, Request};
 use kv_service::store::command::Reply;
 use kv_service::store::shared::SharedStore;
 use raft_core::proposals::Outcome;
@@ -17,8 +17,6 @@ use crate::rng::Rng;
 pub(super) struct NodeConditions {
     lacks_room_for_answers: bool,
     is_out_of_memory: bool,
-    /// For how many more steps the cluster is about to rise.
-    raising_steps: u64,
     /// The pause of a backup that has last held the call's write back, and how often.
     held_back: (Index, u32),
 }
@@ -29,7 +27,6 @@ impl NodeConditions {
         NodeConditions {
             lacks_room_for_answers: rng.below(16) == 0,
             is_out_of_memory: rng.below(64) == 0,
-            raising_steps: rng.below(16).saturating_sub(11),
             held_back: (Index(0), 0),
         }
     }
@@ -48,10 +45,7 @@ impl NodeConditions {
             is_out_of_memory: self.is_out_of_memory,
 
             comes_from_ac9c422: false,
-            readiness: Readiness {
-                is_raising_level: 0 < self.raising_steps,
-                ..Readiness::default()
-            },
+            readiness: Readiness::default(),
         };
         if let Input::Proposed(Outcome::Applied { reply: Reply::WrongCluster(_), .. }) = input
             && let Some(pause) = store.paused_at()
@@ -67,16 +61,10 @@ impl NodeConditions {
             }
             _ => {}
         }
-        self.raising_steps = self.raising_steps.saturating_sub(1);
         step
     }
 
     fn check_admitted(&self, request: &Request, store: &SharedStore) {
-        let is_grant = matches!(request, Request::Lease { action: LeaseAction::Grant { .. }, .. });
-        assert!(
-            !is_grant || self.raising_steps == 0,
-            "a lease is granted before the cluster rises"
-        );
         if !is_retry(request, store) {
             let saves_answer = request.idempotency_key().is_some() && 0 < store.answer_bytes();
             assert!(!(self.lacks_room_for_answers && saves_answer), "saved answers grow unbounded");

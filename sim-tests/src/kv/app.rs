@@ -251,7 +251,7 @@ impl App for Kv {
         // faults, this time is enough to finish a move even on the slowest links.
         let freeze_timeout = plan.settings.election_timeout_min * 3 + plan.disk.sync_max * 10;
         let answers_kept_for = answer_retention(plan);
-        let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout };
+        let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout, floor: 0 };
         upkeep.due_commands(state, || now, term, applied)
     }
 

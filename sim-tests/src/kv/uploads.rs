@@ -51,6 +51,7 @@ impl KvUploader {
             store: store.clone(),
             layout,
             upkeep: Upkeep {
+                floor: 0,
                 history_bytes_max: 0,
                 answers_kept_for: 2 * stall_time,
                 freeze_timeout: stall_time,

@@ -1,8 +1,6 @@
 //! Which changes of the shard map an operator can ask for, and when they are refused. In this file,
 //! a *member* is a whole cluster in that map, not a node.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap, ShardMapError};
 
@@ -10,7 +8,6 @@ use super::{AdminError, Refusal, to_sentence};
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
 use crate::sharding::own_urls::Target;
-use crate::store::files::FILES_LEVEL;
 
 /// What an operator wants to change.
 #[derive(Clone, Debug)]
@@ -175,40 +172,9 @@ pub fn map_refused_failure(why: String) -> Failure {
     Failure { reason: Reason::MapRefused { why }, outcome: Some(Outcome::NotApplied) }
 }
 
-/// Checks that slots can move between two clusters. With values in files, the digest of a move covers
-/// their ids, which a cluster below that level does not know. A cluster without a level did not answer.
-pub fn judge_levels(
-    pair: &[ClusterName; 2],
-    levels: &BTreeMap<&ClusterName, u64>,
-) -> Result<(), String> {
-    let has_files = pair.each_ref().map(|it| Some(u64::from(FILES_LEVEL) <= *levels.get(it)?));
-    let (([lower, higher], [Some(false), Some(true)])
-    | ([higher, lower], [Some(true), Some(false)])) = (pair, has_files)
-    else {
-        return Ok(());
-    };
-    Err(format!(
-        "slots cannot move between {higher}, which keeps values in files, and {lower}: upgrade the \
-         nodes of {lower}, and run kv upgrade finish there"
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn slots_move_only_between_clusters_that_both_have_files_or_both_do_not() {
-        let pair = ["a", "b"].map(|it| ClusterName::new(it).unwrap());
-        let judge =
-            |levels: &[u64]| judge_levels(&pair, &pair.iter().zip(levels.to_vec()).collect());
-        let files = u64::from(FILES_LEVEL);
-        assert!(judge(&[files, files - 1]).unwrap_err().contains("upgrade the nodes of b"));
-        assert!(judge(&[files - 1, files]).unwrap_err().contains("upgrade the nodes of a"));
-        for levels in [&[files, files + 1][..], &[0, files - 1], &[files]] {
-            assert_eq!(judge(levels), Ok(()));
-        }
-    }
 
     /// Regression: a cluster with an `http://` URL could be added, and clients then failed to reach
     /// any of its keys.

@@ -17,8 +17,8 @@ use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::map_change::{
-    MapChange, check_scheme, judge_levels, judge_removal, map_refused_failure,
-    record_reported_moves, refuse_rival,
+    MapChange, check_scheme, judge_removal, map_refused_failure, record_reported_moves,
+    refuse_rival,
 };
 use crate::call::LEADER_WAIT_MAX;
 use crate::request::{Failure, Outcome, Reason};
@@ -34,7 +34,7 @@ use crate::sharding::steps::{
 };
 use crate::sharding::verdict::COPY_ADVICE;
 use crate::store::Store;
-use crate::store::level::{LINEAGE_LEVEL, STORE_ID_LEVEL};
+use crate::store::level::{LINEAGE_LEVEL, STORE_ID_LEVEL, WATCH_GAP_LEVEL};
 use crate::store::lineage::{Claim, skipped};
 use crate::store::store_id::{StoreId, map_json};
 
@@ -231,7 +231,9 @@ impl MapChanger {
             self.check_replacement(now, &next)?;
         }
         joining.iter().try_for_each(|member| self.check_new_member(now, member))?;
-        self.check_levels(now, store, &next)?;
+        if !joining.is_empty() || !leaving.is_empty() {
+            self.check_levels(store)?;
+        }
         // A change that is refused leaves a cluster without a map as it is.
         if self.is_first {
             let keeps_id = |it: &Finding| u64::from(STORE_ID_LEVEL) <= it.level;
@@ -596,43 +598,19 @@ impl MapChanger {
         check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
     }
 
-    /// Refuses new moves between a cluster that keeps values in files and one that cannot, and a cluster that
-    /// would drop the pins or the id.
-    fn check_levels(&mut self, now: Time, store: &Store, next: &ShardMap) -> Progress {
-        let pairs = |map: &ShardMap| {
-            BTreeSet::from_iter(map.moves().into_iter().map(|it| [it.from, it.to]))
-        };
-        let new_pairs = if !self.lost().is_empty() {
-            BTreeSet::new()
-        } else {
-            &pairs(next) - &pairs(&self.current)
-        };
-        let (pins, old_pins) = (next.pinned_slots(), self.current.pinned_slots());
-        let has_new_pins = pins.iter().any(|it| !old_pins.contains(it));
-        let is_involved = |it: &&Member| {
-            it.id != self.requester.cluster
-                && (has_new_pins || new_pairs.iter().any(|pair| pair.contains(&it.id)))
-        };
-        let involved = Vec::from_iter(next.members().iter().filter(is_involved).cloned());
-        self.patient_survey(now, &involved)?;
+    /// Below that level, a cluster does not record who has left. A watch could then miss changes, or get old ones again.
+    fn check_levels(&self, store: &Store) -> Result<(), String> {
         let answered = self.attempt.findings.iter().filter(|(_, it)| it.report.is_ok());
-        let mut levels = BTreeMap::from_iter(answered.map(|(id, it)| (id, it.level)));
-        levels.insert(&self.requester.cluster, store.level().into());
-        let needs_level = |it: &&Member| {
-            has_new_pins
-                || (store.store_id.is_some() || !pins.is_empty())
-                    && self.current.member(&it.id).is_none()
-        };
-        let is_too_old = |it: &&Member| levels.get(&it.id) < Some(&STORE_ID_LEVEL.into());
-        if let Some(Member { id, .. }) = next.members().iter().filter(needs_level).find(is_too_old)
-        {
-            return Err(format!(
-                "this needs all clusters at level {STORE_ID_LEVEL}, but {id} is not, or does not answer: \
-                 see kv upgrade status there, and run kv upgrade finish if it is lower"
-            )
-            .into());
+        let mut levels = [(&self.requester.cluster, store.level().into())]
+            .into_iter()
+            .chain(answered.map(|(id, it)| (id, it.level)));
+        match levels.find(|(_, level)| *level < u64::from(WATCH_GAP_LEVEL)) {
+            Some((id, level)) => Err(format!(
+                "clusters join and leave only at level {WATCH_GAP_LEVEL}, but {id} is at level {level}: run kv \
+                 upgrade finish. If a cluster is lost, send POST /cluster/upgrade/finish to each of the others"
+            )),
+            None => Ok(()),
         }
-        Ok(new_pairs.iter().try_for_each(|pair| judge_levels(pair, &levels))?)
     }
 
     /// Gives a cluster that is about to be added the current map, in which it owns nothing. It must be empty

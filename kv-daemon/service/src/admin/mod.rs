@@ -5,6 +5,7 @@ pub mod map_change;
 pub(crate) mod map_changer;
 pub mod members;
 mod refusal;
+pub mod rise;
 pub(crate) mod roster;
 pub(crate) mod token_gate;
 

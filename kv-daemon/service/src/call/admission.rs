@@ -92,6 +92,7 @@ impl Admission<'_> {
         let is_from_this_cluster = call.stage == Stage::Forwarding && call.target_cluster.is_none();
         match moved_leases::advance(call, (now, view, input), self.store) {
             Intent::Forward(step) => {
+                self.check_floor(view)?;
                 self.check_slots(call, now)?;
                 self.check_level(call)?;
                 Ok(step)
@@ -108,7 +109,6 @@ impl Admission<'_> {
                 self.check_level(call)?;
                 let needs_guard = self.check_rights(call)?;
                 self.check_lockout(call)?;
-                self.check_lease_ids(call, now)?;
                 self.check_claims(call, now)?;
                 self.check_memory(call)?;
                 self.check_map(&call.request)?;
@@ -167,6 +167,16 @@ impl Admission<'_> {
         )
     }
 
+    /// The leader may run the last release, which serves below the floor. A store that is still being filled says
+    /// nothing about the level of its cluster.
+    fn check_floor(&self, view: &LocalView<'_>) -> Checked {
+        if self.readiness.has_empty_log || view.phase == Phase::Restoring {
+            return Ok(());
+        }
+        let verdict = self.readiness.check_floor(self.store.with_store(Store::level));
+        verdict.map_err(|it| Halt::Wait(it.into()))
+    }
+
     /// The leader may not know yet that the shard map leads to its cluster, and serve as a copy.
     fn check_slots(&self, call: &Call, now: Time) -> Checked {
         let is_in_doubt = self.readiness.serving.awaits_slots()
@@ -195,14 +205,6 @@ impl Admission<'_> {
         let lacks_write =
             view.leader.is_some() && self.store.own_writes().delay(call, now, view, self.store);
         poll_if(lacks_write, now, &Reason::Deadline)
-    }
-
-    /// Delays grants while a new cluster raises its level. Only from then on do its lease ids start at a random
-    /// number, so that they differ from those of an earlier cluster at the same address.
-    fn check_lease_ids(&self, call: &Call, now: Time) -> Checked {
-        let is_grant =
-            matches!(call.request, Request::Lease { action: LeaseAction::Grant { .. }, .. });
-        poll_if(is_grant && self.readiness.is_raising_level, now, &Reason::Deadline)
     }
 
     fn check_claims(&self, call: &mut Call, now: Time) -> Checked {

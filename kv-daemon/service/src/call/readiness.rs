@@ -23,8 +23,8 @@ pub struct Readiness {
     pub has_empty_log: bool,
     /// Whether its cluster may serve as a member of a sharded store.
     pub serving: Verdict,
-    /// Whether a new cluster is about to rise to its first level.
-    pub is_raising_level: bool,
+    /// The lowest level at which its program serves.
+    pub floor: u32,
     /// Whether nodes authenticate each other. Otherwise only a single node can have rights.
     pub has_certificates: bool,
     /// Whether it would be a way around the tokens of the other members.
@@ -54,6 +54,8 @@ pub enum Purpose {
 pub enum Unready {
     /// The store of its cluster.
     Store(Box<Reason>),
+    /// The rise of its store to the floor, or the part of its log that holds it.
+    Floor,
     /// The file of tokens that the voters have.
     Tokens,
     /// The answers of the voters, whether they have such a file.
@@ -91,6 +93,9 @@ impl Readiness {
         if let (Cluster | Keys | All, Some(reason)) = (purpose, &self.lacks_store) {
             return Err(Unready::Store(reason.clone()));
         }
+        if purpose != Purpose::Entry {
+            store.map_or(Ok(()), |it| self.check_floor(it.level()))?;
+        }
         let lacks_rights = self.may_lack_rights && (purpose == All || !self.has_token_file);
         // With rights on, the node checks every client by them, so it needs no file of tokens.
         if purpose != Cluster && !store.is_some_and(|it| it.rights().is_enabled()) {
@@ -114,9 +119,7 @@ impl Readiness {
         if purpose == Keys && self.has_empty_log {
             return Err(Unready::Store(Box::new(Reason::Restoring)));
         }
-        // A new cluster begins to wait only at the level that it is about to reach.
-        let is_new_member = self.is_raising_level && store.ownership().is_some();
-        if store.awaits_rights(self.has_certificates) || is_new_member && self.has_certificates {
+        if store.awaits_rights(self.has_certificates) {
             return Err(Unready::RightsOfStore);
         }
         if lacks_rights {
@@ -124,12 +127,19 @@ impl Readiness {
         }
         if let Keys | All = purpose { self.serving.check_keys(store) } else { Ok(()) }
     }
+
+    /// The gate in front of old data. Only what concerns the members and their programs passes it.
+    pub fn check_floor(&self, level: u32) -> Result<(), Unready> {
+        if level < self.floor { Err(Unready::Floor) } else { Ok(()) }
+    }
 }
 
 impl From<Unready> for Reason {
     fn from(unready: Unready) -> Reason {
         match unready {
             Unready::Store(reason) => *reason,
+            // The last release has to decode it.
+            Unready::Floor => Reason::Restoring,
             Unready::Map(cluster)
             | Unready::Slots(cluster)
             | Unready::Attachment(cluster)
@@ -147,6 +157,7 @@ impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unready::Store(_) => f.write_str("this node does not have the store of its cluster"),
+            Unready::Floor => f.write_str("the store has not reached the level at which this program serves"),
             Unready::Tokens => f.write_str(
                 "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens",
             ),

@@ -30,6 +30,10 @@ use crate::reader::{Reader, put_varint};
 /// The highest level that this program supports.
 pub const LEVEL_MAX: u32 = 11;
 
+/// The lowest level at which this program serves: the highest of the last release. Below it, a store only
+/// replays its log, until it [rises](crate::admin::rise).
+pub const LEVEL_FLOOR: u32 = 10;
+
 /// From this level on, segments of the log can become packs.
 pub(super) const LINK_LEVEL: u32 = 6;
 
@@ -79,7 +83,7 @@ pub(crate) const EXPIRY_EVENT_LEVEL: u32 = 11;
 pub(crate) const LEASE_QUESTION_LEVEL: u32 = 11;
 
 /// From this level on, a cluster records the changes of the members that a watch cannot pass.
-pub(super) const WATCH_GAP_LEVEL: u32 = 11;
+pub(crate) const WATCH_GAP_LEVEL: u32 = 11;
 
 pub(super) const RAISE_TAG: u8 = 12;
 

@@ -180,8 +180,8 @@ fn a_map_that_gives_keys_away_is_refused_then_and_now() {
     assert_eq!(store.ownership().unwrap().shard_map(), &second);
     store.apply(&encode_as_command(&put(&key, "new")));
     assert_eq!([&second, &third].map(|map| store.legacy_keys_lost_under(map)), [0, 1]);
-    store.level = 1;
-    assert_eq!(store.legacy_keys_lost_under(&third), 0);
+    store.level = crate::store::level::LEVEL_MAX;
+    assert_eq!(store.legacy_keys_lost_under(&third), 1);
 }
 
 /// Release 21019b6f took the map for invalid, and accepted the key of the other cluster.

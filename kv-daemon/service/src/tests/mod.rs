@@ -59,6 +59,7 @@ use crate::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 /// Settings for the store's periodic cleanup: the default durations, and no limit on the size of
 /// the history.
 const UPKEEP: Upkeep = Upkeep {
+    floor: 0,
     history_bytes_max: u64::MAX,
     answers_kept_for: ANSWERS_KEPT_FOR,
     freeze_timeout: FREEZE_TIMEOUT,

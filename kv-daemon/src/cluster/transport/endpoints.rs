@@ -320,6 +320,15 @@ impl PeerServer {
         }
         let peer_headers = peer_headers?;
         shared.check_headers(&peer_headers)?;
+        if let Some(peer) = peer_headers.from.map(|it| shared.peer(it)) {
+            // Only a stream names the program of its sender.
+            let mut program = lock(&peer.program);
+            if matches!(endpoint, Endpoint::Stream(_)) {
+                *program = Some(Program::from_headers(headers));
+            }
+            let verdict = program.as_ref().map_or(Ok(()), |it| it.check("the sender"));
+            verdict.map_err(RequestRefused::peer_mismatch)?;
+        }
         // The core asks a sender that it does not know what it knows about this node.
         let is_known = |id| shared.local_node.get().is_some_and(|it| it.membership().contains(id));
         if let Some((from, sender)) = peer_headers.from.zip(sender)
@@ -353,7 +362,6 @@ impl PeerServer {
                 let upgrade = upgrade.filter(|_| wants_upgrade);
                 let upgrade = upgrade.ok_or_else(RequestRefused::upgrade_required)?;
                 let sender = peer_headers.require_sender()?;
-                *lock(&shared.peer(sender).program) = Some(Program::from_headers(headers));
                 let mut response = shared.accept_stream(kind, sender, upgrade);
                 shared.program.get().inspect(|it| it.insert_headers(response.headers_mut()));
                 Ok(response)

@@ -3,6 +3,8 @@
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
+use kv_service::admin::rise::{Answer, can_talk_to, too_old};
+use kv_service::store::level::LEVEL_FLOOR;
 use raft_core::bootstrap::hex_id;
 use raft_core::level::LevelReport;
 use raft_core::storage::LevelMark;
@@ -15,8 +17,6 @@ use crate::version::with_build;
 const KV_VERSION: HeaderName = HeaderName::from_static("kv-version");
 const KV_MAX_LEVEL: HeaderName = HeaderName::from_static("kv-max-level");
 const KV_LEADER_PRIORITY: HeaderName = HeaderName::from_static("kv-leader-priority");
-/// Release 21019b6f speaks this protocol, and sends none of these headers.
-const VERSION_WITHOUT_LEVELS: &str = "0.1.0";
 const VERSION_BYTES_MAX: usize = 100;
 
 /// The body of `POST /raft/level`.
@@ -35,6 +35,9 @@ pub(crate) struct NodeLevels {
     pub(crate) version: String,
     pub(crate) max_level: u32,
     pub(crate) prepared_level: u32,
+    /// The lowest level at which the program serves. 0.7.0 serves at all, and does not say so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) floor: Option<u32>,
 }
 
 impl NodeLevels {
@@ -52,11 +55,16 @@ impl NodeLevels {
             }
         }
         let (report, version) = (mark.report(), with_build().to_owned());
-        Ok(NodeLevels { version, max_level: report.level_max(), prepared_level: report.prepared() })
+        let (max_level, prepared_level) = (report.level_max(), report.prepared());
+        Ok(NodeLevels { version, max_level, prepared_level, floor: Some(LEVEL_FLOOR) })
     }
 
     pub(crate) fn report(&self) -> LevelReport {
         LevelReport::new(self.max_level, self.prepared_level)
+    }
+
+    pub(crate) fn answer(&self) -> Answer {
+        Answer { report: self.report(), is_older_release: self.floor < Some(LEVEL_FLOOR) }
     }
 }
 
@@ -79,10 +87,15 @@ impl Program {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let version = text(KV_VERSION).filter(|version| version.len() <= VERSION_BYTES_MAX);
         Program {
-            version: version.unwrap_or(VERSION_WITHOUT_LEVELS).to_owned(),
+            version: version.unwrap_or_default().to_owned(),
             max_level: text(KV_MAX_LEVEL).and_then(|level| level.parse().ok()).unwrap_or(0),
             leader_priority: text(KV_LEADER_PRIORITY).and_then(|it| it.parse().ok()),
         }
+    }
+
+    /// Older programs speak the same protocol, so only this keeps them out. `who` is the subject of the error.
+    pub(super) fn check(&self, who: &str) -> Result<(), String> {
+        if can_talk_to(self.max_level) { Ok(()) } else { Err(too_old(who)) }
     }
 
     pub(super) fn insert_headers(&self, headers: &mut HeaderMap) {

@@ -206,7 +206,8 @@ async fn upgrade(
             None => PeerError::from_response(status, detail),
         });
     }
-    *lock(&peer.program) = Some(Program::from_headers(response.headers()));
+    let program = Program::from_headers(response.headers());
+    lock(&peer.program).insert(program).check("that node").map_err(PeerError::Refused)?;
     let upgraded = drive_connection(&mut connection, hyper::upgrade::on(response)).await;
     let upgraded =
         upgraded.map_err(|error| to_peer_error(&error))?.map_err(|error| to_peer_error(&error))?;

@@ -74,16 +74,20 @@ pub struct ProblemContext {
     pub missing_id_advice: String,
     /// Why the node serves no keys because of its peers.
     pub restraint: Option<String>,
+    /// See [`KvNode::wait_for_members`].
+    pub wait_for_members: Option<String>,
 }
 
 impl ProblemContext {
     pub fn of(node: &KvNode) -> ProblemContext {
+        let (node_name, wait_for_members) = (node.me.name.clone(), node.wait_for_members());
         let Some(raft) = node.raft() else {
-            return ProblemContext { node_name: node.me.name.clone(), ..ProblemContext::default() };
+            return ProblemContext { node_name, wait_for_members, ..ProblemContext::default() };
         };
         let status = raft.status();
         ProblemContext {
-            node_name: node.me.name.clone(),
+            node_name,
+            wait_for_members,
             leader_url: node.tls.leader_url(&status),
             term: status.core.term.0,
             revision: raft.revision(),
@@ -209,6 +213,9 @@ impl Problem {
         {
             (self.title, self.detail) = ("this node may be a second cluster", to_sentence(why));
         }
+        if let (Some(why), "restoring" | "no-leader") = (&context.wait_for_members, self.kind) {
+            (self.title, self.detail) = ("the data waits for its migration", to_sentence(why));
+        }
         let problem = ProblemJson {
             r#type: format!("urn:kv:{}", self.kind),
             title: self.title.to_owned(),
@@ -276,6 +283,7 @@ impl From<Unready> for Box<Problem> {
                 Problem::new(status, "map-missing", title, to_sentence(&why.to_string()))
             }
             Unready::Store(_)
+            | Unready::Floor
             | Unready::Map(_)
             | Unready::Slots(_)
             | Unready::NewestMap(_)

@@ -9,22 +9,23 @@ use futures_util::future::join_all;
 use hyper::{HeaderMap, Method, StatusCode};
 use kv_client::json::upgrade::{MemberLevels, UpgradeStatus};
 use kv_service::admin::members::FLAG_ADVICE;
+use kv_service::admin::rise::{Answers, RiseStep, can_talk_to, next_rise, too_old};
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::internal::rights::Principal;
 use kv_service::request::Reason;
-use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise_with_random_bits};
+use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::internal::Deadlines;
 use raft_core::level::{UpgradeStep, next_step};
 use raft_core::membership::Membership;
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
-use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::Admin;
 use super::forward::{decode, encode};
-use crate::cluster::discovery::{NodeAnswer, fetch_hello, send_as};
+use crate::cluster::discovery::{NodeAnswer, send_as};
 use crate::cluster::transport::headers::problem_detail;
 use crate::cluster::transport::http1::unexpected_status_message;
 use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
@@ -54,12 +55,14 @@ pub async fn finish(admin: Admin<'_>) -> Result<UpgradeStatus, AdminError> {
     }
 }
 
+type LevelsOfMembers = BTreeMap<NodeId, Result<NodeLevels, String>>;
+
 /// The answers of all members, and what follows from them.
 pub struct Survey {
     level: u32,
-    membership: Membership,
-    answers: BTreeMap<NodeId, Result<NodeLevels, String>>,
-    pub next_step: UpgradeStep,
+    pub membership: Membership,
+    answers: LevelsOfMembers,
+    pub next_step: RiseStep,
 }
 
 /// Asks all members for their levels, after they have prepared `level_to_prepare`. Level 0 changes
@@ -78,9 +81,22 @@ pub(in crate::node) async fn survey(
     };
     let members = Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));
     let answers = BTreeMap::from_iter(join_all(members.into_iter().map(ask)).await);
+    let (store, own) = (raft.store.view(), raft.handle.level_mark().report());
+    let next_step = match store.level() < LEVEL_FLOOR {
+        true => next_rise(&store, own, &membership, &answers_of(&answers)),
+        false => RiseStep::Level(next_finishing_step(node, store.level(), &membership, &answers)),
+    };
+    Survey { level: store.level(), membership, answers, next_step }
+}
+
+fn next_finishing_step(
+    node: &KvNode,
+    level: u32,
+    membership: &Membership,
+    answers: &LevelsOfMembers,
+) -> UpgradeStep {
     let reports = answers.iter().map(|(id, it)| (*id, it.clone().map(|levels| levels.report())));
-    let level = raft.store.cluster_level();
-    let next_step = match next_step(level, &membership, &reports.collect()) {
+    match next_step(level, membership, &reports.collect()) {
         UpgradeStep::Done if level < LEVEL_MAX && !membership.is_empty() => {
             UpgradeStep::TooOld(format!(
                 "level {LEVEL_MAX} needs every member, but {} runs with --max-level: start it without that flag",
@@ -89,16 +105,23 @@ pub(in crate::node) async fn survey(
         }
         UpgradeStep::TooOld(why) => UpgradeStep::TooOld(format!("{why}, and {FLAG_ADVICE}")),
         step => step,
-    };
-    Survey { level, membership, answers, next_step }
+    }
+}
+
+fn answers_of(levels: &LevelsOfMembers) -> Answers {
+    levels.iter().map(|(id, it)| (*id, it.clone().map(|levels| levels.answer()))).collect()
 }
 
 impl Survey {
+    pub fn answers(&self) -> Answers {
+        answers_of(&self.answers)
+    }
+
     /// The status, unless a member keeps the level from rising.
     fn unless_blocked(&self) -> Result<UpgradeStatus, AdminError> {
         let status = self.to_status();
         let Some(why) = &status.problem else { return Ok(status) };
-        let is_too_old = matches!(self.next_step, UpgradeStep::TooOld(_));
+        let is_too_old = matches!(self.next_step, RiseStep::Level(UpgradeStep::TooOld(_)));
         let refusal = if is_too_old { Refusal::MemberTooOld } else { Refusal::MemberSilent };
         Err(refusal.because(to_sentence(why)))
     }
@@ -109,7 +132,7 @@ impl Survey {
             let mut levels = MemberLevels::default();
             levels.id.clone_from(&member.name);
             match self.answers[&id].clone() {
-                Ok(NodeLevels { version, max_level, prepared_level }) => {
+                Ok(NodeLevels { version, max_level, prepared_level, .. }) => {
                     (levels.version, levels.max_level) = (Some(version), Some(max_level));
                     levels.prepared_level = Some(prepared_level);
                 }
@@ -121,7 +144,9 @@ impl Survey {
         status.level = self.level;
         status.max_level =
             status.members.iter().filter_map(|it| it.max_level).fold(self.level, u32::max);
-        if let UpgradeStep::TooOld(why) | UpgradeStep::Silent(why) = &self.next_step {
+        if let RiseStep::Level(UpgradeStep::TooOld(why) | UpgradeStep::Silent(why)) =
+            &self.next_step
+        {
             status.problem = Some(match status.describe_prepared_members() {
                 Some(prepared) => format!("{why}; {prepared}"),
                 None => why.clone(),
@@ -136,13 +161,20 @@ impl Survey {
 async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<Survey, AdminError> {
     let mut level_to_prepare = 0;
     while Instant::now() < deadline {
+        if node.require_floor().is_err() {
+            // The rise depends on what the rest of the log does to the store.
+            raft.read_barrier(deadline).await.map_err(|_| Reason::NoLeader)?;
+        }
         let survey = survey(node, raft, level_to_prepare, deadline).await;
         match survey.next_step {
-            UpgradeStep::Done | UpgradeStep::TooOld(_) | UpgradeStep::Silent(_) => {
-                return Ok(survey);
+            RiseStep::ConfirmMap(command) => {
+                match raft.handle.propose(command, Some(deadline)).await {
+                    Outcome::Applied { .. } => log::info!("the shard map of 0.1.0 is in force"),
+                    outcome => return Err(AdminError::of_proposal(&outcome)),
+                }
             }
-            UpgradeStep::Prepare(level) => level_to_prepare = level,
-            UpgradeStep::Raise(confirmation) => {
+            RiseStep::Level(UpgradeStep::Prepare(level)) => level_to_prepare = level,
+            RiseStep::Level(UpgradeStep::Raise(confirmation)) => {
                 let level = confirmation.level();
                 let command = encode_raise_with_random_bits(level, random_bits());
                 match raft.handle.raise_level(confirmation, command, Some(deadline)).await {
@@ -154,6 +186,7 @@ async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<S
                     outcome => return Err(AdminError::of_proposal(&outcome)),
                 }
             }
+            RiseStep::Level(_) => return Ok(survey),
         }
     }
     Err(AdminError::not_applied(Reason::Deadline))
@@ -176,7 +209,7 @@ pub(in crate::node) async fn finish_on_leader(
 }
 
 /// Asks the node `id` at `address` to prepare a level. The error says why there is no answer.
-pub(in crate::node) async fn ask_node(
+pub(crate) async fn ask_node(
     node: &KvNode,
     address: &str,
     id: NodeId,
@@ -189,19 +222,40 @@ pub(in crate::node) async fn ask_node(
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
         // A program without levels.
-        StatusCode::NOT_FOUND => {
-            match fetch_hello(address, node.tls.between_nodes.as_deref(), deadlines).await? {
-                hello if hello.identity.node_id == id => {
-                    Ok(NodeLevels { version: hello.version, max_level: 0, prepared_level: 0 })
-                }
-                hello => Err(format!(
-                    "another node, with an older program, is at its address: {}",
-                    hello.identity
-                )),
-            }
-        }
+        StatusCode::NOT_FOUND => Ok(NodeLevels {
+            version: "0.1.0".to_owned(),
+            max_level: 0,
+            prepared_level: 0,
+            floor: None,
+        }),
         _ => Err(unexpected_status_message(status, &problem_detail(&body))),
     }
+}
+
+/// Fails unless a new node may form a cluster with the node at `address`, or join its cluster.
+pub(in crate::node) async fn check_program(
+    node: &KvNode,
+    address: &str,
+    hello: &Hello,
+) -> Result<(), String> {
+    if hello.version == env!("CARGO_PKG_VERSION") {
+        return Ok(());
+    }
+    let levels = ask_node(node, address, hello.identity.node_id, 0, node.deadlines()).await?;
+    if !can_talk_to(levels.max_level) {
+        return Err(too_old(&hello.identity.name));
+    }
+    if !levels.answer().is_older_release || matches!(hello.state, NodeState::Formed { .. }) {
+        return Ok(());
+    }
+    // As the first leader, it would leave the cluster at level 0.
+    if levels.max_level < node.level_max {
+        return Err(format!(
+            "it runs {}: start all nodes of a new cluster with the same release, or this one with --max-level {}",
+            hello.version, levels.max_level
+        ));
+    }
+    ask_node(node, address, hello.identity.node_id, LEVEL_FLOOR, node.deadlines()).await.map(drop)
 }
 
 /// Marks a request that no operator has made, so that it stays out of the audit log.

@@ -87,9 +87,13 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let verdict = node.check_readiness(Purpose::All);
     let (node_code, node_problem) = match &verdict {
         _ if is_stopping => (Code::NotServing, Some("stopping".to_owned())),
+        Err(Unready::Floor) if let Some(why) = node.wait_for_members() => {
+            (Code::NotServing, Some(why))
+        }
         Ok(())
         | Err(
-            Unready::RightsOfStore
+            Unready::Floor
+            | Unready::RightsOfStore
             | Unready::Map(_)
             | Unready::Slots(_)
             | Unready::Attachment(_)
@@ -149,8 +153,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             "behind: applied {} of {} committed entries",
             status.core.applied, status.core.leader_commit
         )),
-        (false, true) if node.is_raising_level() => {
-            Some("raising the level of the new cluster".to_owned())
+        (false, true) if node.is_raising_level() || node.require_floor().is_err() => {
+            Some("raising the level of the cluster".to_owned())
         }
         (false, true) if node.require_original() == Err(Reason::Restoring) => {
             Some("checking this cluster's URLs in the shard map".to_owned())
@@ -182,7 +186,6 @@ fn explain_standing(node: &KvNode, status: &NodeStatus) -> String {
         standing @ Standing::Fenced(_) => {
             format!("{}{standing}", node.surroundings().missing_id_advice)
         }
-        _ if node.holds_requests() => "taking over the shard map of ac9c422".to_owned(),
         standing => standing.to_string(),
     }
 }

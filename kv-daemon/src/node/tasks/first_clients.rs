@@ -16,6 +16,9 @@ pub async fn run(node: Arc<KvNode>, election_timeout: Duration) {
     let leader_timeout = START_WAIT_MAX.min(election_timeout.saturating_mul(10));
     let mut loaded_at = Instant::now();
     while node.cluster().is_some() && !node.lifecycle.has_reached(Stage::Serving) {
+        if node.wait_for_members().is_some() {
+            break;
+        }
         match node.raft().filter(|it| !it.status().is_restoring) {
             None => loaded_at = Instant::now(),
             Some(raft) => {

@@ -13,7 +13,6 @@ use raft_core::proposals::Outcome;
 use crate::node::clusters;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
-use kv_service::admin::map_change::judge_levels;
 use kv_service::internal::Fault;
 use kv_service::internal::needs_upload;
 use kv_service::internal::rights::Principal;
@@ -87,7 +86,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     match MoveCommand::decode(&command) {
         Ok(MoveCommand::BeginImport(id, _)) => {
             if let Some(ownership) = raft.store.ownership()
-                && let Err(why) = check_import(node, raft, ownership.shard_map(), &id).await
+                && let Err(why) = check_import(node, ownership.shard_map(), &id).await
             {
                 node.note_attempt(TASK, Some(why));
                 tokio::time::sleep(URL_CHECK_PAUSE).await;
@@ -121,21 +120,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     }
 }
 
-async fn check_import(
-    node: &KvNode,
-    raft: &RunningRaft,
-    map: &ShardMap,
-    id: &MoveId,
-) -> Result<(), String> {
-    // Small values move between any levels, so the levels matter only after a copy has failed.
-    let has_failed =
-        matches!(raft.store.view().import_totals().last_failure, Some((_, ImportError::Corrupt)));
-    if let Some(source) = map.member(&id.from).filter(|_| has_failed)
-        && let Some(level) = clusters::fetch_level(node, source).await
-    {
-        let levels = [(&id.from, level), (&id.to, raft.store.view().level().into())];
-        judge_levels(&[id.from.clone(), id.to.clone()], &levels.into())?;
-    }
+async fn check_import(node: &KvNode, map: &ShardMap, id: &MoveId) -> Result<(), String> {
     match map.member(&id.to) {
         Some(own_member) => clusters::check_own_urls(node, own_member).await,
         None => Ok(()),

@@ -14,6 +14,7 @@ use raft_core::transport::names;
 use crate::cluster::discovery::{announce_address, fetch_hello, fetch_stake, request_admission};
 use crate::cluster::transport::PeerServer;
 use crate::node::admin::key_check::KeyCheck;
+use crate::node::admin::upgrade::check_program;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 
@@ -61,7 +62,11 @@ async fn carry_out(
         Action::Call(call) => {
             let mut answer = fetch_hello(&call.address, tls, deadlines).await;
             if let (Some(key_check), Ok(hello)) = (key_check, &answer) {
-                answer = key_check.check(node, &call.address, hello).await.and(answer);
+                let checks = async {
+                    check_program(node, &call.address, hello).await?;
+                    key_check.check(node, &call.address, hello).await
+                };
+                answer = checks.await.and(answer);
             }
             if let Ok(hello @ Hello { state: NodeState::Formed { cluster }, .. }) = &answer
                 && call.checks_peer()

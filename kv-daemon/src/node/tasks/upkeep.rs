@@ -13,6 +13,7 @@ use kv_service::internal::limit_pinned_files;
 use kv_service::internal::owners::release_abandoned_room;
 use kv_service::retention::Retention;
 use kv_service::store::files::Layout;
+use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
@@ -33,6 +34,7 @@ const UPKEEP: Upkeep = Upkeep {
     history_bytes_max: u64::MAX,
     answers_kept_for: ANSWERS_KEPT_FOR,
     freeze_timeout: FREEZE_TIMEOUT,
+    floor: LEVEL_FLOOR,
 };
 
 /// How long a checkpoint is kept if nobody fetches the digest (hash) of its keys.
@@ -95,7 +97,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         retention.set_bytes_max(node.current_shares().history);
         retention.observe(raft.store.revision(), raft.handle.now());
         // The rest of the loop runs only on a leader that has committed an entry of its own term.
-        if !status.core.is_ready_leader || status.is_restoring {
+        if !status.core.is_ready_leader || status.is_restoring || UPKEEP.rests(&raft.store) {
             continue;
         }
         let core = &status.core;

@@ -38,10 +38,8 @@ impl WatchDriver {
         options: WatchOptions,
     ) -> Result<WatchDriver, Reason> {
         node.require_range(client, watch.range(), Modes::READ).await?;
-        let (mut viewer, store) = node.viewer(client)?;
+        let (viewer, store) = node.viewer(client)?;
         viewer.check(store, watch.range(), Modes::READ)?;
-        // That lasts for a moment, and the watch much longer.
-        viewer.readiness.is_raising_level = false;
         let registration =
             Arc::new(WatchRegistration::new(Arc::clone(&node.watches), watch.range().clone()));
         let (source, now) = (Arc::clone(&registration.source), node.require_raft()?.now());

@@ -261,7 +261,7 @@ fn a_watch_and_a_long_poll_of_a_key_follow_its_moves() {
 
     // A revision from before the move is good at every node.
     for caller in &at {
-        for start in [format!("from={}", first + 1), format!("position=a={first}")] {
+        for start in [format!("from={}", first + 1), format!("position={first}")] {
             let mut watch = Stream::open(caller, &format!("{target}&{start}"), &[]);
             assert_eq!(values(&mut watch), ["1", "2"]);
         }
@@ -272,7 +272,10 @@ fn a_watch_and_a_long_poll_of_a_key_follow_its_moves() {
     at[0].expect(200, &format!("DELETE /kv/{key}"));
     assert!(watches[0].resume(&at[2], &target).next_change()["value"].is_null());
     at[2].expect(404, &format!("GET /kv/{key}?wait=10m&index={index}"));
-    assert_eq!(refusal_of(&at[0], &format!("{target}&position=a=1,b=1"), "Accept: */*").0, 400);
+    for position in ["a=1,b=1", "c=1"] {
+        let target = format!("{target}&position={position}");
+        assert_eq!(refusal_of(&at[0], &target, "Accept: */*").0, 400);
+    }
 }
 
 #[test]

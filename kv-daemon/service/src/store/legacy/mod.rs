@@ -171,18 +171,15 @@ impl Store {
     ///
     /// In that release a cluster refused a map that gave its keys away, while the other clusters
     /// might use it. Today such a map means that the keys have moved. They cannot have moved if
-    /// this cluster is still a member and has never released a slot. Above level 0 the upgrade is
-    /// finished, which the cluster that was waiting for the slots would have prevented.
+    /// this cluster is still a member and has never released a slot. That holds at every level, since a
+    /// cluster rises without the others.
     ///
     /// Only for a store that ac9c422 has written: any other may be an old copy of its directory.
     #[doc(hidden)]
     pub fn legacy_keys_lost_under(&self, map: &ShardMap) -> usize {
         let Some(ownership) = &self.ownership else { return 0 };
         let cluster = ownership.cluster();
-        if map.member(cluster).is_none()
-            || self.moves.boundaries.last_move_revision() != 0
-            || self.level != 0
-        {
+        if map.member(cluster).is_none() || self.moves.boundaries.last_move_revision() != 0 {
             return 0;
         }
         let keys = self.map.keys().map(|key| key.as_bytes());

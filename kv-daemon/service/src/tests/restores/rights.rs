@@ -123,14 +123,12 @@ fn only_a_waiting_cluster_takes_any_secret_of_its_own_version() {
 }
 
 #[test]
-fn with_certificates_no_client_enters_during_the_wait_or_just_before_it() {
-    for (store, is_raising_level) in [(waiting("b"), false), (cluster("b", &first_map()), true)] {
-        let verdicts = [true, false].map(|has_certificates| {
-            Readiness { has_certificates, is_raising_level, ..Readiness::default() }
-                .check(Some(&store), Purpose::Entry)
-        });
-        assert_eq!(verdicts, [Err(Unready::RightsOfStore), Ok(())]);
-    }
+fn with_certificates_no_client_enters_during_the_wait() {
+    let verdicts = [true, false].map(|has_certificates| {
+        Readiness { has_certificates, ..Readiness::default() }
+            .check(Some(&waiting("b")), Purpose::Entry)
+    });
+    assert_eq!(verdicts, [Err(Unready::RightsOfStore), Ok(())]);
 }
 
 #[test]

@@ -71,10 +71,13 @@ pub fn plan(
         });
     };
     if let Some(key) = routing_key(range) {
-        let start = without_cluster(start).ok_or(
-            "a key or a tag is in one cluster: begin at the position of a list of that tag, or after \
-             the KV-Revision of a read of that key",
-        )?;
+        let owner = &ownership.shard_map().route(key).member.id;
+        let start = without_cluster(start, owner).ok_or_else(|| {
+            format!(
+                "this key or tag is in cluster {owner} alone: begin at the position of a list of that tag, or \
+                 after the KV-Revision of a read of that key"
+            )
+        })?;
         return Ok(match routing.is_followed(range) && !ownership.serves(key) {
             true => Plan::Followed(start),
             false => Plan::Local(first_event(&start)),
@@ -119,10 +122,11 @@ fn first_event_in(cluster: &ClusterName, start: &Start) -> Option<EventId> {
     position_after_event(text.split(',').find_map(|it| it.strip_prefix(&name)).unwrap_or("0"))
 }
 
-/// `None` for a position in several clusters, which does not say who owned a slot then.
-fn without_cluster(start: Start) -> Option<Start> {
+/// `None` for a position that names any other cluster. It does not say whether that owned the slot then.
+fn without_cluster(start: Start, owner: &ClusterName) -> Option<Start> {
     let Start::After(position) = &start else { return Some(start) };
-    position_after_event(&format_id(only_cluster(position)?.1)).map(Start::At)
+    let (_, id) = only_cluster(position).filter(|it| it.0 == owner)?;
+    position_after_event(&format_id(id)).map(Start::At)
 }
 
 #[cfg(test)]
@@ -163,7 +167,9 @@ mod tests {
             ("ab", "p", "7", OwnPart, "local 8.0"),
             ("ab", "p", "a=7.1,b=3", OwnPart, "local 7.2"),
             ("ab", "p", "b=3", OwnPart, "local 1.0"),
-            ("ab", &own, "b=7", Routing::None, "local 8.0"),
+            ("ab", &own, "a=7", Routing::None, "local 8.0"),
+            ("ab", &own, "b=7", Routing::None, "refused"),
+            ("ab", &foreign, "a=7", Routing::None, "refused"),
             ("ab", &own, "a=7,b=3", Routing::None, "refused"),
             ("ab", &foreign, "7", Routing::None, "followed"),
             ("ab", &foreign, "7", FollowsRedirects, "local 8.0"),

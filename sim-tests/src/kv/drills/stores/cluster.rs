@@ -595,7 +595,7 @@ impl Cluster {
     async fn keep_up(self: Rc<Self>) -> Checked {
         let (answers_kept_for, freeze_timeout) = (ANSWERS_KEPT_FOR, FREEZE_TIMEOUT);
         let history_bytes_max = self.world.history_bytes_max.get();
-        let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout };
+        let upkeep = Upkeep { history_bytes_max, answers_kept_for, freeze_timeout, floor: 0 };
         while self.is_running() {
             let applied = Index(self.applied.get());
             for command in upkeep.due_commands(&self.store, || self.world.now(), Term(1), applied) {
