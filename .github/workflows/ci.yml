@@ -32,8 +32,6 @@ jobs:
     env:
       # Before a release, not even the advisories may be skipped.
       NO_SKIPS: ${{ github.ref_type == 'tag' && '1' || '' }}
-      # Before a release, clusters of all earlier ones are upgraded. Otherwise only of the last one.
-      RELEASES: ${{ github.ref_type == 'tag' && 'all' || '' }}
     steps:
       - uses: actions/checkout@v6
         with:

@@ -64,4 +64,4 @@ jobs:
           persist-credentials: false
           # The releases are built from the history.
           fetch-depth: 0
-      - run: .ci/rolling-upgrade all
+      - run: .ci/rolling-upgrade older

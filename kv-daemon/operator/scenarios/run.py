@@ -29,7 +29,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--operator", type=existing, required=True)
     parser.add_argument("--programs", type=existing, required=True, help="has kv-daemon and kv")
-    parser.add_argument("--old-daemon", type=existing, help="the kv-daemon of 0.2.0")
+    parser.add_argument("--old-daemon", type=existing, help="the kv-daemon of the last release")
     parser.add_argument("names", nargs="+", choices=[*scenarios, "all"])
     flags = parser.parse_args()
     if os.getpid() != 1:

@@ -11,7 +11,7 @@ from control_plane import CommandError, kubectl, run, wait_until
 from kubelet import claim_directory
 from stage import ROOT
 
-OLD, CURRENT, NEXT = "kv-daemon:0.2.0", "kv-daemon:0.8.0", "kv-daemon:next"
+OLD, CURRENT, NEXT = "kv-daemon:0.7.0", "kv-daemon:0.8.0", "kv-daemon:next"
 MISSING = "kv-daemon:missing"
 ALL = {"kv-0", "kv-1", "kv-2"}
 
@@ -221,15 +221,15 @@ def less_room(stage):
 
 
 def upgrade(stage):
-    """From 0.2.0. The level rises only when the spec asks for it."""
+    """From the last release. The level rises only when the spec asks for it."""
     stage.create(image=OLD)
     stage.cuts_eviction = True
     stage.change(image=CURRENT)
     stage.settle()
     stage.expect("spec.finishUpgradeTo", status="True")
-    assert stage.status()["level"] == 5
+    assert stage.status()["level"] == 10
     stage.change(finishUpgradeTo=CURRENT)
-    wait_until("the level has risen", lambda: stage.status()["level"] > 5)
+    wait_until("the level has risen", lambda: stage.status()["level"] > 10)
     stage.settle()
 
 
@@ -359,7 +359,7 @@ def manifest_docs(stage):
 
 
 def plain_manifest(stage):
-    """An open cluster of 0.2.0 is updated and closed by the script. The operator takes it over."""
+    """An open cluster of 0.7.0 is updated and closed by the script. The operator takes it over."""
     deploy = ROOT / "kv-daemon/deploy"
     text = (deploy / "kubernetes.yaml").read_text()
     # The owner of an open cluster has no settings for secrets, and adds the changelog's variable.
@@ -385,7 +385,7 @@ def plain_manifest(stage):
         refused("Gave up waiting for", run, *gave_up)
         assert len(stage.intact(image)) == count, stage.intact(image)
 
-    kubectl("apply", "-f", "-", stdin=old_deploy_file("kubernetes.yaml"))
+    kubectl("apply", "-f", "-", stdin=manifest(OLD, open_text))
     kubectl("wait", "--for=jsonpath={.status.readyReplicas}=3", "--timeout=10m", "statefulset/kv")
     stage.start_writing()
 
@@ -447,8 +447,8 @@ def create_manifest_secrets(stage, token_file="app-token"):
 
 
 def old_deploy_file(name):
-    """The file as it was in 0.2.0."""
-    return run("git", "-C", ROOT, "show", f"77395765:kv-daemon/deploy/{name}")
+    """The file as it was in 0.7.0."""
+    return run("git", "-C", ROOT, "show", f"cf140012:kv-daemon/deploy/{name}")
 
 
 def commands_in_docs(scenario, page="kubernetes.md"):

@@ -107,7 +107,7 @@ pub const RANGE: &[Param] = &[
     query("end", TEXT, "only keys before this one"),
 ];
 
-const SCATTER: Param = query("scatter", FLAG, "cover all clusters, as is the default since 0.8.0");
+const SCATTER: Param = query("scatter", FLAG, "cover all clusters, which is the default");
 
 pub const LIST: &[Param] = &[
     query("separator", TEXT, "group keys into folders at this character, after the prefix"),
@@ -248,7 +248,7 @@ pub const BACKUP: &[Param] = &[
 ];
 
 pub const MAP_READ: &[Param] = &[
-    response_header("KV-Store-Id", TEXT, "the id of the store, from level 7 on"),
+    response_header("KV-Store-Id", TEXT, "the id of the store"),
     query("format", MAP_FORMAT, "list the slots of each cluster in a readable form"),
     query("since", NUMBER, "only the changes since this epoch, if the node knows them"),
     query("wait", NUMBER, "wait for an epoch above this one, until `timeout`"),

@@ -53,9 +53,11 @@ enum State {
 
 /// A new reason to wait does not compile without a state that shows a wait of its kind.
 const _: fn(Unready) -> State = |why| match why {
-    Unready::Store(_) | Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
-        State::Restarted
-    }
+    Unready::Store(_)
+    | Unready::Floor
+    | Unready::Tokens
+    | Unready::TokensOfVoters
+    | Unready::RightsOfCluster => State::Restarted,
     Unready::RightsOfStore
     | Unready::Slots(_)
     | Unready::NewestMap(_)

@@ -4,6 +4,7 @@
 mod ac9c422;
 mod in_process;
 mod levels;
+mod old_data;
 mod upgrade;
 
 use crate::support::releases::check_release;

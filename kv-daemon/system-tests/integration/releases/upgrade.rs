@@ -1,14 +1,14 @@
 //! Rolling upgrades on real processes.
 //!
-//! `PREVIOUS_KV_DAEMON` names the program of a release, and `PREVIOUS_LEVEL` its highest level.
-//! `.ci/rolling-upgrade` builds the releases, and runs these tests with each. Without the variables,
-//! this program with `--max-level 0` stands in.
+//! `PREVIOUS_KV_DAEMON` names the server of the last release, beside which its `kv` lies. `.ci/rolling-upgrade` builds
+//! them, and runs these tests. Without the variable, today's programs stand in, the server with `--max-level`.
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use carp::Change;
 use kv_client::MapChange;
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::Meta;
 use serde_json::Value;
@@ -17,28 +17,19 @@ use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::files::read_all;
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv, kv_ok, spawn_kv};
+use crate::support::kv::{KvOutput, kv, kv_ok, kv_output, spawn_kv};
 use crate::support::load::Load;
-use crate::support::paths::daemon_program;
+use crate::support::paths::{daemon_program, kv_program};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::{number_from_env, wait_for, wait_until};
+use crate::support::{wait_for, wait_until};
 
-pub const STAND_IN: &str = "--max-level=0";
+pub const STAND_IN: &str = "--max-level=10";
 
 /// Chooses the program of a node.
 type Program = fn(&mut Setup);
 
-fn previous_release() -> Option<PathBuf> {
+pub fn previous_release() -> Option<PathBuf> {
     std::env::var_os("PREVIOUS_KV_DAEMON").map(PathBuf::from)
-}
-
-fn old_level() -> u32 {
-    number_from_env("PREVIOUS_LEVEL", 0) as u32
-}
-
-/// Between two programs with the same highest level, an upgrade ends with the last restart.
-fn has_new_level() -> bool {
-    old_level() < LEVEL_MAX
 }
 
 fn use_old_program(setup: &mut Setup) {
@@ -48,7 +39,7 @@ fn use_old_program(setup: &mut Setup) {
     }
 }
 
-fn use_new_program(setup: &mut Setup) {
+pub fn use_new_program(setup: &mut Setup) {
     setup.program = daemon_program().into();
     setup.flags.retain(|flag| flag != STAND_IN);
 }
@@ -59,7 +50,7 @@ fn restart_with(cluster: &mut Cluster, i: usize, choose_program: Program) {
     cluster.start_node(i);
 }
 
-fn kv_at(cluster: &Cluster, i: usize, args: &[&str]) -> KvOutput {
+pub fn kv_at(cluster: &Cluster, i: usize, args: &[&str]) -> KvOutput {
     kv(&[&["-p", &cluster.ports()[i].to_string()], args].concat())
 }
 
@@ -88,14 +79,13 @@ pub fn check_upgrade(cluster: &Cluster, i: usize, command: &str, code: i32, text
 /// A node may serve before its new cluster has risen, if another founder is slow.
 pub fn wait_level(cluster: &Cluster, level: u32) {
     for i in cluster.running() {
-        // The status of 21019b6f has no level.
         wait_until(&format!("{} is at level {level}", cluster.name(i)), || {
-            status(cluster, i)["level"].as_u64().unwrap_or(0) == u64::from(level)
+            status(cluster, i)["level"] == level
         });
     }
 }
 
-fn check_digests(cluster: &Cluster) {
+pub fn check_digests(cluster: &Cluster) {
     wait_until("all digests are known", || {
         let output = kv_at(cluster, 0, &["check", "consistency", "--format", "json"]);
         assert!(!output.stderr.contains("different data"), "{output:?}");
@@ -125,7 +115,7 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     let mut cluster = Cluster::prepare(3, &["--snapshot-entries", "200"]);
     (0..3).for_each(|i| use_old_program(cluster.node_setup_mut(i)));
     cluster.start_all();
-    wait_level(&cluster, old_level());
+    wait_level(&cluster, LEVEL_FLOOR);
     let load = Load::start(&cluster.ports());
     let (new, old): (Program, Program) = (use_new_program, use_old_program);
     for (i, program) in [(0, new), (1, new), (1, old), (1, new)] {
@@ -134,23 +124,19 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
         kv_until_done(&cluster, i, &["leader", "transfer", cluster.name(i)]);
         load.wait_for_acknowledged_write();
         kv_until_done(&cluster, i, &["snapshot"]);
-        if has_new_level() {
-            let reason = format!("node3 supports levels up to {}", old_level());
-            check_upgrade(&cluster, 2, "finish", 8, &reason);
-            wait_until("the HTTP API names the same reason", || {
-                let refusal = cluster.call(0, &Request::post("/cluster/upgrade/finish", b""));
-                assert!(refusal.status != 200, "{}", refusal.text());
-                refusal.problem_kind() == "member-too-old"
-            });
-        }
+        let reason = format!("node3 supports levels up to {LEVEL_FLOOR}");
+        check_upgrade(&cluster, 2, "finish", 8, &reason);
+        wait_until("the HTTP API names the same reason", || {
+            let refusal = cluster.call(0, &Request::post("/cluster/upgrade/finish", b""));
+            assert!(refusal.status != 200, "{}", refusal.text());
+            refusal.problem_kind() == "member-too-old"
+        });
         check_digests(&cluster);
     }
     restart_with(&mut cluster, 2, new);
     check_digests(&cluster);
-    assert!((0..3).all(|i| prepared_level(cluster.node_setup_mut(i)) == old_level()));
-    if has_new_level() {
-        check_unfinished_upgrade(&mut cluster);
-    }
+    assert!((0..3).all(|i| prepared_level(cluster.node_setup_mut(i)) == LEVEL_FLOOR));
+    check_unfinished_upgrade(&mut cluster);
     check_upgrade(&cluster, 0, "finish", 0, &format!("at level {LEVEL_MAX}"));
     load.wait_for_acknowledged_write();
     check_digests(&cluster);
@@ -161,10 +147,7 @@ fn three_nodes_are_upgraded_one_by_one_under_load() {
     }
 
     cluster.stop(1);
-    if !has_new_level() {
-        // The way back stays open.
-        use_old_program(cluster.node_setup_mut(1));
-    } else if let Some(program) = previous_release() {
+    if let Some(program) = previous_release() {
         let setup = Setup { program, ..cluster.node_setup_mut(1).clone() };
         check_start_is_refused(&setup, "Start the newer program");
     }
@@ -183,7 +166,7 @@ fn check_unfinished_upgrade(cluster: &mut Cluster) {
 
     cluster.kill(2);
     check_upgrade(cluster, 0, "finish", 8, "node3 does not confirm");
-    assert_eq!(prepared_level(cluster.node_setup_mut(0)), old_level());
+    assert_eq!(prepared_level(cluster.node_setup_mut(0)), LEVEL_FLOOR);
     // As if an attempt had been interrupted between its two steps.
     let node_id = cluster.daemon(1).health().unwrap()["node_id"].clone();
     let prepare = serde_json::json!({ "node_id": node_id, "level": LEVEL_MAX }).to_string();
@@ -196,13 +179,13 @@ fn check_unfinished_upgrade(cluster: &mut Cluster) {
 #[test]
 fn two_clusters_are_upgraded_while_slots_move() {
     let layout =
-        ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 3, slot_bits: 10 };
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 3, slot_bits: 10 };
     let mut sharded = ShardedClusters::start_with(layout, use_old_program);
-    sharded.clusters.iter().for_each(|cluster| wait_level(cluster, old_level()));
+    sharded.clusters.iter().for_each(|cluster| wait_level(cluster, LEVEL_FLOOR));
     let mut keys: Vec<String> = (0..600).map(|i| format!("key{i}")).collect();
     sharded.write_keys(&keys, 1000);
     sharded.start_change(MapChange::LimitCopyRate(2000));
-    sharded.start_change(MapChange::Members(Change::Add(sharded.member(1))));
+    sharded.start_change(MapChange::Members(Change::Drain(sharded.member(1).id)));
     let (new, old): (Program, Program) = (use_new_program, use_old_program);
     let steps =
         [(0, 0, new), (1, 0, new), (1, 0, old), (0, 1, new), (0, 2, new), (1, 0, new), (1, 1, new)];
@@ -212,10 +195,8 @@ fn two_clusters_are_upgraded_while_slots_move() {
         sharded.write_keys(&keys[keys.len() - 1..], 1000);
         check_digests(&sharded.clusters[0]);
     }
-    if has_new_level() {
-        check_upgrade(&sharded.clusters[0], 0, "finish", 8, "b: level");
-    }
-    assert_eq!(status(&sharded.clusters[0], 0)["level"], old_level(), "one cluster has gone ahead");
+    check_upgrade(&sharded.clusters[0], 0, "finish", 8, "b: level");
+    assert_eq!(status(&sharded.clusters[0], 0)["level"], LEVEL_FLOOR, "one cluster has gone ahead");
 
     // Slots move between clusters of different levels too.
     wait_until("the first cluster has risen", || {
@@ -234,26 +215,21 @@ fn two_clusters_are_upgraded_while_slots_move() {
 }
 
 #[test]
-fn old_and_new_nodes_form_a_cluster_that_stays_at_the_old_level() {
+fn old_and_new_nodes_form_a_cluster_that_stays_at_the_floor() {
     let mut cluster = Cluster::prepare(3, &[]);
     use_old_program(cluster.node_setup_mut(2));
+    if previous_release().is_some() {
+        cluster.spawn_all();
+        for i in [0, 1] {
+            cluster.wait_health(i, "says what to do", |it| it.status.contains("--max-level 10"));
+            cluster.kill(i);
+            cluster.node_setup_mut(i).flags.push(STAND_IN.to_owned());
+        }
+    }
     cluster.start_all();
-    wait_until("the leader knows all programs", || {
-        kv_at(&cluster, 0, &["leader", "transfer", "node1"]);
-        let members = status(&cluster, 0)["members"].clone();
-        (0..3).all(|i| {
-            members[i]["max_level"] == [LEVEL_MAX, LEVEL_MAX, old_level()][i]
-                && members[i]["version"].is_string()
-        })
-    });
-    // A new cluster rises to the highest level of its members, or not at all.
-    let (level, expected) = match has_new_level() {
-        true => (0, "at level 0; all members support".to_owned()),
-        false => (LEVEL_MAX, format!("at level {LEVEL_MAX}, the highest")),
-    };
-    wait_level(&cluster, level);
-    restart_with(&mut cluster, 2, use_new_program);
-    check_upgrade(&cluster, 2, "status", 0, &expected);
+    wait_level(&cluster, LEVEL_FLOOR);
+    (0..3).for_each(|i| restart_with(&mut cluster, i, use_new_program));
+    check_upgrade(&cluster, 2, "status", 0, "at level 10; all members support");
 }
 
 #[test]
@@ -286,7 +262,7 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
         wait_until("the address is recorded", || cluster.members(0)[2]["address"] == *address);
         cluster.wait_voters(&[0, 1, 2]);
         (0..3).for_each(|i| assert_eq!(cluster.get(i, "/kv/color"), b"blue"));
-        assert_eq!(prepared_level(cluster.node_setup_mut(1)), old_level());
+        assert_eq!(prepared_level(cluster.node_setup_mut(1)), LEVEL_FLOOR);
     }
 }
 
@@ -294,9 +270,6 @@ fn old_and_new_nodes_join_heal_and_move_under_each_others_lead() {
 fn a_node_that_is_too_old_is_not_admitted() {
     let mut cluster = Cluster::start_only_first(2);
     use_old_program(cluster.node_setup_mut(1));
-    if !has_new_level() {
-        cluster.node_setup_mut(1).flags.push(STAND_IN.to_owned());
-    }
     cluster.spawn_node(1);
     cluster.wait_health(1, "says why it cannot join", |health| {
         health.status.contains(&format!("this cluster needs level {LEVEL_MAX}"))
@@ -310,7 +283,7 @@ fn a_node_that_is_too_old_is_not_admitted() {
 #[test]
 fn no_copy_from_the_old_program_makes_a_key_permanent() {
     let layout =
-        ShardingLayout { member_count: 1, spare_count: 2, nodes_per_cluster: 1, slot_bits: 8 };
+        ShardingLayout { member_count: 2, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
     let mut sharded = ShardedClusters::start_with(layout, use_old_program);
     restart_with(&mut sharded.clusters[0], 0, use_new_program);
     sharded.clusters[0].wait_leader();
@@ -333,7 +306,6 @@ fn no_copy_from_the_old_program_makes_a_key_permanent() {
         assert!(!run(2, &format!("export plain --at {revision}")).text().contains("ttl_ms"));
     }
 
-    sharded.change_and_wait(Change::Add(sharded.member(1)));
     for cluster in 0..2 {
         run(0, &format!("put {} 1 --ttl 1h", sharded.key_of(cluster, "session")));
     }
@@ -342,4 +314,59 @@ fn no_copy_from_the_old_program_makes_a_key_permanent() {
         let ttls = export.text().lines().map(|it| it.contains(r#""ttl_ms":3600000"#));
         assert_eq!(Vec::from_iter(ttls), [false, true, true], "{export:?}");
     }
+}
+
+#[test]
+fn no_cluster_joins_or_leaves_until_the_upgrade_is_finished() {
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 1, nodes_per_cluster: 1, slot_bits: 4 };
+    let mut sharded = ShardedClusters::start_with(layout, |it| it.flags.push(STAND_IN.to_owned()));
+    sharded.settle();
+    sharded.change_and_wait(Change::Drain(sharded.member(1).id));
+    let check_refused = |sharded: &ShardedClusters, args: &[&str]| {
+        let output = sharded.kv(&[&["carp"], args].concat());
+        assert!(
+            output.code != Some(0) && output.stderr.contains("kv upgrade finish"),
+            "{output:?}"
+        );
+    };
+    check_refused(&sharded, &["add", "c", &sharded.member(2).urls[0]]);
+    check_refused(&sharded, &["remove", "b"]);
+    sharded.clusters[1].kill_all();
+    let forget = ["carp", "forget", "b", "--accept-data-loss"];
+    check_refused(&sharded, &forget[1..]);
+
+    restart_with(&mut sharded.clusters[0], 0, use_new_program);
+    assert_eq!(sharded.call(0, &Request::post("/cluster/upgrade/finish", b"")).status, 200);
+    let output = sharded.kv(&forget);
+    assert_eq!(output.code, Some(0), "{output:?}");
+}
+
+/// `kv` of 0.7.0 asks each cluster, and a node of today would answer for all of them.
+#[test]
+fn the_last_kv_gets_all_keys_of_a_sharded_store_once_or_an_error() {
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
+    let keys = Vec::from_iter((0..6).map(|it| sharded.key_of(it % 2, &format!("app/{it}."))));
+    sharded.write_keys(&keys, 8);
+    let program = previous_release().map_or(kv_program().into(), |it| it.with_file_name("kv"));
+    let old_kv = |line: &str| {
+        let line = format!("--timeout 100s -p {} {line}", sharded.port(0));
+        kv_output(Command::new(&program).env_clear().args(line.split(' ')).output().unwrap())
+    };
+    let is_whole = |text: &str| keys.iter().all(|key| text.matches(key).count() == 1);
+    let is_refused = |it: &KvOutput| it.code != Some(0) && it.stderr.contains("upgrade kv");
+
+    let watch = old_kv("watch app/ --prefix --from 1 --count 6");
+    assert!(is_whole(watch.text()) || is_refused(&watch) && watch.stdout.is_empty(), "{watch:?}");
+    for key in &keys[..2] {
+        let watch = old_kv(&format!("watch {key} --from 1 --count 1"));
+        assert!(watch.code == Some(0) && watch.text().contains(key), "{watch:?}");
+    }
+    let path = sharded.path("backup").display().to_string();
+    let backup = old_kv(&format!("backup {path}"));
+    let is_saved = backup.code == Some(0) && is_whole(kv(&["export", "--backup", &path]).text());
+    assert!(is_saved || is_refused(&backup) && !sharded.path("backup").exists(), "{backup:?}");
 }

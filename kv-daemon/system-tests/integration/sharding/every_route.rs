@@ -10,6 +10,7 @@ use kv_service::store::level::LEVEL_MAX;
 use serde_json::{Value, json};
 
 use crate::support::etcd::{base64, message_from_json};
+use crate::support::events::EventStream;
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
@@ -47,7 +48,7 @@ const WHOLE: &[&str] = &[
     r#"KV/DeleteRange {"key":"<$TAG/>","range_end":"<$TAG0>"}"#,
 ];
 
-/// It may refuse these. `$REV` is the revision of the last write.
+/// It may refuse these. `$REV` is the revision of the last write, and `$CREATED` the one that created `$KEY`.
 const WHOLE_OR_REFUSED: &[&str] = &[
     "GET /kv?prefix=app/&rev=$REV",
     r#"POST /txn {"success":[{"list":{"prefix":"app/"}}]}"#,
@@ -82,7 +83,13 @@ const WHOLE_OR_REFUSED: &[&str] = &[
     r#"Lock/Lock {"name":"<$TAG.lock>","lease":8}"#,
     r#"Election/Campaign {"name":"<$TAG.election>","lease":8}"#,
     r#"Lock/Unlock {"key":"<$KEY>"}"#,
+    r#"Election/Proclaim {"leader":{"key":"<$KEY>","rev":$CREATED,"lease":8},"value":"<2>"}"#,
+    r#"Election/Resign {"leader":{"key":"<$KEY>","rev":$CREATED,"lease":8}}"#,
+    r#"Lease/LeaseKeepAlive {"ID":8}"#,
 ];
+
+/// These report on nodes, and have a test of their own.
+const OF_NODES: &[&str] = &["GET /events", "GET /top"];
 
 /// These show no key and change none, unless a request names one. They are sent without a body.
 const WITHOUT_KEYS: &str = "GET /, GET /auth, GET /auth/roles, POST /auth/roles, GET /auth/roles/{name}, \
@@ -97,13 +104,13 @@ const WITHOUT_KEYS: &str = "GET /, GET /auth, GET /auth/roles, POST /auth/roles,
     POST /cluster/digest, POST /cluster/join, GET /cluster/leader, POST /cluster/leader, GET /cluster/nodes, \
     POST /cluster/nodes, GET /cluster/nodes/{id}, PATCH /cluster/nodes/{id}, DELETE /cluster/nodes/{id}, \
     POST /cluster/nodes/{id}/promote, POST /cluster/snapshot, GET /cluster/status, GET /cluster/upgrade, \
-    POST /cluster/upgrade/finish, GET /config, GET /events?unknown, GET /health, GET /livez, GET /metrics, \
-    GET /openapi.json, GET /quotas, PUT /quotas, DELETE /quotas, GET /readyz, GET /top?unknown, GET /ui, \
+    POST /cluster/upgrade/finish, GET /config, GET /health, GET /livez, GET /metrics, \
+    GET /openapi.json, GET /quotas, PUT /quotas, DELETE /quotas, GET /readyz, GET /ui, \
     GET /ui/{file}, GET /version, \
-    KV/Compact, Lease/LeaseGrant, Lease/LeaseKeepAlive, Cluster/MemberList, Cluster/MemberAdd, \
+    KV/Compact, Lease/LeaseGrant, Cluster/MemberList, Cluster/MemberAdd, \
     Cluster/MemberRemove, Cluster/MemberUpdate, Cluster/MemberPromote, Maintenance/Status, Maintenance/Alarm, \
     Maintenance/Hash, Maintenance/HashKV, Maintenance/Defragment, Maintenance/MoveLeader, \
-    Election/Proclaim, Election/Resign, Health/Check, Health/Watch, \
+    Health/Check, Health/Watch, \
     Auth/Authenticate, Auth/AuthStatus, Auth/AuthEnable, Auth/AuthDisable, Auth/UserAdd, Auth/UserGet, \
     Auth/UserList, Auth/UserDelete, Auth/UserChangePassword, Auth/UserGrantRole, Auth/UserRevokeRole, \
     Auth/RoleAdd, Auth/RoleGet, Auth/RoleList, Auth/RoleDelete, Auth/RoleGrantPermission, \
@@ -132,7 +139,8 @@ fn every_route_and_call_has_a_row() {
             false => words[0].to_owned(),
         }
     };
-    let rows = [WHOLE, WHOLE_OR_REFUSED].concat().into_iter().chain(WITHOUT_KEYS.split(", "));
+    let rows =
+        [WHOLE, WHOLE_OR_REFUSED, OF_NODES].concat().into_iter().chain(WITHOUT_KEYS.split(", "));
     let node = OneNode::start("");
     assert_eq!(BTreeSet::from_iter(rows.map(name_of)), interface::routes_and_calls(node.port()));
 }
@@ -175,6 +183,29 @@ fn two_clusters_give_the_keys_of_one_or_an_error() {
     assert!(mistakes.is_empty(), "{mistakes:#?}");
 }
 
+#[test]
+fn the_load_is_that_of_all_clusters_and_the_events_are_those_of_one_node() {
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut sharded = ShardedClusters::start(layout);
+    sharded.settle();
+    let (keys, value) = ([0, 1].map(|it| sharded.key_of(it, "key")), "v".repeat(1000));
+    let entries = [0, 1].map(|it| Caller::nobody(sharded.port(it)));
+    wait_until("the first cluster reports a client that only the second has", || {
+        entries[1].send(&format!("PUT /kv/{} {value}", keys[1]), &[]);
+        let top = entries[0].expect(200, "GET /top?timeout=100s").json();
+        assert_eq!(top["missing"], json!([]));
+        Some(1000) <= top["clients"][0]["load"]["bytes_in"].as_u64()
+    });
+    entries[1].send(&format!("PUT /kv/{} 1", keys[0]), &[]);
+    for cluster in [0, 1] {
+        let shown =
+            EventStream::open(sharded.port(cluster), "").unwrap().next_entries().join(" ") + " ";
+        let is_shown = |it: usize| shown.contains(&format!("{} ", keys[it]));
+        assert!(is_shown(cluster) && !is_shown(1 - cluster), "{shown}");
+    }
+}
+
 impl Keys {
     fn of(sharded: &ShardedClusters) -> Keys {
         // The dot keeps each name from being the prefix of another.
@@ -215,6 +246,9 @@ impl Keys {
         let tag = if row.contains("=$TAG") { in_url(&self.tag) } else { self.tag.clone() };
         let line = row.replace("$KEY", &self.leased[1]).replace("$TAG", &tag);
         let line = line.replace("$REV", &self.write(caller));
+        let read =
+            caller.send(&format!("GET /kv/{}", self.leased[1]), &["Accept: application/json"]);
+        let line = line.replace("$CREATED", &read.json()["create_revision"].to_string());
         let answer = match line.split_once(' ').unwrap() {
             ("KV/RangeStream", body) => self.stream_range(caller, &with_base64(body)),
             (call, body) if call.contains('/') => {
@@ -290,6 +324,7 @@ impl Keys {
                 Some("error" | "cancel_reason") => return Err(format!("{value}")),
                 // Each cluster has its own.
                 Some("quotas") => continue,
+                Some("TTL") => drop(facts.insert(format!("is_alive={}", value != "-1"))),
                 Some(name) if TOTALS.contains(&name) => {
                     let total = Value::as_array(&value).map_or(value.clone(), |it| it.len().into());
                     facts.insert(format!("{name}={total}"));
