@@ -68,8 +68,6 @@ pub mod damage {}
 pub mod problems {}
 #[doc = include_str!("upgrades.md")]
 pub mod upgrades {}
-#[doc = include_str!("upgrade-from-0.1.0.md")]
-pub mod upgrade_from_ac9c422 {}
 #[doc = include_str!("web.md")]
 pub mod web {}
 #[doc = include_str!("deploy.md")]
