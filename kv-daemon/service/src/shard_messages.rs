@@ -162,11 +162,7 @@ impl fmt::Display for ImportError {
             ImportError::LeaseExists(id) => {
                 write!(f, "both clusters have a lease with id {id}; revoke one, or let it expire")
             }
-            ImportError::Corrupt => write!(
-                f,
-                "the copy differs from the data of the source. If the clusters have different \
-                 levels, run `kv upgrade finish` on the lower one"
-            ),
+            ImportError::Corrupt => write!(f, "the copy differs from the data of the source"),
         }
     }
 }

@@ -10,7 +10,7 @@ use raft_core::types::ClusterId;
 
 use crate::node::client::Client;
 use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RequestOrigin, RunningRaft};
-use crate::sharding::remote::RemoteAnswer;
+use crate::sharding::remote::{RemoteAnswer, RemoteClusters};
 use kv_service::call::ForwardResult;
 use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::{
@@ -18,6 +18,29 @@ use kv_service::internal::sharding::{
 };
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
+use kv_service::store::level::LEVEL_FLOOR;
+
+/// Sends a request to one node of another cluster. A program that serves below the floor has other rules for maps
+/// and moves, so its answers about those count as lost. The text then says why.
+async fn ask(
+    remote: &RemoteClusters,
+    Member { id, urls, .. }: &Member,
+    (user, request): (&Principal, &Request),
+    deadline: Instant,
+) -> (RemoteAnswer, Option<String>) {
+    let mut answer = remote.forward(id, urls, (user, request), deadline, deadline, 1).await;
+    let is_below_floor = matches!(request, Request::Shard(_))
+        && matches!(answer.result, ForwardResult::Answered(Ok(_)))
+        && answer.level < Some(LEVEL_FLOOR.into());
+    if !is_below_floor {
+        return (answer, None);
+    }
+    // A node that is still being filled also has a low level.
+    remote.prefer_next_node(id);
+    answer.result = ForwardResult::Unanswered;
+    let why = format!("it is below level {LEVEL_FLOOR}, and has to be started with this program");
+    (answer, Some(why))
+}
 
 /// Sends a request to one node of a cluster. After a failure, the next request goes to another
 /// node, because the node that failed may be cut off from its cluster.
@@ -32,18 +55,17 @@ pub async fn send_request(
         let origin = RequestOrigin::of(Client::new(user.clone(), None));
         return Ok(node.serve_request(request, deadline, origin).await?);
     }
-    let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
-    let outcome =
-        match remote.forward(id, urls, (user, &request), deadline, deadline, 1).await.result {
-            ForwardResult::Answered(result) => {
-                if result.is_err() {
-                    remote.leave_node(id, &result);
-                }
-                return result;
+    let (remote, id) = (&node.sharding.remote_clusters, &member.id);
+    let outcome = match ask(remote, member, (user, &request), deadline).await.0.result {
+        ForwardResult::Answered(result) => {
+            if result.is_err() {
+                remote.leave_node(id, &result);
             }
-            ForwardResult::NothingSent => Outcome::NotApplied,
-            ForwardResult::Unanswered => Outcome::Unknown,
-        };
+            return result;
+        }
+        ForwardResult::NothingSent => Outcome::NotApplied,
+        ForwardResult::Unanswered => Outcome::Unknown,
+    };
     let outcome = request.is_write().then_some(outcome);
     Err(Failure { reason: Reason::Unreachable { cluster: id.clone() }, outcome })
 }
@@ -94,11 +116,13 @@ pub async fn survey(
             vouches_for: Duration::ZERO,
         };
     }
-    let mut absence = Absence::Down(no_answer());
+    let (mut absence, mut too_low) = (Absence::Down(no_answer()), None);
     // The short wait for the coordinator is not repeated for each node.
     for _ in urls.iter().take(if timeout == COORDINATOR_TIMEOUT { 1 } else { urls.len() }) {
         let asked_at = Instant::now();
         let deadline = asked_at + timeout;
+        let (answer, why) = ask(remote, member, (&Principal::Trusted, &request), deadline).await;
+        too_low = too_low.or(why);
         let RemoteAnswer {
             result,
             store_id,
@@ -112,7 +136,7 @@ pub async fn survey(
             vouches_for,
             is_from_follower,
             ..
-        } = remote.forward(id, urls, (&Principal::Trusted, &request), deadline, deadline, 1).await;
+        } = answer;
         match result {
             ForwardResult::Answered(result) => {
                 let report = result.clone().ok().and_then(|it| report_of(id, it));
@@ -153,7 +177,7 @@ pub async fn survey(
         }
         absence = Absence::Slow(no_answer());
     }
-    Finding::absent(absence)
+    Finding::absent(too_low.map_or(absence, Absence::Slow))
 }
 
 /// How long each node of `member` may take for a report, if a client has `time_left`.

@@ -48,7 +48,7 @@ const ASK_PATH: &str = "/carp/ask";
 
 pub static RAFT_CLUSTER_HEADER: HeaderName = HeaderName::from_static("kv-raft-cluster");
 
-/// The level of the cluster that answers. Programs that do not send it are below level 3.
+/// The level of the cluster that answers.
 pub static LEVEL_HEADER: HeaderName = HeaderName::from_static("kv-cluster-level");
 
 /// Whom the node that answers serves: one of [`ACCESS_NAMES`].

@@ -1,5 +1,5 @@
 //! Shares a node's [`Serving`] between its task and its requests, and keeps its [`Record`] as empty files in the data
-//! directory. Older programs have the same files, or ignore them.
+//! directory.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};

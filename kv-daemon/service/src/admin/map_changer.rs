@@ -34,7 +34,7 @@ use crate::sharding::steps::{
 };
 use crate::sharding::verdict::COPY_ADVICE;
 use crate::store::Store;
-use crate::store::level::{LINEAGE_LEVEL, STORE_ID_LEVEL, WATCH_GAP_LEVEL};
+use crate::store::level::WATCH_GAP_LEVEL;
 use crate::store::lineage::{Claim, skipped};
 use crate::store::store_id::{StoreId, map_json};
 
@@ -167,7 +167,6 @@ impl MapChanger {
         random_bits: u64,
     ) -> MapChanger {
         let is_first = store.ownership().is_none();
-        let has_id = is_first && STORE_ID_LEVEL <= store.level();
         MapChanger {
             intent,
             requester,
@@ -175,7 +174,7 @@ impl MapChanger {
             deadline,
             current: Arc::new(map),
             is_first,
-            first_id: has_id.then(|| StoreId::new(random_bits)),
+            first_id: is_first.then(|| StoreId::new(random_bits)),
             has_rights: store.rights().is_enabled(),
             admitted: BTreeSet::new(),
             failure: None,
@@ -236,8 +235,6 @@ impl MapChanger {
         }
         // A change that is refused leaves a cluster without a map as it is.
         if self.is_first {
-            let keeps_id = |it: &Finding| u64::from(STORE_ID_LEVEL) <= it.level;
-            self.first_id.take_if(|_| !self.attempt.findings.values().all(keeps_id));
             self.order(now, store, current.coordinator(), &current)??;
             self.is_first = false;
         }
@@ -286,8 +283,9 @@ impl MapChanger {
         store: &Store,
         next: &ShardMap,
     ) -> Progress<Option<ShardMap>> {
+        let own = self.requester.cluster.clone();
         let has_taken = |attempt: &Attempt, member: &Member, map: &ShardMap| {
-            attempt.findings.get(&member.id).is_some_and(|it| u64::from(LINEAGE_LEVEL) <= it.level)
+            attempt.findings.get(&member.id).is_some_and(|it| it.report.is_ok() || member.id == own)
                 && matches!(attempt.sent.get(&(member.id.clone(), map.epoch())), Some(Ok(())))
         };
         if self.attempt.claim.is_none()
@@ -322,14 +320,12 @@ impl MapChanger {
     fn check_coordinator(&self, store: &Store) -> Result<(), String> {
         use MapChange::{Attach, FollowNodes, Forget, Replace};
         let coordinator = &self.current.coordinator().id;
-        let is_restored =
-            |it: &Finding| it.has_unchecked_slots && u64::from(LINEAGE_LEVEL) <= it.level;
         let waits = match self.intent {
             Intent::Forget(_) | Intent::Adopt { .. } | Intent::Change(Forget(_) | Attach) => false,
             _ if store.due_claim() == Some(Claim::Confirms) => true,
             // Until the skip, these may give other restored members their URLs.
             Intent::Change(FollowNodes | Replace(_)) => false,
-            _ => self.attempt.findings.get(coordinator).is_some_and(is_restored),
+            _ => self.attempt.findings.get(coordinator).is_some_and(|it| it.has_unchecked_slots),
         };
         match self.current.members().iter().find(|it| waits && !self.has_map(it)) {
             Some(Member { id, .. }) => Err(format!(

@@ -3,15 +3,12 @@
 //! is known to come from this store.
 
 use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot};
-use raft_core::state_machine::StateMachine;
 
 use super::place::is_forgotten_in;
 use super::steps::{ClientAccess, Finding};
 use crate::admin::map_change::map_refused_failure;
 use crate::request::{Failure, Request};
-use crate::rights::RIGHTS_LEVEL;
 use crate::store::Store;
-use crate::store::level::STORE_ID_LEVEL;
 pub use crate::store::rights::REVISION_BUMP;
 use crate::store::shared::SharedStore;
 use crate::store::store_id::StoreId;
@@ -21,7 +18,7 @@ use crate::store::store_id::StoreId;
 pub struct Sender<'a> {
     /// `None` if the receiver is not in that map.
     pub map_name: Option<&'a str>,
-    /// `None` from older programs, and from a store that has no id yet.
+    /// `None` from a store that has no id yet.
     pub store_id: Option<StoreId>,
 }
 
@@ -37,8 +34,7 @@ pub enum Verdict {
 }
 
 impl<'a> Sender<'a> {
-    /// Reads `NAME`, `NAME@ID` or `@ID`. Programs that know no ids take all of it for the name of another
-    /// map, and so refuse a store that has one.
+    /// Reads `NAME`, `NAME@ID` or `@ID`.
     pub fn parse(text: &'a str) -> Sender<'a> {
         let (name, id) = text.split_once('@').unwrap_or((text, ""));
         Sender { map_name: Some(name).filter(|it| !it.is_empty()), store_id: StoreId::parse(id) }
@@ -60,16 +56,12 @@ impl<'a> Sender<'a> {
                  clusters work together only with files of one set, and the same --restore-urls."
             ));
         }
-        let Some(theirs) = self.store_id else { return Ok(()) };
-        let ours = match StoreId::of(store) {
-            Some(ours) if ours != theirs => format!("the store {ours}"),
-            // All members of a store with an id are at this level.
-            None if store.cluster_level() < STORE_ID_LEVEL => "a store without an id".to_owned(),
-            _ => return Ok(()),
-        };
-        Err(format!(
-            "A request is meant for the store {theirs}, but this cluster belongs to {ours}."
-        ))
+        match self.store_id.zip(StoreId::of(store)) {
+            Some((theirs, ours)) if theirs != ours => Err(format!(
+                "A request is meant for the store {theirs}, but this cluster belongs to the store {ours}."
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a client that names a store and asks for keys, while this node knows of no store.
@@ -212,9 +204,9 @@ pub fn check_rights(
     found: &Finding,
 ) -> Result<(), String> {
     match (store_has_rights, found.has_rights) {
-        (true, _) if found.level < RIGHTS_LEVEL.into() => Err(format!(
-            "rights are on, so all clusters need level {RIGHTS_LEVEL}, but {name} is below it, or does not \
-             answer: see kv upgrade status there, and run kv upgrade finish if it is lower"
+        (true, false) if let Err(absence) = &found.report => Err(format!(
+            "rights are on, so all clusters have to answer, but {name} does not: {}",
+            absence.why()
         )),
         (false, true) => Err(format!(
             "cluster {name} has turned rights on, but would get those of the coordinator, which are off: run \

@@ -38,7 +38,6 @@ use super::steps::{
 use crate::request::{Failure, Reason};
 use crate::rights::Principal;
 use crate::store::Store;
-use crate::store::level::{LINEAGE_LEVEL, STORE_ID_LEVEL};
 use crate::store::lineage::{Claim, skipped};
 use crate::store::store_id::{StoreId, map_json};
 
@@ -101,7 +100,7 @@ pub struct MapSync {
     vouched_until: Option<Time>,
     is_coordinator: bool,
     lacks_id_since: Option<Time>,
-    /// Since when a skip or its confirmation is due, and all members answer that they can follow.
+    /// Since when a skip or its confirmation is due, and all members answer.
     skipping_since: Option<Time>,
     /// Whether another cluster has an id, so that its map has to be compared with ours.
     has_seen_id: bool,
@@ -428,7 +427,7 @@ impl MapSync {
         let claim = store.due_claim();
         let report_of = |other: &Member| {
             let (_, finding) = found.iter().find(|(asked, _)| asked.id == other.id)?;
-            finding.with_map().filter(|_| u64::from(LINEAGE_LEVEL) <= finding.level)
+            finding.with_map()
         };
         let reports = Option::<Vec<_>>::from_iter(ownership.other_clusters().map(report_of));
         let reports = reports.filter(|_| claim.is_some());
@@ -527,8 +526,7 @@ impl MapSync {
             return found.iter().find_map(|(_, it)| it.store_id.filter(|_| has_our_map(it)));
         }
         let has_our_epoch = |member: &Member| {
-            let keeps_id = |it: &&(_, &Finding)| u64::from(STORE_ID_LEVEL) <= it.1.level;
-            let mut reports = found.iter().filter(keeps_id).filter_map(|(_, it)| it.with_map());
+            let mut reports = found.iter().filter_map(|(_, it)| it.with_map());
             reports.any(|it| it.cluster == member.id && it.epoch == map.epoch())
         };
         let is_first = map.coordinator().id == *ownership.cluster()
@@ -678,7 +676,7 @@ fn is_behind_any(ownership: &Ownership, found: &[(&Member, &Finding)]) -> bool {
 }
 
 fn lacks_id(store: &Store) -> bool {
-    STORE_ID_LEVEL <= store.level() && store.store_id.is_none()
+    store.store_id.is_none()
 }
 
 fn survey(members: Vec<Member>, known_epoch: Epoch) -> Step {

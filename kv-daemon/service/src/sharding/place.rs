@@ -2,7 +2,7 @@
 //! lost, and its backup is restored and attached. Writes that it took on its return would never reach the store.
 //!
 //! Until a successor has skipped epochs (`store::lineage`), a higher epoch proves nothing: a coordinator may have made
-//! maps that nobody saw before it was replaced. The rules here make up for that as far as they can, also below level 10.
+//! maps that nobody saw before it was replaced. The rules here make up for that as far as they can.
 //! A cluster spreads no map while another one answers where the others have it. And a replacement serves only once all
 //! have it at its own URLs, so that the old cluster cannot displace it in the same way.
 

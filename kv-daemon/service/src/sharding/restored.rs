@@ -13,7 +13,6 @@ use super::map_sync::MapFile;
 use super::place::has_new_place;
 use super::steps::{Absence, Finding};
 use crate::store::Store;
-use crate::store::level::LINEAGE_LEVEL;
 use crate::store::lineage::{Claim, is_skip_between};
 
 /// Whose reports [`check_slots`] needs; nobody's if this cluster cannot hold the slots of another.
@@ -34,11 +33,6 @@ pub(crate) fn check_slots(
     let Some(own) = store.doubtful_ownership() else { return Ok(()) };
     let finding_of =
         |member: &Member| Some(asked.iter().zip(findings).find(|it| it.0.id == member.id)?.1);
-    // The wait for the rights begins only at their level.
-    if !store.knows_rights() && findings.iter().any(|it| it.has_rights) {
-        return Err("the store has rights on, and this cluster's level is too low for them. If that lasts, start \
-                    all its nodes, and run kv upgrade finish here".to_owned());
-    }
     let reported_maps = Vec::from_iter(findings.iter().filter_map(|it| it.with_map()?.shard_map()));
     let maps = reported_maps.iter().chain([own.shard_map()]);
     let newest = maps.max_by_key(|it| it.epoch()).unwrap_or(own.shard_map());
@@ -102,10 +96,9 @@ pub(crate) fn check_slots(
         return Err("slots have left this cluster, which has not taken that map yet. If that lasts, restore it again \
                     while all other clusters run".to_owned());
     }
-    let can_skip = others().filter_map(finding_of).all(|it| u64::from(LINEAGE_LEVEL) <= it.level);
     let lacks_skip =
         |it: &Finding| it.with_map().is_some_and(|it| is_skip_between(it.epoch, newest.epoch()));
-    match can_skip && store.due_claim_in(newest) == Some(Claim::Skips)
+    match store.due_claim_in(newest) == Some(Claim::Skips)
         || others().filter_map(finding_of).any(lacks_skip)
     {
         true => {
@@ -116,7 +109,7 @@ pub(crate) fn check_slots(
     }
 }
 
-/// What a restored cluster says about a member whose ports are closed. `kv doctor` knows this text, also from 0.6.0.
+/// What a restored cluster says about a member whose ports are closed. `kv doctor` knows this text, also from 0.7.0.
 pub fn silent_cluster(name: &str) -> String {
     format!(
         "cluster {name} may have taken over slots of this one, and does not answer. Start it. If it is lost, \

@@ -71,11 +71,11 @@ pub struct Finding {
     pub report: Result<Option<Report>, Absence>,
     /// Read after the report.
     pub store_id: Option<StoreId>,
-    /// 0 for a program that does not tell.
+    /// That of the node that has answered, or 0.
     pub level: u64,
-    /// `None` for a program that does not tell.
+    /// `None` if no node has answered.
     pub access: Option<ClientAccess>,
-    /// Whether the node that has answered encrypts its data. `None` for a program that does not tell.
+    /// Whether the node that has answered encrypts its data.
     pub encrypts: Option<bool>,
     /// Whether its rights are on, which `access` does not consider.
     pub has_rights: bool,
@@ -93,7 +93,7 @@ pub struct Finding {
 pub enum Absence {
     /// No node takes the request.
     Down(String),
-    /// A node does not answer in time, or has no leader.
+    /// A node does not answer in time, has no leader, or is below the floor of the levels.
     Slow(String),
     /// Another cluster answers, or one of another store.
     Stranger(String),

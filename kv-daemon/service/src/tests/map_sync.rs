@@ -8,7 +8,7 @@ use super::ownership::{map_after, map_of, set_map_command, to_cluster_name};
 use super::snapshot::position_at;
 use crate::internal::serving::Verdict;
 use crate::internal::sharding::{
-    Absence, ClientAccess, Finding, Input, MapFile, MapSync, REVISION_BUMP, Step,
+    Absence, ClientAccess, Finding, Input, MapFile, MapSync, REVISION_BUMP, Step, StoreId,
 };
 use crate::sharding::Report;
 use crate::store::shared::SharedStore;
@@ -54,6 +54,11 @@ fn proposal(
     if restored != Restored::Never {
         store.raise_revisions(REVISION_BUMP);
     }
+    let mut store = store.view();
+    // Otherwise it would first give the store an id.
+    if findings.iter().all(|it| it.with_map().is_some_and(|it| it.epoch == maps()[0].epoch())) {
+        store.store_id = Some(StoreId::new(1));
+    }
     let file = file.map(|it| MapFile {
         cluster: to_cluster_name("a"),
         path: "carp.json".to_owned(),
@@ -64,9 +69,9 @@ fn proposal(
         has_unchecked_slots: restored != Restored::LongAgo,
         ..Verdict::default()
     });
-    let first = sync.step(ms(0), &store.view(), Input::Done);
+    let first = sync.step(ms(0), &store, Input::Done);
     assert!(matches!(first, Some(Step::Survey { .. })), "{first:?}");
-    match sync.step(ms(1), &store.view(), Input::Surveyed(findings.into()))? {
+    match sync.step(ms(1), &store, Input::Surveyed(findings.into()))? {
         Step::Send { map_json, .. } => Some(ShardMap::from_json(&map_json).unwrap()),
         step => panic!("{step:?}"),
     }
@@ -111,15 +116,17 @@ fn a_coordinator_that_was_alone_in_its_backup_asks_the_members_of_its_file() {
     let mut store = SharedStore::new();
     store.apply(position_at(1), &set_map_command("a", &map_of(&["a"])));
     store.raise_revisions(REVISION_BUMP);
+    let mut store = store.view();
+    store.store_id = Some(StoreId::new(1));
     let (cluster, text) = (to_cluster_name("a"), maps()[1].to_json().into());
     let file = MapFile { cluster, path: "carp.json".to_owned(), text };
     let new = || Finding { report: Ok(None), ..silent() };
     for (c, uses_file) in [(silent(), false), (new(), true)] {
         let mut sync = MapSync::new(Some(file.clone()), ClientAccess::Open, 1);
         sync.set_verdict(Verdict { has_unchecked_slots: true, ..Verdict::default() });
-        let first = sync.step(ms(0), &store.view(), Input::Done);
+        let first = sync.step(ms(0), &store, Input::Done);
         assert!(matches!(first, Some(Step::Survey { members, .. }) if members.len() == 2));
-        let step = sync.step(ms(1), &store.view(), Input::Surveyed(vec![new(), c]));
+        let step = sync.step(ms(1), &store, Input::Surveyed(vec![new(), c]));
         assert_eq!(step.is_some(), uses_file);
     }
 }

@@ -15,8 +15,6 @@ use crate::internal::sharding::{
 use crate::request::Failure;
 use crate::rights::Principal;
 use crate::sharding::own_urls::Target;
-use crate::store::files::FILES_LEVEL;
-use crate::store::level::STORE_ID_LEVEL;
 
 const NEW_URL: &str = "http://new:1";
 
@@ -44,9 +42,6 @@ fn run_slowly(
     let is_copy = matches!(intent, Intent::Change(MapChange::Attach));
     let mut store = if is_copy { restored("b", map) } else { cluster("b", map) }.view();
     store.apply(&encode_as_command(&put(&key_of("b"), "v")));
-    if let Intent::Pin(..) = intent {
-        store.level = STORE_ID_LEVEL;
-    }
     let requester = requester(is_copy, Deadlines::default());
     let mut changer =
         MapChanger::new(intent, requester, (&store, map.clone()), (ms(0), deadline), 1);
@@ -221,8 +216,7 @@ fn forgetting_ignores_a_newer_map_that_may_be_of_another_store() {
 #[test]
 fn forgetting_ends_a_drain_only_if_nobody_else_could() {
     let state_of_b = |map: &ShardMap| {
-        // Slots could not move between these levels.
-        let c = Finding { level: FILES_LEVEL.into(), ..reporting("c", map) };
+        let c = reporting("c", map);
         run(forget(&["a"]), map, silent(), c).unwrap().changed.map.coordinator().state
     };
     let map = draining(&first_map(), "b");
@@ -269,7 +263,7 @@ fn adopting_the_own_map_says_where_to_run_the_command() {
 
 /// Runs a change for which `c` reports only after two seconds.
 fn run_with_late(intent: Intent, c: Finding) -> Result<Done, Failure> {
-    let a = Finding { level: c.level, ..reporting("a", &first_map()) };
+    let a = reporting("a", &first_map());
     run_slowly(intent, &first_map(), (a, c), ms(2000), ms(5000))
 }
 
@@ -296,14 +290,6 @@ fn a_member_that_stays_slow_is_forgotten_late_but_in_time() {
         assert!((ms(15_000)..ms(20_000)).contains(&run(ms(600_000)).unwrap().at));
         assert_refused(run(ms(1000)), if node_count < 5 { "longer timeout" } else { "Deadline" });
     }
-}
-
-#[test]
-fn the_level_of_a_slow_member_counts() {
-    let c = Finding { level: STORE_ID_LEVEL.into(), ..reporting("c", &first_map()) };
-    run_with_late(Intent::Pin(key_of("a").into(), name("b")), c.clone()).unwrap();
-    let drain = Intent::Change(MapChange::Members(Change::Drain(name("c"))));
-    assert_refused(run_with_late(drain, c), "keeps values in files");
 }
 
 #[test]

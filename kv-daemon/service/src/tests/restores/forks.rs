@@ -30,7 +30,10 @@ struct Leader {
 impl Leader {
     fn of(store: &SharedStore) -> Leader {
         let sync = MapSync::new(None, ClientAccess::Open, 1);
-        Leader { sync, store: store.view(), now_ms: 0, has_asked_for_equal_maps: false }
+        let mut store = store.view();
+        // Without an id, a coordinator first proposes one.
+        store.store_id = (!store.is_restored()).then(|| StoreId::new(1));
+        Leader { sync, store, now_ms: 0, has_asked_for_equal_maps: false }
     }
 
     /// Runs a round after `pause_ms`, and returns whether it proposes a map.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::*;
 use crate::internal::rights::{PollTimer, ends_poll, renew_rights};
 use crate::internal::serving::{State, Verdict};
-use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
+use crate::internal::sharding::{ClientAccess, Input, MapSync, Step, StoreId};
 use crate::store::level::encode_raise;
 
 fn vouching(map: &ShardMap) -> Finding {
@@ -33,10 +33,16 @@ fn round(sync: &mut MapSync, at_ms: u64, store: &Store, find: impl Fn(&str) -> F
     members.len()
 }
 
+fn with_id(own: &str, map: &ShardMap) -> Store {
+    let mut store = cluster(own, map).view();
+    store.store_id = Some(StoreId::new(1));
+    store
+}
+
 fn calm(own: &str) -> (MapSync, Store) {
-    let (mut sync, store) = (MapSync::new(None, ClientAccess::Open, 1), cluster(own, &first_map()));
-    assert_eq!(round(&mut sync, 0, &store.view(), agreeing), 2);
-    (sync, store.view())
+    let (mut sync, store) = (MapSync::new(None, ClientAccess::Open, 1), with_id(own, &first_map()));
+    assert_eq!(round(&mut sync, 0, &store, agreeing), 2);
+    (sync, store)
 }
 
 #[test]
@@ -92,16 +98,14 @@ fn a_cluster_that_moves_waits_doubts_or_complains_asks_all() {
     let moving = edited(&first_map(), |it| {
         it.start_plan(&it.plan(carp::Change::Drain(name("c"))).unwrap()).unwrap()
     });
-    let mut without_id = cluster("b", &first_map());
-    without_id.apply(position_at(2), &encode_raise(7));
     for (state, store) in [
-        (State::Member, cluster("b", &moving)),
-        (State::Member, without_id),
-        (State::Checking, cluster("b", &first_map())),
+        (State::Member, with_id("b", &moving)),
+        (State::Member, cluster("b", &first_map()).view()),
+        (State::Checking, with_id("b", &first_map())),
     ] {
         let (mut sync, _) = calm("b");
         sync.set_verdict(Verdict { state, ..Verdict::default() });
-        assert_eq!(round(&mut sync, 1000, &store.view(), |_| silent()), 2, "{state:?}");
+        assert_eq!(round(&mut sync, 1000, &store, |_| silent()), 2, "{state:?}");
     }
     let (mut sync, store) = calm("b");
     round(&mut sync, 1000, &store, |_| silent());
@@ -134,7 +138,7 @@ fn only_the_current_rights_of_the_coordinator_end_a_poll() {
 #[test]
 fn a_cluster_that_becomes_the_coordinator_asks_all_before_it_vouches() {
     let (mut sync, _) = calm("b");
-    let store = cluster("b", &without("a")).view();
+    let store = with_id("b", &without("a"));
     sync.step(ms(1000), &store, Input::Done);
     assert_eq!(sync.vouches_until(), None);
 }
@@ -142,7 +146,7 @@ fn a_cluster_that_becomes_the_coordinator_asks_all_before_it_vouches() {
 #[test]
 fn a_new_map_is_compared_with_those_of_all_before_the_coordinator_is_trusted_again() {
     let ((mut sync, _), newer) = (calm("b"), paced(&first_map(), 1));
-    let store = cluster("b", &newer).view();
+    let store = with_id("b", &newer);
     let mut without_map = vouching(&newer);
     without_map.report.iter_mut().flatten().for_each(|it| it.map = None);
     assert_eq!(round(&mut sync, 1000, &store, |_| without_map.clone()), 1);

@@ -132,7 +132,7 @@ fn with_certificates_no_client_enters_during_the_wait() {
 }
 
 #[test]
-fn at_their_level_the_rights_of_others_do_not_hold_up_the_check_of_slots() {
+fn the_rights_of_others_do_not_hold_up_the_check_of_slots() {
     let store = waiting("a").view();
     let found = ["b", "c"].map(|it| Finding { has_rights: true, ..reporting(it, &first_map()) });
     assert_eq!(check_slots(&store, None, &members_to_ask(&store, None), &found), Ok(()));
@@ -148,4 +148,12 @@ fn a_node_that_may_lack_the_rights_lets_nobody_in_with_or_without_a_store() {
         }
         assert_eq!(readiness.check(store, Purpose::Cluster), Ok(()));
     }
+}
+
+#[test]
+fn with_rights_on_a_silent_cluster_is_no_new_member() {
+    let check =
+        |has_rights, found| crate::sharding::gate::check_rights(has_rights, &name("b"), &found);
+    assert_refused(check(true, silent()), "have to answer");
+    assert_eq!([check(true, emptied()), check(false, silent())], [Ok(()), Ok(())]);
 }

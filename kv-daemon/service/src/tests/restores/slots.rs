@@ -132,15 +132,6 @@ fn a_backup_from_before_sharding_keeps_only_the_keys_of_its_member() {
 }
 
 #[test]
-fn it_waits_while_its_level_is_too_low_for_the_rights_of_the_store() {
-    let (map, mut store) = (first_map(), restored("a", &first_map()));
-    let b = || Finding { has_rights: true, ..reporting("b", &map) };
-    assert_refused(check(&store.view(), b(), reporting("c", &map)), "kv upgrade finish");
-    store.apply(position_at(2), &crate::store::level::encode_raise(crate::rights::RIGHTS_LEVEL));
-    assert_eq!(check(&store.view(), b(), reporting("c", &map)), Ok(()));
-}
-
-#[test]
 fn it_waits_until_all_have_it_at_its_new_urls() {
     let urls = vec!["http://new:1".to_owned()];
     let map = edited(&first_map(), |it| it.set_urls(&name("a"), urls).unwrap());

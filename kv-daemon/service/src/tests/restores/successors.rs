@@ -26,10 +26,6 @@ fn set(store: &mut SharedStore, map: &ShardMap, claim: Option<Claim>) -> bool {
     matches!(store.apply(position_at(3), &command), Reply::MapSet { .. })
 }
 
-fn able(cluster: &str, map: &ShardMap) -> Finding {
-    Finding { level: LINEAGE_LEVEL.into(), ..reporting(cluster, map) }
-}
-
 #[test]
 fn from_level_10_on_a_high_revision_is_no_restore() {
     let foreign = moved("a", "b", 2);
@@ -107,12 +103,11 @@ fn a_successor_skips_only_with_all_members_and_before_any_other_map() {
     let (map, fork) = (paced(&first_map(), 1), paced(&first_map(), 2));
     let mut store = raised(restored("a", &map)).view();
     store.store_id = Some(StoreId::new(1));
-    let b = Finding { level: LINEAGE_LEVEL.into(), ..gaining("b", &map, "c") };
+    let b = gaining("b", &map, "c");
     for (c, due) in [
-        (able("c", &map), Some(2 + SKIPPED_EPOCHS)),
-        (able("c", &first_map()), None),
-        (able("c", &fork), None),
-        (reporting("c", &map), Some(3)),
+        (reporting("c", &map), Some(2 + SKIPPED_EPOCHS)),
+        (reporting("c", &first_map()), None),
+        (reporting("c", &fork), None),
         (silent(), Some(3)),
     ] {
         let mut sync = MapSync::new(None, ClientAccess::Open, 1);
@@ -133,12 +128,14 @@ fn a_restored_coordinator_serves_once_all_have_the_skip() {
     let check = |store: &SharedStore, b, c| {
         check_slots(&store.view(), None, &members_to_ask(&store.view(), None), &[b, c])
     };
-    assert_refused(check(&store, able("b", &map), able("c", &map)), "kv carp check");
-    assert_eq!(check(&store, able("b", &map), reporting("c", &map)), Ok(()));
+    assert_refused(check(&store, reporting("b", &map), reporting("c", &map)), "kv carp check");
     let next = skipped(&map);
     set(&mut store, &next, Some(Claim::Skips));
-    assert_refused(check(&store, able("b", &next), able("c", &paced(&map, 1))), "kv carp check");
-    assert_eq!(check(&store, able("b", &next), able("c", &next)), Ok(()));
+    assert_refused(
+        check(&store, reporting("b", &next), reporting("c", &paced(&map, 1))),
+        "kv carp check",
+    );
+    assert_eq!(check(&store, reporting("b", &next), reporting("c", &next)), Ok(()));
 }
 
 #[test]
