@@ -44,9 +44,6 @@ pub use crate::watch::batching::Batching;
 pub use crate::watch::registry::{WatchDispatcher, WatchRegistration, Watches, gets_changes};
 pub use crate::watch::subscription::*;
 
-/// From this level on, voters probe each other, and the lead leaves a slow node.
-pub const SLOW_NODES_LEVEL: u32 = 9;
-
 /// Whether a member is on its way to a vote. That lasts until the joint membership which adds it has ended.
 pub fn awaits_vote(committed: &Membership, id: NodeId) -> bool {
     let is_incoming =
@@ -158,7 +155,7 @@ pub fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
 pub mod owners {
     pub use crate::quota::holds::release_abandoned_room;
     pub use crate::quota::report::*;
-    pub use crate::store::owners::{OWNERS_LEVEL, lease_counts, owner_name, owner_of_lease};
+    pub use crate::store::owners::{lease_counts, owner_name, owner_of_lease};
 }
 
 /// The queue of a lock or an election.

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use carp::{ClusterName, Ownership, ShardMap};
 use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into, verify};
-use kv_service::internal::rights::{QUOTAS_LEVEL, renew_rights, with_rights};
+use kv_service::internal::rights::{renew_rights, with_rights};
 use kv_service::internal::{DataOrigin, keep_share_of, level_of_backup};
 use kv_service::store::files::Layout;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
@@ -62,7 +62,7 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
     if !config.flags.check {
         // With peers, the node may not need the file.
         if config.peers.is_empty() {
-            EtcdSnapshot::open(backup, config, flags).map_err(|why| refuse(backup, why))?;
+            EtcdSnapshot::open(backup, flags).map_err(|why| refuse(backup, why))?;
         }
         return Ok(Vec::new());
     }
@@ -102,7 +102,7 @@ pub fn prepare(
             return Err("with --peers it is read twice, so it has to be a regular file".to_owned());
         }
         let file = BufReader::new(File::open(backup).map_err(|it| it.to_string())?);
-        let (content, level) = if EtcdSnapshot::open(backup, config, flags)?.is_some() {
+        let (content, level) = if EtcdSnapshot::open(backup, flags)?.is_some() {
             let hash = blake3::Hasher::new().update_reader(file).map(|it| it.finalize());
             (hash.map_err(|it| it.to_string())?.to_string(), flags.level_max())
         } else {
@@ -130,7 +130,7 @@ pub fn restore(
     options: &StorageOptions,
 ) -> Result<Restored, ExitCause> {
     let file = File::open(backup).map_err(|error| refuse(backup, error.to_string()))?;
-    let of_etcd = EtcdSnapshot::open(backup, config, flags).map_err(|why| refuse(backup, why))?;
+    let of_etcd = EtcdSnapshot::open(backup, flags).map_err(|why| refuse(backup, why))?;
     let mut store = SharedStore::new();
     let packs = packs_for_backup(&dir, formation, store.values(), options)
         .map_err(|error| open_error_exit(&error))?;
@@ -154,7 +154,7 @@ pub fn restore(
         if store.cluster_level() < LEVEL_FLOOR {
             store.apply(info.last_entry(), &encode_raise(LEVEL_FLOOR));
         }
-        adapt(&mut store, &info, set, config, flags)?;
+        adapt(&mut store, set, config, flags)?;
         let BackupInfo { revision, cluster, .. } = &info;
         let keys = if flags.restore_map.is_some() { store.view().key_count() } else { info.keys };
         let origin = format!("revision {revision} of cluster {cluster}, digest {digest:016x}");
@@ -233,7 +233,6 @@ fn check_name(own: Option<&Ownership>, config: &Config, flags: &AddedFlags) -> R
 /// Prepares the store for its new cluster.
 fn adapt(
     store: &mut SharedStore,
-    info: &BackupInfo,
     set: Option<u64>,
     config: &Config,
     flags: &AddedFlags,
@@ -257,11 +256,9 @@ fn adapt(
              revoked since is valid again: check kv user list"
         );
     }
-    if QUOTAS_LEVEL <= level_of_backup(info) {
-        log::info!(
-            "--restore: the quotas for prefixes are those of the backup, unless another cluster has newer ones: \
-             check kv quota list"
-        );
-    }
+    log::info!(
+        "--restore: the quotas for prefixes are those of the backup, unless another cluster has newer ones: \
+         check kv quota list"
+    );
     Ok(())
 }

@@ -40,7 +40,6 @@ pub enum Refusal {
     NoVoter,
     TransferTimedOut,
     TransferInProgress,
-    LevelTooLow,
     MemberTooOld,
     MemberSilent,
     SnapshotInProgress,
@@ -107,7 +106,6 @@ impl Refusal {
             Self::TransferInProgress => {
                 (InProgress, "transfer-in-progress", "a leadership transfer is already in progress")
             }
-            Self::LevelTooLow => (Conflict, "level", "the cluster's level is too low"),
             Self::MemberTooOld => (Conflict, "member-too-old", SAME_LEVEL),
             Self::MemberSilent => (Conflict, "no-answer", SAME_LEVEL),
             Self::SnapshotInProgress => {

@@ -7,8 +7,7 @@
 //! 3. Resume.
 //!
 //! If each view is still in the pause of step 1, no cluster has changed between its answer and its
-//! view. So all views show the moment between steps 1 and 2. Clusters below level 2 cannot pause;
-//! their views are a little apart, and only the slots are checked.
+//! view. So all views show the moment between steps 1 and 2.
 
 use std::sync::Arc;
 

@@ -94,7 +94,7 @@ impl Admission<'_> {
             Intent::Forward(step) => {
                 self.check_floor(view)?;
                 self.check_slots(call, now)?;
-                self.check_level(call)?;
+                self.check_administration(call)?;
                 Ok(step)
             }
             Intent::Read => {
@@ -106,7 +106,7 @@ impl Admission<'_> {
             Intent::Propose => {
                 self.check_loaded(now, view)?;
                 self.check_readiness(call, now)?;
-                self.check_level(call)?;
+                self.check_administration(call)?;
                 let needs_guard = self.check_rights(call)?;
                 self.check_lockout(call)?;
                 self.check_claims(call, now)?;

@@ -530,7 +530,7 @@ impl Call {
                 }
             }
             ForwardResult::Answered(Ok(mut answer)) if is_answer_to(&self.request, &answer) => {
-                // Below level 7, the leader does not know who asks.
+                // Until the store has an id, a request may travel without its user.
                 if let (Principal::Declared(access), Answer::Lease(lease)) =
                     (&self.user, &mut answer)
                 {

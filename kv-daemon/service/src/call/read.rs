@@ -15,8 +15,7 @@ use crate::store::{Compacted, Store};
 /// Stands in the place of the idempotency key, for which a renewal has no use. No header can hold this byte.
 const WITHOUT_KEYS: &[u8] = b"\0";
 
-/// A renewal whose answer need not name or count the keys of the lease. Earlier releases forward it unchanged,
-/// and answer it with the keys.
+/// A renewal whose answer need not name or count the keys of the lease.
 pub fn renewal_without_keys(id: u64, key: Option<Bytes>) -> Request {
     Request::Lease {
         action: LeaseAction::Renew { id },

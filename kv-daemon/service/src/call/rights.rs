@@ -4,8 +4,7 @@
 //! - A read is checked on the state that it reads, after its barrier. So a stale read goes by its node's copy.
 //! - A write is checked when it is applied. The leader checks it before, to keep it out of the log, but may
 //!   not have applied a grant yet. So it refuses only after a barrier.
-//! - The shard map of a client passes a barrier on each node. Below level 8, only the leader checks it, and a node
-//!   that lags might forward it without its user.
+//! - The shard map of a client passes a barrier on each node. A node that lags might forward it without its user.
 
 use std::borrow::Cow;
 
@@ -50,37 +49,31 @@ impl Admission<'_> {
             access.check_request(request).map_err(|it| Halt::Refuse(it.into()))?;
         }
         if user.is_limited_revoker(request) && !self.store.carries_users() {
-            let why = "A token with prefixes can revoke a lease only once all clusters are at level 7; see \
-                       kv upgrade status. Delete your keys and let the lease expire.";
+            let why = "A token with prefixes can revoke a lease only once all clusters have answered each other; \
+                       see kv carp check. Delete your keys and let the lease expire.";
             return Err(Halt::Refuse(Refusal::Forbidden(why.to_owned()).into()));
         }
         Ok(())
     }
 
-    /// Whether the clusters are at a level that can take the request. Also makes the node catch up
-    /// before a user's change of the shard map, so that it judges that by the current rights.
-    pub(super) fn check_level(&self, call: &Call) -> Checked {
+    /// Checks a change of the rights or of the shard map on each node that it passes. The node catches up before a
+    /// user's change of the map, so that it judges that by the current rights.
+    pub(super) fn check_administration(&self, call: &Call) -> Checked {
         match &call.request {
             Request::SetMap { .. } if call.user != Principal::Trusted && !call.has_caught_up => {
                 Err(Halt::CatchUp)
             }
-            // An older program would stop at such a command, and could not tell a client why it refuses one.
             Request::Transaction { command, only_reads: false, .. }
                 if RightsCommand::is_kind_of(command) =>
             {
                 if let Some(Ok(command)) = RightsCommand::decode(command) {
-                    let check = |it: &Store| command.check_quotas(it.rights(), it.level());
+                    let check = |it: &Store| command.check_quotas(it.rights());
                     self.store.with_store(check).map_err(|it| call.refuse_write(it))?;
                 }
-                let is_known = if call.request.is_between_nodes() {
-                    Store::knows_rights
-                } else {
-                    Store::carries_users
-                };
-                if self.store.with_store(is_known) {
+                if call.request.is_between_nodes() || self.store.carries_users() {
                     return Ok(());
                 }
-                let why = "Rights need all clusters at level 7: run kv upgrade finish on each, and wait a moment.";
+                let why = "Rights can change only once all clusters have answered each other: wait a moment, or see kv carp check.";
                 Err(call.refuse_write(Refusal::NotPossible(why.to_owned())))
             }
             _ => Ok(()),
@@ -94,10 +87,8 @@ impl Admission<'_> {
         let is_owned = request.idempotency_key().is_some()
             || matches!(request, Request::Lease { action: LeaseAction::Grant { .. }, .. });
         let unlimited = || Access::of_line(access.name.clone(), access.role, [0; 32], Vec::new());
-        (is_owned
-            && !user.is_limited_revoker(request)
-            && self.store.with_store(Store::knows_owners))
-        .then(|| Principal::Declared(unlimited().into()))
+        (is_owned && !user.is_limited_revoker(request))
+            .then(|| Principal::Declared(unlimited().into()))
     }
 
     /// Returns whether the command needs a guard, by which it is checked again when it is applied.
@@ -109,7 +100,7 @@ impl Admission<'_> {
         self.store.with_store(|store| {
             call.check_user(store).map_err(|it| call.refuse_write(it))?;
             Ok(match request {
-                Request::SetMap { .. } => *user != Principal::Trusted && store.knows_rights(),
+                Request::SetMap { .. } => *user != Principal::Trusted,
                 _ => store.rights().is_enabled || user.is_limited_revoker(request),
             })
         })

@@ -10,7 +10,6 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::quota::charges;
-use crate::store::level::TTL_CHARGE_LEVEL;
 use crate::store::prefix_usage::KEY_OVERHEAD_BYTES;
 
 /// The index of the measure in [`charges`] that counts only values in files.
@@ -61,10 +60,9 @@ struct Ledger<'a> {
 }
 
 impl Limit {
-    /// The quota of a prefix, in a cluster of this level.
-    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64, level: u32) -> Limit {
-        let counts_ttl = TTL_CHARGE_LEVEL <= level;
-        Limit { prefix: Some(prefix), used, limit, measure: 0, counts_ttl }
+    /// The quota of a prefix. It counts the same at all levels that serve.
+    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64, _level: u32) -> Limit {
+        Limit { prefix: Some(prefix), used, limit, measure: 0, counts_ttl: true }
     }
 
     /// From the usage and the limit of `--quota`, and perhaps of `--disk-quota`.

@@ -243,9 +243,9 @@ impl View {
 }
 
 impl LeasesOfOwner {
-    /// The ids that are greater than `after`, in order. `None` at a level that knows no owners.
-    pub fn ids_after(&self, after: u64) -> Option<impl Iterator<Item = u64>> {
-        self.store.knows_owners().then(|| leases_of(&self.store, &self.owner, after))
+    /// The ids that are greater than `after`, in order.
+    pub fn ids_after(&self, after: u64) -> impl Iterator<Item = u64> {
+        leases_of(&self.store, &self.owner, after)
     }
 }
 

@@ -29,7 +29,6 @@ pub use self::audit::{describe_result, describe_write};
 pub use self::change::{Change, check_name};
 pub(crate) use self::principal::GUARD_TAG;
 pub use self::principal::{Principal, Proof};
-pub use self::quotas::QUOTAS_LEVEL;
 pub use self::refusal::Refusal;
 pub use self::spread::{
     Announcement, PollTimer, RightsCommand, awaited_members, awaiting_after_restore, conclude_poll,

@@ -2,16 +2,15 @@
 //! `call::prefix_quota` checks writes.
 //!
 //! They are stored as the grants of a role that no client can name. Each grant allows nothing, and its bounds
-//! are the prefix and the limit, in 8 bytes. So rights have one format, and a cluster below level 9 keeps
-//! and passes on the quotas without knowing them.
+//! are the prefix and the limit, in 8 bytes. So rights have one format at all levels.
 
 use bytes::Bytes;
 
 use super::{Change, Modes, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, check_name};
 use crate::request::KEY_BYTES_MAX;
 
-/// From this level on, a cluster changes and enforces quotas for prefixes.
-pub const QUOTAS_LEVEL: u32 = 9;
+/// From this level on, a log can hold changes of the quotas for prefixes.
+const QUOTAS_LEVEL: u32 = 9;
 
 pub(super) const QUOTAS_ROLE: &str = "\0quotas";
 const QUOTAS_MAX: usize = 10_000;
@@ -58,14 +57,11 @@ impl Rights {
 }
 
 impl RightsCommand {
-    /// Decided before the log, because older programs would apply these changes.
-    pub(crate) fn check_quotas(&self, rights: &Rights, level: u32) -> Result<(), Refusal> {
+    /// Decided before the log, because `apply` accepts these changes.
+    pub(crate) fn check_quotas(&self, rights: &Rights) -> Result<(), Refusal> {
         use Change::*;
         let RightsCommand::Change(changes) = self else { return Ok(()) };
         changes.iter().try_for_each(|change| match change {
-            SetQuota { .. } | RemoveQuota(_) if level < QUOTAS_LEVEL => Err(Refusal::NotPossible(
-                "Quotas need level 9: run kv upgrade finish on each cluster.".to_owned(),
-            )),
             SetQuota { prefix, .. }
                 if prefix.ends_with(b"*") && rights.quotas().all(|it| it.0 != prefix) =>
             {

@@ -20,9 +20,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::{Change, Refusal, Rights};
-use crate::request::{
-    Answer, Failure, OperationResult, Reason, Record, Request, TransactionResult,
-};
+use crate::request::{Answer, Failure, OperationResult, Record, Request, TransactionResult};
 use crate::store::codec;
 use crate::store::rights::awaits_rights;
 use crate::store::shared::SharedStore;
@@ -197,8 +195,7 @@ pub fn poll(store: &SharedStore, has_certificates: bool) -> Option<(Vec<Member>,
     let may_have_rights = has_certificates || view.rights.is_awaited || view.rights().version != 0;
     let fetch =
         RightsCommand::Fetch { asker: ownership.cluster().clone(), known: view.rights().stamp() };
-    (may_have_rights && view.knows_rights())
-        .then(|| (ownership.other_clusters().cloned().collect(), fetch.into_request()))
+    may_have_rights.then(|| (ownership.other_clusters().cloned().collect(), fetch.into_request()))
 }
 
 /// Whether a poll can end with these results of its first cluster, because they have the newest rights.
@@ -248,16 +245,7 @@ pub fn awaited_members(own: &Ownership, newest: &ShardMap) -> Vec<Member> {
 /// Any cluster but the coordinator may have missed a change. So a wait ends with the coordinator's rights, or
 /// with the newest of all others.
 pub fn conclude_poll(store: &SharedStore, results: &[Result<Answer, Failure>]) -> Option<Request> {
-    let reports = Vec::from_iter(results.iter().filter_map(|result| match result {
-        Ok(answer) => Report::of(answer),
-        // An older program knows no rights.
-        Err(Failure { reason: reason @ Reason::Invalid { .. }, .. })
-            if Refusal::of(reason).is_none() =>
-        {
-            Some(Report { is_current: true, ..Report::default() })
-        }
-        Err(_) => None,
-    }));
+    let reports = Vec::from_iter(results.iter().flatten().filter_map(Report::of));
     let view = store.view();
     let is_complete = reports.iter().any(|it| it.is_current) || reports.len() == results.len();
     let newest = reports.into_iter().filter_map(|it| it.rights).max_by_key(|it| it.stamp());

@@ -15,6 +15,7 @@ use raft_core::types::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
+use super::level::LEVEL_FLOOR;
 use super::record::Key;
 use super::snapshot::encode_record_head;
 use super::{Store, codec};
@@ -77,10 +78,10 @@ pub struct Difference {
 }
 
 impl Compare {
-    /// The command for this store, if the last one was long enough ago.
+    /// The command for this store, if it serves, and the last one was long enough ago.
     pub fn if_due(store: &Store, since_last: Duration, interval: Duration) -> Option<Compare> {
         let pause = interval.saturating_mul(1 + (store.used_bytes() / BYTES_PER_INTERVAL) as u32);
-        (COMPARE_LEVEL <= store.level && !interval.is_zero() && pause <= since_last)
+        (LEVEL_FLOOR <= store.level && !interval.is_zero() && pause <= since_last)
             .then(|| Compare { keys_per_range: 1 + store.key_count() / RANGES })
     }
 

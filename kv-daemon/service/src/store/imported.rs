@@ -4,7 +4,7 @@
 use raft_core::buffer;
 
 use super::Store;
-use super::files::{FILES_LEVEL, Files, Layout};
+use super::files::{Files, Layout};
 use super::history::{Change, History};
 use super::leases::Lease;
 use super::ordered_map::Builder;
@@ -26,7 +26,7 @@ pub fn is_valid_key(key: &[u8]) -> bool {
 
 impl StoreBuilder {
     /// The history begins at `revision` if its changes are known. Otherwise the store begins one
-    /// later, so that a watch from `revision` hears "compacted" instead of missing them.
+    /// later, so that a watch from `revision` hears "compacted" instead of missing them. `level` is at least the floor.
     pub fn new(
         target: &SharedStore,
         level: u32,
@@ -34,8 +34,7 @@ impl StoreBuilder {
         knows_changes: bool,
     ) -> StoreBuilder {
         let revision = revision + u64::from(!knows_changes);
-        let files =
-            (FILES_LEVEL <= level).then(|| Files::new(target.values().clone(), Layout::STANDARD));
+        let files = Some(Files::new(target.values().clone(), Layout::STANDARD));
         let history = History::starting_at(revision);
         let store = Store { level, revision, files, history, ..Store::default() };
         StoreBuilder { target: target.clone(), store, map: Builder::new() }

@@ -38,10 +38,10 @@ pub const LEVEL_FLOOR: u32 = 10;
 pub(super) const LINK_LEVEL: u32 = 6;
 
 /// From this level on, a lease moves with keys in any slots, and without a routing key.
-pub(crate) const LEASE_MOVES_LEVEL: u32 = 6;
+pub(super) const LEASE_MOVES_LEVEL: u32 = 6;
 
 /// From this level on, a cluster remembers also those departed leases that had a routing key.
-pub(crate) const ALL_DEPARTURES_LEVEL: u32 = 7;
+pub(super) const ALL_DEPARTURES_LEVEL: u32 = 7;
 
 /// From this level on, a cluster keeps the id of its store, and the pins of its shard map.
 pub(crate) const STORE_ID_LEVEL: u32 = 7;
@@ -68,7 +68,7 @@ pub(crate) const TTL_GUARD_LEVEL: u32 = 9;
 pub(crate) const LINEAGE_LEVEL: u32 = 10;
 
 /// From this level on, the lease of a key's own time to live counts for the quota of its prefix.
-pub(crate) const TTL_CHARGE_LEVEL: u32 = 10;
+pub(super) const TTL_CHARGE_LEVEL: u32 = 10;
 
 /// From this level on, an undo neither deletes nor overwrites a key that expires.
 pub(super) const UNDO_SPARING_LEVEL: u32 = 11;

@@ -12,7 +12,7 @@ use super::{Store, codec};
 use crate::rights::{Access, Principal, Role};
 
 /// From this level on, the store knows owners, and its limits have reserves.
-pub const OWNERS_LEVEL: u32 = 9;
+const OWNERS_LEVEL: u32 = 9;
 
 /// Begins the owners in a snapshot. The departed leases, which come next, begin with a count above 0.
 const OWNERS_MARK: u8 = 0;
@@ -120,7 +120,7 @@ impl<K: Ord + Clone> Owners<K> {
 }
 
 impl Store {
-    pub(crate) fn knows_owners(&self) -> bool {
+    pub(super) fn knows_owners(&self) -> bool {
         OWNERS_LEVEL <= self.level
     }
 

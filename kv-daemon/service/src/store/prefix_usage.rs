@@ -12,7 +12,7 @@ use super::files::Filed;
 use super::level::TTL_CHARGE_LEVEL;
 use super::shared::SharedStore;
 use crate::key_range::KeyRange;
-use crate::rights::{QUOTAS_LEVEL, Refusal};
+use crate::rights::Refusal;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;
@@ -66,8 +66,6 @@ pub struct PrefixQuota {
     pub limit: u64,
     /// The size of the keys and their values, with an overhead for each key and each time to live.
     pub used: u64,
-    /// Whether the level of the cluster is high enough.
-    pub is_enforced: bool,
 }
 
 impl PrefixUsage {
@@ -195,9 +193,9 @@ impl Store {
         (used, filed)
     }
 
-    /// The counts, if the level of the cluster lets it enforce quotas.
+    /// The counts, if there are quotas.
     pub(crate) fn enforced_usage(&self) -> Option<&PrefixUsage> {
-        self.prefix_usage.as_deref().filter(|_| QUOTAS_LEVEL <= self.level)
+        self.prefix_usage.as_deref()
     }
 
     /// What a time to live adds to the [`charge`] of its key.
@@ -242,7 +240,6 @@ impl Store {
             prefix: quota.prefix.clone(),
             limit: quota.limit,
             used: *used,
-            is_enforced: QUOTAS_LEVEL <= self.level,
         })
     }
 }

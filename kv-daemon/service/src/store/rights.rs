@@ -67,7 +67,7 @@ impl Store {
         &self.rights.rights
     }
 
-    pub(crate) fn knows_rights(&self) -> bool {
+    pub(super) fn knows_rights(&self) -> bool {
         RIGHTS_LEVEL <= self.level
     }
 
@@ -82,10 +82,10 @@ impl Store {
         self.ownership.as_ref().is_some_and(|it| it.has_other_clusters())
     }
 
-    /// Whether all nodes of all clusters can decode a principal.
+    /// Whether all clusters are known to check users. One that has never answered may hold old data, and know
+    /// none. A store gets its id only once all have answered.
     pub(crate) fn carries_users(&self) -> bool {
-        self.knows_rights()
-            && (!self.has_other_clusters() || self.store_id.is_some() || self.rights().version != 0)
+        !self.has_other_clusters() || self.store_id.is_some() || self.rights().version != 0
     }
 
     /// See [`awaits_rights`].

@@ -2,7 +2,7 @@
 //! most shard maps are called `kv`, and one map file may start several stores.
 //!
 //! A cluster gets the id from the first shard map that brings one, in the extra field `store_id` of its
-//! JSON, and keeps it for good. Older programs ignore that field.
+//! JSON, and keeps it for good.
 
 use std::fmt;
 use std::num::NonZeroU64;

@@ -54,7 +54,7 @@ pub struct DepartedKey {
     key: Vec<u8>,
     left_at: u64,
     lease: u64,
-    /// Whether to answer [`loses_ttl`](Self::loses_ttl) too. Up to 0.5.0, a node cannot read that.
+    /// Whether to answer [`loses_ttl`](Self::loses_ttl) too. 0.7.0 does so only if asked.
     #[serde(default)]
     pub asks_for_ttl: bool,
 }

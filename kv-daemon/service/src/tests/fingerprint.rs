@@ -7,15 +7,15 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogPosition, NodeId};
 
 use super::{encode_as_command, put};
-use crate::store::fingerprint::{COMPARE_LEVEL, Compare, Fingerprint, Fingerprinter, differences};
-use crate::store::level::encode_raise;
+use crate::store::fingerprint::{Compare, Fingerprint, Fingerprinter, differences};
+use crate::store::level::{LEVEL_FLOOR, encode_raise};
 use crate::store::shared::SharedStore;
 
 /// Of 3000 keys, which take several steps.
 fn fingerprint(wrong_key: Option<usize>) -> Fingerprint {
     let (mut store, at, second) = (SharedStore::new(), LogPosition::ORIGIN, Duration::from_secs(1));
     assert_eq!(Compare::if_due(&store.view(), second, second), None);
-    store.apply(at, &encode_raise(COMPARE_LEVEL));
+    store.apply(at, &encode_raise(LEVEL_FLOOR));
     for number in 0..3000 {
         let value = if Some(number) == wrong_key { "b" } else { "a" }.repeat(200);
         store.apply(at, &encode_as_command(&put(&format!("{number:04}"), &value)));

@@ -7,13 +7,11 @@ use super::files::{LAYOUT, store_with};
 use super::quota::step_as_leader;
 use super::*;
 use crate::call::{Call, Input, Limits, Step};
-use crate::internal::rights::{
-    Change, QUOTAS_LEVEL, Refusal, Rights, RightsCommand, prefix_quotas,
-};
+use crate::internal::rights::{Change, Refusal, Rights, RightsCommand, prefix_quotas};
 use crate::quota::Meter;
 use crate::quota::holds::release_abandoned_room;
 use crate::store::command::{KeyOrRange, Operation};
-use crate::store::level::encode_raise;
+use crate::store::level::{LEVEL_FLOOR, encode_raise};
 use crate::store::ordered_map::VISITS;
 use crate::store::shared::SharedStore;
 use crate::upload::StreamedPut;
@@ -55,7 +53,7 @@ impl Leader {
 
     /// Has the key `pay/a`, and a quota for `pay/`.
     fn with_limit(limit: u64) -> Leader {
-        let mut leader = Leader::at_level(store_with(Some(LAYOUT)), QUOTAS_LEVEL);
+        let mut leader = Leader::at_level(store_with(Some(LAYOUT)), LEVEL_FLOOR);
         leader.write(&put("pay/a", "123")).unwrap();
         leader.write(&change(quota("pay/", limit))).unwrap();
         leader
@@ -199,14 +197,11 @@ fn quotas_are_not_nested_and_are_no_role() {
 fn a_cluster_below_the_level_keeps_quotas_and_enforces_them_once_it_has_risen() {
     let rights = Some(Leader::with_limit(1).0.view().rights().clone());
     let adoption = RightsCommand::Adopt { rights, ends_wait: false };
-    assert!(adoption.level() < QUOTAS_LEVEL);
-    let mut old = Leader::at_level(SharedStore::new(), QUOTAS_LEVEL - 1);
-    assert!(
-        old.write(&change(quota("web/", 1))).unwrap_err().to_string().contains("kv upgrade finish")
-    );
-    old.write(&adoption.into_request()).unwrap();
-    old.write(&put("pay/a", "123")).unwrap();
-    let mut risen = Leader::at_level(old.0, QUOTAS_LEVEL);
+    assert!(adoption.level() <= 8);
+    let mut old = Leader::at_level(SharedStore::new(), 8);
+    old.0.apply(Default::default(), &adoption.encode());
+    old.0.apply(Default::default(), &super::encode_as_command(&super::put("pay/a", "123")));
+    let mut risen = Leader::at_level(old.0, LEVEL_FLOOR);
     assert!(risen.write(&put("pay/b", "")).is_err());
     assert_eq!(risen.used(), [KEY_BYTES]);
 }

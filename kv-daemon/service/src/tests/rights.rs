@@ -79,33 +79,6 @@ fn a_write_is_checked_at_its_place_in_the_log() {
 }
 
 #[test]
-fn a_follower_below_the_level_sends_no_change_to_a_leader_that_may_be_older() {
-    let (store, quota) = (&SharedStore::new(), &Meter::new(u64::MAX));
-    let admission = Admission {
-        store,
-        quota,
-        answer_bytes_max: u64::MAX,
-        is_out_of_memory: false,
-        comes_from_ac9c422: false,
-        readiness: Default::default(),
-    };
-    let view = LocalView {
-        me: NodeId(1),
-        leader: Some(NodeId(2)),
-        leader_term: None,
-        last_leader_contact: None,
-        phase: Phase::Serving,
-        ownership: None,
-    };
-    let request = RightsCommand::Change(vec![Change::Disable]).into_request();
-    let mut call = Call::new(request, Time::NEVER, 0, Limits::default());
-    assert_eq!(admission.step(&mut call, Time(0), &view, Input::Begin), Step::ReadBarrier);
-    let step = admission.step(&mut call, Time(0), &view, Input::ReadBarrier(Ok(Index(1))));
-    let Step::Answer(Err(failure)) = step else { panic!("{step:?}") };
-    assert!(Refusal::of(&failure.reason).unwrap().to_string().contains("kv upgrade finish"));
-}
-
-#[test]
 fn write_does_not_include_read() {
     let (rights, pay, key) = (rights(), pay(), bytes("pay/a"));
     let access = rights.access_of(&pay).unwrap().unwrap();

@@ -44,7 +44,7 @@ impl Proposal {
         let (chunks, last_entry) = (VecDeque::new(), Some(command.clone()));
         let whole = Proposal { upload, next_number: 0, chunks, last_entry, has_own_chunks: false };
         let Some(layout) = view.layout() else {
-            // A member with an older program would stop at such an entry.
+            // The store takes no chunks until it has started its files.
             return if FileCommand::is_kind_of(command) { Err(Reason::Busy) } else { Ok(whole) };
         };
         let Ok(entry) = Entry::decode(command) else { return Ok(whole) };

@@ -27,7 +27,6 @@ use kv_proto::{
 use kv_service::admin::members::node_id_hex;
 use kv_service::admin::{AdminError, Refusal};
 use kv_service::request::ReadLevel;
-use kv_service::store::reservations::RESERVATIONS_LEVEL;
 
 pub async fn list(
     context: Arc<Context>,
@@ -45,18 +44,15 @@ pub async fn add(
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Status> {
     let (address, is_learner) = (address_from_urls(&request.peer_ur_ls)?, request.is_learner);
-    let can_reserve = RESERVATIONS_LEVEL <= context.require_serving()?.cluster_level();
-    if can_reserve && let Some(response) = change_at_leader(&context, &request).await? {
+    context.require_serving()?;
+    if let Some(response) = change_at_leader(&context, &request).await? {
         return Ok(MemberAddResponse { header: context.response_header(), ..response });
     }
     let id = change(&context, async |admin| {
         let body = AddMemberRequest { address: address.clone(), id: None, voter: !is_learner };
         match members::add(admin, body, false).await {
-            Err(AdminError::Refused(Refusal::NoAnswer, _)) if can_reserve => {
+            Err(AdminError::Refused(Refusal::NoAnswer, _)) => {
                 reservations::reserve(admin, address, is_learner).await.map(Some)
-            }
-            Err(AdminError::Refused(Refusal::NoAnswer, why)) => {
-                Err(Refusal::NoAnswer.because(format!("{why} Or run kv upgrade finish.")))
             }
             added => Ok(added?.member.and_then(|member| hex_id::parse(&member.node_id))),
         }

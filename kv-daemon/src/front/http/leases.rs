@@ -15,7 +15,7 @@ use crate::node::leases::LeaseError;
 use kv_client::headers::{LEASE_ELSEWHERE, REVISION};
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
-use kv_service::internal::owners::{OWNERS_LEVEL, owner_of_lease};
+use kv_service::internal::owners::owner_of_lease;
 use kv_service::internal::rights::Role;
 use kv_service::internal::{Fault, parse_lease_id};
 use kv_service::key_range::KeyRange;
@@ -67,11 +67,9 @@ async fn list_of_user(
     let ownership = context.node.ownership_if_sharded();
     context.require_whole(ownership.as_ref(), &KeyRange::default(), "kv lease list --user")?;
     let ids = context.api.shared.run_in_background(async move {
-        leases.ids_after(after).map(|it| Vec::from_iter(it.take(LIST_ITEMS_MAX as usize)))
+        Vec::from_iter(leases.ids_after(after).take(LIST_ITEMS_MAX as usize))
     });
-    ids.await.ok_or_else(|| {
-        bad_param(format!("leases have users from level {OWNERS_LEVEL} on; see kv upgrade status"))
-    })
+    Ok(ids.await)
 }
 
 /// `GET /leases/{id}`

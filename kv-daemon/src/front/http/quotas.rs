@@ -29,7 +29,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         cluster: cluster.clone(),
         used: it.used,
         limit: it.limit,
-        enforced: it.is_enforced,
+        enforced: true,
     }))))
 }
 

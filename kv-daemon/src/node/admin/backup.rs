@@ -11,11 +11,10 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::command::Reply;
-use kv_service::store::control::{CONTROL_LEVEL, Control};
+use kv_service::store::control::Control;
 use kv_service::store::pins::Pinned;
 use raft_core::proposals::Outcome;
 use raft_core::replica::SnapshotFailure;
-use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition};
 
 use super::Admin;
@@ -49,9 +48,7 @@ async fn propose(
     control: Control,
 ) -> Result<AppendedEntry, AdminError> {
     admin.node.require_original()?;
-    if admin.raft.store.cluster_level() < CONTROL_LEVEL {
-        return Err(Refusal::LevelTooLow.because("Run kv upgrade finish."));
-    }
+    admin.node.require_floor().map_err(AdminError::not_applied)?;
     if let Some(answer) = admin.forward(method, path, Bytes::new()).await? {
         return decode(&answer);
     }

@@ -20,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Appends a log entry that makes every node keep a checkpoint: a read-only copy of its store.
 pub async fn create_checkpoint(admin: Admin<'_>) -> Result<AppendedEntry, AdminError> {
+    admin.node.require_floor().map_err(AdminError::not_applied)?;
     if let Some(answer) = admin.forward(Method::POST, "/cluster/digest", Bytes::new()).await? {
         return decode(&answer);
     }

@@ -36,6 +36,7 @@ pub fn first_map(node: &KvNode, raft: &RunningRaft) -> Result<ShardMap, Failure>
 /// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
 pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Failure> {
     let Admin { node, raft, deadline, .. } = admin;
+    node.require_floor().map_err(not_applied)?;
     admin.confirm().await?;
     node.check_may_have_peers()?;
     // Its own rights may be outdated. A token of the file does not depend on them, and can end the wait.

@@ -48,9 +48,6 @@ pub fn nearly_full(mut quotas: Vec<PrefixQuota>) -> Vec<PrefixQuota> {
 
 /// A message for each of the fullest prefixes that are `visible`, and one for all others.
 pub fn full_prefixes(all: Vec<PrefixQuota>, visible: Vec<PrefixQuota>) -> Vec<String> {
-    if all.iter().any(|it| !it.is_enforced) {
-        return vec!["below level 9, this cluster enforces no quotas for prefixes".to_owned()];
-    }
     let (mut others, mut messages) = (nearly_full(all), Vec::new());
     for quota in nearly_full(visible).into_iter().take(NAMED_PREFIXES_MAX) {
         let PrefixQuota { prefix, used, limit, .. } = quota;
@@ -88,7 +85,6 @@ mod tests {
             prefix: prefix.to_owned().into(),
             used,
             limit: 1000,
-            is_enforced: true,
         };
         let mut all = Vec::from_iter((0..10).map(|it| quota(&format!("other{it}/"), 900)));
         all.extend([quota("shop/", 910), quota("pay/", 1000), quota("web/", 10)]);

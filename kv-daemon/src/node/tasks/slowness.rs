@@ -1,11 +1,8 @@
 //! Samples the counters that are judged by recent time, and turns on Raft's search for slow nodes once
-//! all members know its probes.
+//! the cluster serves.
 
 use std::sync::Arc;
 use std::time::Duration;
-
-use kv_service::internal::SLOW_NODES_LEVEL;
-use raft_core::state_machine::StateMachine;
 
 use crate::node::KvNode;
 use crate::node::ticks::next_tick;
@@ -17,7 +14,7 @@ pub async fn run(node: Arc<KvNode>) {
     while !node.is_stopping() {
         next_tick(SAMPLE_INTERVAL).await;
         let Some(raft) = node.raft() else { continue };
-        if !is_probing && SLOW_NODES_LEVEL <= raft.store.cluster_level() {
+        if !is_probing && node.require_floor().is_ok() {
             raft.handle.avoid_slow_leaders();
             is_probing = true;
         }

@@ -7,12 +7,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_proto::snapshot::{Accounts, Contents, Place, Snapshot, is_snapshot};
-use kv_service::internal::rights::{Change, RIGHTS_LEVEL, ROOT, Rights, check_name, import_rights};
+use kv_service::internal::rights::{Change, ROOT, Rights, check_name, import_rights};
 use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
 use kv_service::store::imported::{StoreBuilder, is_valid_key};
 use kv_service::store::shared::SharedStore;
 
-use crate::config::Config;
 use crate::config::added::AddedFlags;
 use crate::front::etcd::auth::{modes_of, range_of};
 use crate::node::rights::random_secret;
@@ -24,7 +23,7 @@ const NAME_BYTES_MAX: usize = 60;
 pub struct EtcdSnapshot {
     file: Snapshot<File>,
     contents: Contents,
-    /// `None` if there are none, or the level cannot hold them.
+    /// `None` if there are none.
     rights: Option<Rights>,
     /// What does not come along as it is.
     pub remarks: Vec<String>,
@@ -32,7 +31,7 @@ pub struct EtcdSnapshot {
 
 impl EtcdSnapshot {
     /// Checks the whole file, and that nothing is lost without consent. `None` for another kind of file.
-    pub fn open(path: &Path, config: &Config, flags: &AddedFlags) -> Result<Option<Self>, String> {
+    pub fn open(path: &Path, flags: &AddedFlags) -> Result<Option<Self>, String> {
         // A pipe can be read only once.
         let file = path.is_file().then(|| File::open(path).ok()).flatten();
         let Some(file) = file.filter(|it| is_snapshot(it)) else { return Ok(None) };
@@ -46,20 +45,11 @@ impl EtcdSnapshot {
         let long_keys = contents.keys.keys().filter(|key| !is_valid_key(key));
         let long_keys =
             list(&format!("keys of more than {KEY_BYTES_MAX} bytes are left out"), long_keys);
-        let is_level_low = flags.max_level.is_some_and(|it| it < RIGHTS_LEVEL);
-        let (rights, left_out) = match is_level_low {
-            true => (None, [&contents.users[..], &contents.roles].concat()),
-            false => translate_rights(file.accounts(), contents.is_auth_enabled)?,
-        };
-        let login = (contents.is_auth_enabled && is_level_low && config.security.token_file.is_none()).then(|| {
-            "etcd asked its clients to log in, but this node has no --auth-file, and --max-level leaves no room for users".to_owned()
-        });
-        let needs_consent =
-            long_keys.is_some() || login.is_some() || !is_level_low && !left_out.is_empty();
+        let (rights, left_out) = translate_rights(file.accounts(), contents.is_auth_enabled)?;
+        let needs_consent = long_keys.is_some() || !left_out.is_empty();
         let left_out = list("users and roles are left out", left_out.iter());
-        let remarks = Vec::from_iter(
-            long_keys.into_iter().chain(login).chain(left_out).chain(remarks_on(&contents)),
-        );
+        let remarks =
+            Vec::from_iter(long_keys.into_iter().chain(left_out).chain(remarks_on(&contents)));
         if needs_consent && !flags.restore_partial {
             let remarks = remarks.join("; ");
             return Err(format!(

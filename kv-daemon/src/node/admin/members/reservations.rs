@@ -53,6 +53,7 @@ async fn propose(
     admin: Admin<'_>,
     decide: impl FnOnce(Roster) -> Result<Option<ReservationCommand>, AdminError>,
 ) -> Result<(), AdminError> {
+    admin.node.require_floor().map_err(AdminError::not_applied)?;
     let mut roster = LockedRoster::acquire(admin).await?;
     let Some(command) = decide(roster.read())? else { return Ok(()) };
     Roster::explain(&roster.propose(command).await)
