@@ -2,7 +2,7 @@
 //!
 //! After a start, that copy may be older than the one before it, and a new node has none. So an empty file in
 //! the data directory says that rights are on, or may be. Such a node serves nobody without credentials until
-//! it has caught up. Older programs ignore the files.
+//! it has caught up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

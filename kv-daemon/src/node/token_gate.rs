@@ -1,5 +1,5 @@
 //! Keeps the [`TokenGate`] of this node. Unless it is open, an empty file in the data directory says
-//! so, because the node is not new any more after a restart. Older programs ignore the file.
+//! so, because the node is not new any more after a restart.
 
 use std::sync::atomic::Ordering;
 

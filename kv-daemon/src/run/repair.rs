@@ -9,7 +9,7 @@ use kv_service::internal::rights::Principal;
 use raft_core::cluster::Settings;
 use raft_core::internal::Witness;
 use raft_core::node::RepairPeers;
-use raft_core::repair::{Answer, Repair, Source};
+use raft_core::repair::{Repair, Source};
 use raft_core::storage::disk::Disk;
 use tokio::runtime;
 
@@ -52,7 +52,6 @@ impl RepairPeers for Peers {
         let answer = runtime.block_on(request).map_err(|why| why.to_string())??;
         match answer.status {
             StatusCode::OK => Ok(answer.body),
-            StatusCode::NOT_FOUND => Ok(Answer::of_older_program().encode()),
             _ => Err(problem_detail(&answer.body)),
         }
     }

@@ -1,7 +1,7 @@
 //! Asks another node for the settings that should be the same everywhere, or for its status.
 
 use bytes::Bytes;
-use hyper::{HeaderMap, Method, StatusCode};
+use hyper::{HeaderMap, Method};
 use kv_client::json::status::ClusterReport;
 use kv_service::internal::rights::Principal;
 use serde_json::Value;
@@ -9,30 +9,13 @@ use serde_json::Value;
 use crate::cluster::discovery::send_as;
 use crate::node::KvNode;
 
-/// With `needs_tokens`, a program that cannot tell its settings is asked whether it has tokens.
-pub async fn fetch_settings(node: &KvNode, address: &str, needs_tokens: bool) -> Option<Value> {
-    let send = |method, path| {
-        let tls = node.tls.between_nodes.as_deref();
-        send_as(
-            &Principal::Trusted,
-            address,
-            tls,
-            (method, path),
-            Bytes::new(),
-            HeaderMap::new(),
-            node.deadlines().call,
-        )
-    };
-    let answer = send(Method::POST, "/raft/settings").await.ok()?;
-    // An older program writes an audit line for each request to /config, so that is asked only at need.
-    if answer.status == StatusCode::NOT_FOUND && needs_tokens {
-        let config: Value =
-            serde_json::from_slice(&send(Method::GET, "/config").await.ok()?.body).ok()?;
-        return config["settings"]["tokens"]
-            .as_bool()
-            .map(|it| serde_json::json!({ "tokens": it }));
-    }
-    serde_json::from_slice(&answer.body).ok().filter(|it: &Value| it["tokens"].is_boolean())
+pub async fn fetch_settings(node: &KvNode, address: &str) -> Option<Value> {
+    let (tls, request) = (node.tls.between_nodes.as_deref(), (Method::POST, "/raft/settings"));
+    let (body, headers, timeout) = (Bytes::new(), HeaderMap::new(), node.deadlines().call);
+    let answer = send_as(&Principal::Trusted, address, tls, request, body, headers, timeout);
+    serde_json::from_slice(&answer.await.ok()?.body)
+        .ok()
+        .filter(|it: &Value| it["tokens"].is_boolean())
 }
 
 pub async fn fetch_status(node: &KvNode, address: &str) -> Option<ClusterReport> {

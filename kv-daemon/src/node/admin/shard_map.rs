@@ -25,9 +25,9 @@ use kv_service::sharding::Report;
 use twox_hash::XxHash64;
 
 use super::map_change::{change_map, first_map};
-use super::map_steps::survey;
 use super::{Admin, compute};
 use crate::node::client::Client;
+use crate::node::clusters::survey;
 use crate::node::{KvNode, RequestOrigin, clusters};
 use crate::sharding::acceptance::check_with_other_clusters;
 

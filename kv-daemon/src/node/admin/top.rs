@@ -42,7 +42,6 @@ pub async fn of_other_members(admin: Admin<'_>) -> Vec<TopReport> {
 pub fn report_in(name: &str, answer: Option<(StatusCode, Bytes)>) -> TopReport {
     let why = match answer {
         None => "does not answer".to_owned(),
-        Some((StatusCode::NOT_FOUND, _)) => "runs an older version".to_owned(),
         Some((status, body)) => match serde_json::from_slice(&body) {
             Ok(report) => return report,
             Err(_) => format!("answers {status}"),

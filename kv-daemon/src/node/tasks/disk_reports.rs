@@ -36,7 +36,7 @@ pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, history_bytes_max: 
             let (tls, mut headers) = (node.tls.between_nodes.as_deref(), HeaderMap::new());
             insert_peer_headers(PeerLink { cluster: raft.cluster, from, to }, &mut headers);
             let (path, body) = ("/raft/disk", serde_json::json!(report).to_string().into());
-            // The next report replaces a lost one. A leader of version 0.1.0 answers 404.
+            // The next report replaces a lost one.
             let _ = send_as(
                 &Principal::Trusted,
                 &leader.address,

@@ -43,7 +43,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
         }
         let ask = async |(id, address): (_, String)| match id == node.me.node_id {
             true => Some(own.clone()),
-            false => fetch_settings(&node, &address, node.token_gate() != TokenGate::Open).await,
+            false => fetch_settings(&node, &address).await,
         };
         let addresses =
             Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));

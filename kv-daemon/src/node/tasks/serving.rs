@@ -110,8 +110,7 @@ async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
     let status = raft.handle.status();
     let peers = status.core.membership.members().filter(|(id, _)| *id != node.me.node_id);
     let answers =
-        join_all(Vec::from_iter(peers.map(|(_, it)| fetch_settings(node, &it.address, false))))
-            .await;
+        join_all(Vec::from_iter(peers.map(|(_, it)| fetch_settings(node, &it.address)))).await;
     let serves = |it: &Value| it["has_unchecked_slots"] == false && it["doubts_place"] != true;
     answers.iter().flatten().any(|it| is_peer(node, it) && serves(it))
 }

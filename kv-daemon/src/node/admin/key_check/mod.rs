@@ -179,7 +179,7 @@ async fn identify_and_ask(
 }
 
 async fn ask(node: &KvNode, address: &str) -> Voter {
-    match fetch_settings(node, address, false).await.and_then(|it| it["encrypted"].as_bool()) {
+    match fetch_settings(node, address).await.and_then(|it| it["encrypted"].as_bool()) {
         Some(true) => Voter::Encrypts,
         Some(false) => Voter::Plain,
         None => Voter::Silent,
