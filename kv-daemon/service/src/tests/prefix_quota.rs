@@ -200,7 +200,7 @@ fn a_cluster_below_the_level_keeps_quotas_and_enforces_them_once_it_has_risen() 
     assert!(adoption.level() <= 8);
     let mut old = Leader::at_level(SharedStore::new(), 8);
     old.0.apply(Default::default(), &adoption.encode());
-    old.0.apply(Default::default(), &super::encode_as_command(&super::put("pay/a", "123")));
+    old.0.apply(Default::default(), &encode_as_command(&put("pay/a", "123")));
     let mut risen = Leader::at_level(old.0, LEVEL_FLOOR);
     assert!(risen.write(&put("pay/b", "")).is_err());
     assert_eq!(risen.used(), [KEY_BYTES]);

@@ -1,14 +1,10 @@
 use raft_core::state_machine::{RestoreStep, StateMachine};
-use raft_core::types::{Index, NodeId, Time};
 
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
 use crate::call::entrance::{Applicant, Entrance, EntryStep, Exemption, Waits};
 use crate::call::readiness::{Readiness, Unready};
-use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
-use crate::internal::Admission;
 use crate::internal::rights::*;
-use crate::quota::Meter;
 use crate::request::{Answer, Reason};
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::level::encode_raise;
