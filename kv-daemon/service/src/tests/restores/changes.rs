@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use carp::{Change, Epoch, Member, MemberState};
+use carp::{Change, Member, MemberState};
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
@@ -15,6 +15,8 @@ use crate::internal::sharding::{
 use crate::request::Failure;
 use crate::rights::Principal;
 use crate::sharding::own_urls::Target;
+use crate::store::level::{LEVEL_MAX, encode_raise};
+use crate::store::lineage::skipped;
 
 const NEW_URL: &str = "http://new:1";
 
@@ -40,7 +42,9 @@ fn run_slowly(
     deadline: Time,
 ) -> Result<Done, Failure> {
     let is_copy = matches!(intent, Intent::Change(MapChange::Attach));
-    let mut store = if is_copy { restored("b", map) } else { cluster("b", map) }.view();
+    let mut store = if is_copy { restored("b", map) } else { cluster("b", map) };
+    store.apply(position_at(2), &encode_raise(LEVEL_MAX));
+    let mut store = store.view();
     store.apply(&encode_as_command(&put(&key_of("b"), "v")));
     let requester = requester(is_copy, Deadlines::default());
     let mut changer =
@@ -63,7 +67,8 @@ fn run_slowly(
                 if let Some(c) = members.iter().find(|it| it.id == name("c") && at < wakes_at) {
                     at = wakes_at.min(at + timeout * c.urls.len() as u32);
                 }
-                Input::Surveyed(members.iter().map(|it| find(it, at)).collect())
+                let raised = |it| Finding { level: LEVEL_MAX.into(), ..find(it, at) };
+                Input::Surveyed(members.iter().map(raised).collect())
             }
             ControlFlow::Continue(Step::Send { members, .. }) => {
                 receivers.push(String::from_iter(members.iter().map(|it| it.id.as_str())));
@@ -169,7 +174,9 @@ fn forgetting_needs_all_others_only_if_the_coordinator_is_away_or_restored() {
 #[test]
 fn the_successor_of_a_lost_coordinator_orders_one_change_at_once() {
     let done = run(forget(&["c", "a"]), &first_map(), silent(), emptied()).unwrap();
-    assert_eq!((&*done.receivers, done.changed.map.epoch(), done.at), ("b a", Epoch(2), ms(0)));
+    // It then takes the skip, and confirms it.
+    let epoch = skipped(&without("a")).epoch();
+    assert_eq!((&*done.receivers, done.changed.map.epoch(), done.at), ("b a b b", epoch, ms(0)));
 }
 
 #[test]
@@ -210,7 +217,7 @@ fn a_lost_coordinator_need_not_be_named_first() {
 #[test]
 fn forgetting_ignores_a_newer_map_that_may_be_of_another_store() {
     let done = run(forget(&["a"]), &first_map(), silent(), reporting("c", &moved("b", "c", 2)));
-    assert_eq!(done.unwrap().changed.map, without("a"));
+    assert_eq!(done.unwrap().changed.map, skipped(&without("a")));
 }
 
 #[test]
