@@ -89,7 +89,7 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     Ok(())
 }
 
-/// Servers before 0.4.0 do not say what a client may do.
+/// Fails early, for a command with several steps. Without an answer, each write is still checked by its server.
 pub async fn require_right_to_write(
     session: &Session,
     verb: &str,

@@ -219,10 +219,6 @@ async fn examine(session: &Session, node: &Node) -> Examination {
         return only(problem_from_response(reply).to_string());
     }
     let mut other_findings = Vec::new();
-    if problems.is_none() {
-        other_findings
-            .extend(Some(health.status).filter(|it| it != "ok").into_iter().chain(health.warning));
-    }
     let own_version = env!("CARGO_PKG_VERSION");
     if health.version != own_version {
         other_findings.push(format!(

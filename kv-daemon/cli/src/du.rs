@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kv_client::KeyRange;
 use kv_client::internal::history::{UsagePage, clusters_of, usage};
+use kv_client::internal::rights;
 use kv_client::json::insert_bytes;
 use serde_json::{Map, json};
 
@@ -46,7 +47,7 @@ pub async fn du(session: &Session, args: DuArgs) -> Result<(), CliError> {
             last_page = Some(page);
         }
         clusters.extend(last_page);
-        quotas.extend(quota::of_folder(&session.client, cluster.as_ref(), &prefix).await?);
+        quotas.extend(rights::quotas(&session.client, cluster.as_ref(), &prefix).await?);
     }
     let mut sizes = Vec::from_iter(sizes);
     sizes.sort_by_key(|(_, size)| Reverse(*size));

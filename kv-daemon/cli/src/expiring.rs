@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{ClusterName, ShardMap};
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
-use kv_client::internal::{ShownTtl, level_of, ttl_of_last_event, watch_with_ttls};
+use kv_client::internal::{ShownTtl, ttl_of_last_event, watch_with_ttls};
 use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Event, Item, Protocol, Revision, Settings, WatchOptions, Watcher};
-use kv_service::internal::{TTL_GUARD_LEVEL, is_permanent};
+use kv_service::internal::is_permanent;
 
 use crate::batch::{self, Batch};
 use crate::import::present::{self, Present};
+use crate::upgrade::require_floor;
 
 /// The time to live of a key that has expired since it was read, or has lost its expiry by a write.
 pub const ENDED: Option<u64> = Some(0);
@@ -152,42 +152,23 @@ async fn ask(
         settings => Client::new(Settings { protocol: Protocol::Http, ..settings.clone() }),
     };
     let mut map = client.shard_map().await?;
+    require_floor(client, map.as_ref()).await?;
     // One transaction finds many permanent keys, while only the read of a single key shows a time to live.
-    if cluster_without_ttl_guard(client, map.as_ref()).await?.is_none() {
-        let questions = keys.iter().map(|key| {
-            let mut compares = Vec::from(is_permanent(key));
-            compares.push(batch::compare(key, RecordField::Version, Relation::Greater, 0));
-            (
-                key.clone(),
-                Operation::Transaction(Box::new(Command { compares, ..Command::default() })),
-            )
-        });
-        let questions = questions.collect();
-        let on_result = |key, result| {
-            if let OperationResult::Transaction { succeeded: true, .. } = result {
-                keys.remove(&key);
-                found.insert(key, None);
-            }
-        };
-        batch::execute(client, &mut map, questions, on_result).await?;
-    }
+    let questions = keys.iter().map(|key| {
+        let mut compares = Vec::from(is_permanent(key));
+        compares.push(batch::compare(key, RecordField::Version, Relation::Greater, 0));
+        (key.clone(), Operation::Transaction(Box::new(Command { compares, ..Command::default() })))
+    });
+    let questions = questions.collect();
+    let on_result = |key, result| {
+        if let OperationResult::Transaction { succeeded: true, .. } = result {
+            keys.remove(&key);
+            found.insert(key, None);
+        }
+    };
+    batch::execute(client, &mut map, questions, on_result).await?;
     let read = present::read_keys(client, keys.iter()).await?;
     let expiring = |it: Present| Some(Expiring { revision: it.revision, ttl_ms: it.ttl_ms? });
     found.extend(keys.into_iter().zip(read).filter_map(|(key, it)| Some((key, expiring(it?)))));
     Ok(found)
-}
-
-/// A cluster whose compares cannot tell whether a key has a time to live. It has no name if there is no map.
-pub async fn cluster_without_ttl_guard<'a>(
-    client: &Client,
-    map: Option<&'a ShardMap>,
-) -> Result<Option<Option<&'a ClusterName>>, Error> {
-    let clusters =
-        map.map_or(vec![None], |map| Vec::from_iter(map.members().iter().map(|it| Some(&it.id))));
-    for cluster in clusters {
-        if level_of(client, cluster).await? < TTL_GUARD_LEVEL {
-            return Ok(Some(cluster));
-        }
-    }
-    Ok(None)
 }

@@ -4,14 +4,14 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use carp::{ClusterName, ShardMap};
 use kv_client::internal::history::usage;
-use kv_client::internal::level_of;
+use kv_client::internal::rights;
 use kv_client::{Client, Error, KeyRange};
 use kv_service::internal::room::{Effect, Limit, order};
+use kv_service::store::level::LEVEL_FLOOR;
 
 use crate::batch::{self, BATCH_BYTES_MAX, BATCH_KEYS_MAX, write_if};
 use crate::du::format_size;
 use crate::output::escaped;
-use crate::rights::quota;
 
 /// The quotas of each cluster, as they would be after the changes so far.
 #[derive(Default)]
@@ -149,19 +149,16 @@ async fn read_quotas(
     cluster: Option<&ClusterName>,
     key: &[u8],
 ) -> Result<Quotas, Error> {
-    // Old servers do not tell, nor does any tell a user who has only single keys.
+    // A server does not tell a user who has only single keys.
     let of_cluster = match usage(client, cluster, (&KeyRange::with_prefix(key), b'/'), None).await {
-        Err(Error::InvalidRequest(_) | Error::Denied(_)) => Vec::new(),
+        Err(Error::Denied(_)) => Vec::new(),
         result => result?.quotas,
     };
-    let mut of_prefixes = quota::of_folder(client, cluster, b"").await?;
-    of_prefixes.retain(|it| it.enforced);
-    let level = if of_prefixes.is_empty() { 0 } else { level_of(client, cluster).await? };
     let (mut limits, mut names) = (Vec::new(), Vec::new());
-    for it in of_prefixes {
+    for it in rights::quotas(client, cluster, b"").await? {
         let prefix = it.prefix.decode().unwrap_or_default();
         names.push(format!("the quota of `{}`", escaped(&prefix)));
-        limits.push(Limit::of_prefix(prefix, it.used, it.limit, level));
+        limits.push(Limit::of_prefix(prefix, it.used, it.limit, LEVEL_FLOOR));
     }
     let usages = Vec::from_iter(of_cluster.iter().map(|it| (it.used, it.limit)));
     limits.extend(Limit::of_cluster(&usages));

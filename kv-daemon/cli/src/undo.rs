@@ -20,7 +20,6 @@ use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 
 /// What one cluster takes back, by one plan.
-#[derive(Clone)]
 struct Part {
     cluster: Option<ClusterName>,
     scope: UndoScope,
@@ -37,7 +36,6 @@ pub async fn undo(session: &Session, mut args: UndoArgs) -> Result<(), CliError>
         true => confirm::note_longer_name(session, &prefix).await?,
         false => confirm::require_whole_name(&session.client, &prefix, args.yes).await?,
     }
-    let parts = split_for_old_servers(session, parts).await;
     if 1 < parts.len() {
         check_together(session, &parts).await?;
     }
@@ -148,32 +146,6 @@ async fn parts_of_position(
     clusters_of(&session.client, &range).await?.into_iter().map(part).collect()
 }
 
-/// Servers of 0.4.0 take one revision at a time.
-async fn split_for_old_servers(session: &Session, parts: Vec<Part>) -> Vec<Part> {
-    let mut split = Vec::new();
-    for part in parts {
-        let question = Part { scope: UndoScope::Revisions([0, 1].into()), ..part.clone() };
-        let is_refused = async || {
-            question
-                .run(session, true)
-                .await
-                .is_err_and(|it| it.message.contains("`rev` must be a whole number"))
-        };
-        match &part.scope {
-            UndoScope::Revisions(numbers) if 1 < numbers.len() && is_refused().await => {
-                split.extend(
-                    numbers.iter().map(|it| Part {
-                        scope: UndoScope::Revisions([*it].into()),
-                        ..part.clone()
-                    }),
-                );
-            }
-            _ => split.push(part),
-        }
-    }
-    split
-}
-
 /// Refuses what separate plans would do only by half.
 async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliError> {
     let (mut keys, mut failure, mut removes) = (BTreeSet::new(), None, false);
@@ -187,9 +159,8 @@ async fn check_together(session: &Session, parts: &[Part]) -> Result<(), CliErro
         removes |= items.iter().any(|it| it.action == UndoAction::Remove);
         if let Some(key) = items.iter().map(key_of).find(|it| !keys.insert(it.clone())) {
             return Err(CliError::other(format!(
-                "`{key}` has moved between these revisions, or its server is of 0.4.0, so they cannot be \
-                 taken back together; nothing was changed. Name one at a time, or put the value that \
-                 kv history shows"
+                "`{key}` has moved between these revisions, so they cannot be taken back together; \
+                 nothing was changed. Name one at a time, or put the value that kv history shows"
             )));
         }
     }

@@ -1,21 +1,20 @@
 //! `kv upgrade status` and `kv upgrade finish`, for every cluster of the shard map.
 
-use std::collections::BTreeMap;
-
+use carp::{ClusterName, ShardMap};
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
-use kv_client::internal::rights::PrefixQuota;
+use kv_client::internal::level_of;
 use kv_client::json::problem::{ProblemJson, WriteOutcome};
 use kv_client::json::upgrade::UpgradeStatus;
 use kv_client::pool::{HttpRequest, HttpResponse};
-use kv_client::{Error, ServerUrl, problem_from_response};
+use kv_client::{Client, Error, Problem, ServerUrl, problem_from_response};
+use kv_service::store::level::LEVEL_FLOOR;
 use serde_json::json;
 
 use crate::args::UpgradeCommand;
 use crate::cluster::{discover_clusters, member_url};
 use crate::exit::{CliError, DENIED, NO_SERVER, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::output::{self, Table, field_text};
-use crate::rights::quota;
 use crate::session::Session;
 use crate::survey::{Cluster, require_same_cluster};
 
@@ -28,18 +27,12 @@ pub async fn run(session: &Session, command: UpgradeCommand) -> Result<(), CliEr
     // There is no way back, so begin only if all clusters can follow.
     let is_finishing = command == UpgradeCommand::Finish;
     if is_finishing && answers.iter().all(can_finish) {
-        for (cluster, answer) in clusters.iter().zip(&mut answers) {
+        for answer in &mut answers {
             let Ok((server, _)) = answer else { continue };
-            let name = cluster.name.as_deref().and_then(carp::ClusterName::new);
-            let quotas = async || quota::of_folder(&session.client, name.as_ref(), b"").await;
-            let before = quotas().await.unwrap_or_default();
             let request = HttpRequest::new(Method::POST, "/cluster/upgrade/finish");
             let status =
                 parse_status(server, session.client.request_to_server(server, request).await);
             *answer = status.map(|status| (server.clone(), status));
-            if answer.is_ok() && !before.is_empty() {
-                note_filled_quotas(session, &before, quotas().await);
-            }
         }
     }
 
@@ -79,30 +72,34 @@ pub async fn run(session: &Session, command: UpgradeCommand) -> Result<(), CliEr
     Err(CliError::new(code, Vec::from_iter(errors.into_iter().map(|it| it.message)).join("; ")))
 }
 
-/// A higher level can count more for a prefix.
-fn note_filled_quotas(
-    session: &Session,
-    before: &[PrefixQuota],
-    after: Result<Vec<PrefixQuota>, Error>,
-) {
-    let Ok(after) = after else {
-        return session.print_note("a prefix may be beyond its quota now: see kv quota list");
-    };
-    let used_before = BTreeMap::from_iter(before.iter().map(|it| (it.prefix.decode(), it.used)));
-    let has_grown =
-        |it: &PrefixQuota| used_before.get(&it.prefix.decode()).is_some_and(|used| *used < it.used);
-    for it in after.iter().filter(|it| it.limit <= it.used && has_grown(it)) {
-        session.print_note(format!(
-            "{}, since each time to live counts too: delete keys there, or raise it with kv quota set",
-            quota::describe(it)
-        ));
+/// For a command that would give a wrong result below the floor, where only a cluster of 0.7.0 serves. Every
+/// cluster counts, because keys can move.
+pub async fn require_floor(client: &Client, map: Option<&ShardMap>) -> Result<(), Error> {
+    let clusters =
+        map.map_or(vec![None], |map| Vec::from_iter(map.members().iter().map(|it| Some(&it.id))));
+    for cluster in clusters {
+        if level_of(client, cluster).await? < LEVEL_FLOOR {
+            return Err(below_floor(cluster));
+        }
     }
+    Ok(())
+}
+
+/// The refusal of [`require_floor`]. A cluster has no name if there is no map.
+pub fn below_floor(cluster: Option<&ClusterName>) -> Error {
+    let name = cluster.map_or("the cluster".to_owned(), |it| format!("cluster {it}"));
+    let title = format!("{name} is below level {LEVEL_FLOOR}: run kv upgrade finish");
+    Error::InvalidRequest(Problem { title, ..Problem::default() })
 }
 
 /// The level of a cluster, and what remains to be done.
 pub fn summary(status: &UpgradeStatus) -> String {
     let UpgradeStatus { level, max_level, problem, .. } = status;
     match problem.clone().or_else(|| status.describe_prepared_members()) {
+        why if status.rises_by_itself() => format!(
+            "at level {level}; its data migrates by itself once all members run this release{}",
+            why.map_or(String::new(), |why| format!(": {why}"))
+        ),
         Some(why) => format!("at level {level}; {why}"),
         None if level < max_level => format!(
             "at level {level}; all members support level {max_level}: run kv upgrade finish, which \
@@ -112,8 +109,7 @@ pub fn summary(status: &UpgradeStatus) -> String {
     }
 }
 
-/// The status of a cluster, and the server that has reported it. A server may be too old to know
-/// levels, so all members are tried.
+/// The status of a cluster, and the server that has reported it. All members are tried.
 pub async fn fetch_status(
     session: &Session,
     cluster: &Cluster,
@@ -138,20 +134,13 @@ pub async fn fetch_status(
         }
         let request = HttpRequest::get("/cluster/upgrade");
         let reply = session.client.request_to_server(&server, request).await;
-        if reply.as_ref().is_ok_and(|reply| reply.status == StatusCode::NOT_FOUND) {
-            continue;
-        }
         match parse_status(&server, reply) {
             Ok(status) => return Ok((server, status)),
             Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(first_error.or(address_error).unwrap_or_else(|| {
-        CliError::new(
-            UNHEALTHY,
-            "at level 0; no member knows levels yet: upgrade all members first",
-        )
-    }))
+    let no_address = || CliError::no_server("no node URL is known for the cluster");
+    Err(first_error.or(address_error).unwrap_or_else(no_address))
 }
 
 fn parse_status(

@@ -52,7 +52,6 @@ pub enum Update {
 
 impl Client {
     /// Follows the keys that begin with `prefix`, in all clusters. Nothing is sent before [`Follower::next`].
-    /// The servers must be of release 0.4.0 or later.
     pub fn follow(&self, prefix: &[u8]) -> Follower {
         Follower {
             client: self.clone(),

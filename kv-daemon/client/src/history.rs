@@ -118,13 +118,7 @@ pub async fn usage(
     (range, separator): (&KeyRange, u8),
     cursor: Option<&str>,
 ) -> Result<UsagePage, Error> {
-    // Up to 0.6.0, a server takes only a prefix.
-    let (is_folder, all) = (*range == KeyRange::with_prefix(&range.start), KeyRange::default());
-    let bounds = if is_folder { &all } else { range };
-    let mut target = target_of("/usage?limit=10000".to_owned(), cluster, bounds);
-    if is_folder {
-        push_param(&mut target, "prefix", &range.start);
-    }
+    let mut target = target_of("/usage?limit=10000".to_owned(), cluster, range);
     push_param(&mut target, "separator", &[separator]);
     cursor.inspect(|it| push_param(&mut target, "cursor", it.as_bytes()));
     parse_json(&client.request(None, RequestKind::Read, HttpRequest::get(target)).await?)

@@ -168,12 +168,6 @@ impl Pager {
                 {
                     self.wants_ttls = false;
                 }
-                // Servers before 0.4.0 tell a size only by sending the value.
-                Err(Error::InvalidRequest(it))
-                    if self.wants_sizes && it.detail.contains("`sizes`") =>
-                {
-                    (self.wants_sizes, self.options.keys_only) = (false, false);
-                }
                 result => return result.map(|page| (self, page)),
             }
         }
@@ -213,13 +207,9 @@ impl Pager {
             }
             result => result?,
         };
-        let has_missed_map = !is_sharded
-            && self.client.settings().use_shard_map
-            && self.client.inner.routes.knows_map_exists();
-        if page.cluster.is_some() || has_missed_map {
+        if page.cluster.is_some() {
             // A server names its cluster only if the keys are sharded and the page has just that
-            // cluster's keys. Servers of ac9c422 name no cluster, but their answers carry the epoch
-            // of the map. The client did not know of the sharding, so it asks again, this time for
+            // cluster's keys. The client did not know of the sharding, so it asks again, this time for
             // the keys of all clusters.
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;

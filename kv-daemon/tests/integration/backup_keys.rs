@@ -9,13 +9,11 @@ use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};
 
-use crate::support::daemon::Setup;
 use crate::support::fake_server::{FakeServer, Reaction, get_succeeded, lasting_refusal};
 use crate::support::kv::{KvOutput, kv_at, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
 
 /// 2026-01-01 13:00 UTC.
 const TIME: u64 = 1_767_272_400;
@@ -326,9 +324,6 @@ fn a_key_that_keeps_changing_is_not_overwritten() {
 #[test]
 fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
     let (node, dir) = (OneNode::start(""), Sandbox::new());
-    wait_until("the level has risen", || {
-        node.get("/cluster/status").json()["level"].as_u64() >= Some(9)
-    });
     node.put("/kv/app/a", b"old");
     let (export, port) = (export_of(&node, &dir), node.port());
     ["a", "b"].iter().for_each(|it| _ = node.put(&format!("/kv/app/{it}"), b"new"));
@@ -343,48 +338,25 @@ fn a_key_that_gets_a_time_to_live_during_the_import_is_spared() {
     assert!(import.stderr.contains("spared 2 keys (`app/a`, `app/b`)"), "{import:?}");
 }
 
+/// The relay answers for the level, as a cluster of 0.7.0 would that has not finished its upgrade.
 #[test]
-fn below_level_9_an_import_from_a_backup_changes_no_existing_key() {
-    let dir = Sandbox::new();
-    let mut setup = Setup::new(dir.root(), "older", dir.reserve_port());
-    setup.flags.push("--max-level=8".to_owned());
-    let (mut node, port) = (setup.start(), setup.port);
-    node.wait_ready();
-    kv_ok(port, "import -", "app/a\told\napp/b\told\n");
-    fs::write(dir.path("b"), node.get("/backup").unwrap().body).unwrap();
-    let export = offline(&dir, "export app/ --backup b");
-    let list = || kv_ok(port, "list", "").text().to_owned();
-    for key in ["app/a", "app/c"] {
-        kv_ok(port, &format!("put {key} new"), "");
-        let before = list();
-        for flags in ["--replace app/ --dry-run", "--replace app/"] {
-            let import = import_through(port, flags, &export, |_, answer| answer);
-            assert!(
-                import.code == Some(1) && import.stderr.contains("is below level 9"),
-                "{import:?}"
-            );
-        }
-        kv_ok(port, "import - --missing", export.text());
-        assert_eq!(list(), before);
-        // The way that the message names. Missing and equal keys need no guard.
-        kv_ok(port, &format!("delete {key}"), "");
-        kv_ok(port, "import - --replace app/", export.text());
-        assert_eq!(list(), "app/a\told\napp/b\told\n");
-    }
-}
-
-#[test]
-fn an_import_from_a_backup_changes_no_existing_key_at_an_unknown_level() {
+fn an_import_from_a_backup_changes_no_existing_key_at_a_low_or_unknown_level() {
     let (node, dir) = (OneNode::start(""), Sandbox::new());
     node.put("/kv/app/a", b"old");
     let export = export_of(&node, &dir);
     node.put("/kv/app/a", b"new");
-    let import = import_through(node.port(), "", &export, |path, answer| match path {
-        "/cluster/status" => lasting_refusal(503, "unavailable"),
-        _ => answer,
-    });
-    assert_ne!(import.code, Some(0), "{import:?}");
-    assert_eq!(node.get("/kv/app/a").text(), "new");
+    for (flags, is_known) in [("", true), ("--dry-run", true), ("", false)] {
+        let import = import_through(node.port(), flags, &export, move |path, answer| match path {
+            "/cluster/status" if is_known => {
+                Reaction::Answer(200, Vec::new(), r#"{"id":"a","level":9}"#.to_owned())
+            }
+            "/cluster/status" => lasting_refusal(503, "unavailable"),
+            _ => answer,
+        });
+        assert_ne!(import.code, Some(0), "{import:?}");
+        assert_eq!(import.stderr.contains("run kv upgrade finish"), is_known, "{import:?}");
+        assert_eq!(node.get("/kv/app/a").text(), "new");
+    }
 }
 
 /// Imports through a relay, in which `intercept` gets the path of each request, and the node's answer.

@@ -184,7 +184,6 @@ fn a_change_is_sent_once_and_reports_how_far_it_got() {
         assert_eq!(server.requests_to(&format!("/auth/{command}")).len(), 1);
     }
     caller.expect("user add a", 3, "no-rights");
-    caller.expect("auth status", 1, "too old");
     caller.expect("list", 7, "forbidden");
 }
 

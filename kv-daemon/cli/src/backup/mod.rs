@@ -164,8 +164,7 @@ fn print_summary(session: &Session, path: &Path, backup: &Backup) -> Result<(), 
                 "{set}; they show one moment, for which writes paused {ms} ms"
             )),
             None => session.print_warning(format!(
-                "{set}; they are moments apart, because a cluster has a full disk or needs kv upgrade \
-                 finish"
+                "{set}; they are moments apart, because a cluster has a full disk"
             )),
         }
     }

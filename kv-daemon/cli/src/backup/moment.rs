@@ -77,9 +77,8 @@ pub async fn begin(session: &Session, sources: &mut Sources) -> Result<Vec<Begun
 }
 
 async fn try_moment(sources: &[Source]) -> Result<Vec<BegunBackup>, Miss> {
-    let should_pause = 1 < sources.len() && sources.iter().all(|source| source.can_pause);
+    let should_pause = 1 < sources.len();
     let started_at = Instant::now();
-    // An older program would leave the number out of its file, and so out of the set.
     let set = should_pause.then(|| RandomState::new().hash_one(started_at));
     let pause_if_wanted = async |source| if should_pause { pause(source).await } else { Ok(None) };
     let answers = join_all(sources.iter().map(pause_if_wanted)).await;

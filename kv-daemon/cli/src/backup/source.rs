@@ -9,7 +9,6 @@ use kv_client::headers::{CLUSTER, OWN_PART, STORE_ID};
 use kv_client::internal::backup_from;
 use kv_client::json::status::ClusterStatus;
 use kv_client::{BackupStream, Client, Error, HttpRequest, ServerUrl, problem_from_response};
-use kv_service::store::control::CONTROL_LEVEL;
 
 use super::encryption::{Objection, require_plain};
 use crate::cluster::{get_json, member_url};
@@ -28,7 +27,6 @@ pub struct Source {
     pub server: ServerUrl,
     /// A client that asks no other node.
     pub client: Client,
-    pub can_pause: bool,
     /// Whether `server` only passes the requests on to the cluster.
     is_relayed: bool,
     cluster_id: String,
@@ -187,7 +185,6 @@ async fn probe(session: &Session, server: &ServerUrl, cluster: &str) -> Result<S
         cluster: cluster.to_owned(),
         server: server.clone(),
         client,
-        can_pause: CONTROL_LEVEL <= status.level,
         is_relayed: false,
         cluster_id: status.cluster.clone(),
         name: map.header(&CLUSTER).map(str::to_owned),
@@ -208,7 +205,6 @@ async fn probe_through(relay: &Source, cluster: &str) -> Result<Source, String> 
     let status = get_json::<ClusterStatus>(&relay.client, &relay.server, &target).await?;
     Ok(Source {
         cluster: cluster.to_owned(),
-        can_pause: CONTROL_LEVEL <= status.level,
         is_relayed: true,
         cluster_id: status.cluster.clone(),
         name: Some(cluster.to_owned()),

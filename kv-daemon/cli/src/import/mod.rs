@@ -5,7 +5,6 @@ mod detect;
 mod encoded;
 mod input;
 mod json;
-mod levels;
 mod lines;
 mod marked;
 pub mod present;

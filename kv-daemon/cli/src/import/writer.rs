@@ -10,7 +10,6 @@ use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
 use kv_service::internal::is_permanent;
 use kv_service::internal::room::{Effect, Size};
 
-use super::levels;
 use super::present::{self, Changes, Present, Put, Spared};
 use super::preview::{Change, Preview};
 use crate::args::{ExpiryArgs, ImportArgs};
@@ -20,6 +19,7 @@ use crate::exit::CliError;
 use crate::output::{NAMED_KEYS_MAX, count_with_names, count_with_noun, escaped};
 use crate::room::{self, Room};
 use crate::session::Session;
+use crate::upgrade::require_floor;
 
 /// The maximum number of attempts for a write whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 10;
@@ -364,15 +364,13 @@ impl<'a> Writer<'a> {
             && (self.expiry.keep_ttl || put.is_some_and(|it| it.expiry == Expiry::Never))
     }
 
+    /// A key is replaced only if the store can guard the write against a new time to live.
     async fn require_guard(&mut self, changes: &[Change]) -> Result<(), CliError> {
-        let is_replaced = |(_, put, present): &&Change| {
+        let is_replaced = |(_, put, present): &Change| {
             present.as_ref().is_some_and(|it| !self.leaves_unchanged(put.as_ref(), it))
         };
-        if self.spared == Spared::Expiring
-            && !self.has_guard
-            && let Some((key, ..)) = changes.iter().find(is_replaced)
-        {
-            levels::require_guard(&self.client, self.map.as_ref(), key).await?;
+        if self.spared == Spared::Expiring && !self.has_guard && changes.iter().any(is_replaced) {
+            require_floor(&self.client, self.map.as_ref()).await?;
             self.has_guard = true;
         }
         Ok(())

@@ -131,9 +131,6 @@ fn explain(error: Error) -> CliError {
                  role list before you repeat it"
             ),
         ),
-        Error::InvalidRequest(problem) if problem.kind == "no-route" => CliError::other(
-            "this server is too old for users and roles: upgrade it, or use kv token",
-        ),
         error => error.into(),
     }
 }

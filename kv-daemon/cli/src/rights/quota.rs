@@ -6,7 +6,7 @@ use carp::ClusterName;
 use hyper::Method;
 use kv_client::internal::history::{clusters_of, usage};
 use kv_client::internal::rights::{self, PrefixQuota, Role, quotas_target};
-use kv_client::{Client, Error, KeyRange};
+use kv_client::{Error, KeyRange};
 
 use super::report;
 use crate::args::{Format, QuotaCommand};
@@ -15,6 +15,7 @@ use crate::exit::{CliError, OUTCOME_UNKNOWN, UNHEALTHY};
 use crate::hints::NO_WILDCARD;
 use crate::output::{self, NAMED_KEYS_MAX, Table, escaped};
 use crate::session::Session;
+use crate::upgrade::below_floor;
 
 pub async fn run(session: &Session, command: QuotaCommand) -> Result<(), CliError> {
     let change = async |method: Method, target: String, note: &str| {
@@ -119,18 +120,6 @@ pub async fn note_uncopied(session: &Session, prefix: &[u8]) {
     }
 }
 
-/// The quotas that cover any key of a folder. A server that is too old has none.
-pub async fn of_folder(
-    client: &Client,
-    cluster: Option<&ClusterName>,
-    prefix: &[u8],
-) -> Result<Vec<PrefixQuota>, Error> {
-    match rights::quotas(client, cluster, prefix).await {
-        Err(Error::InvalidRequest(problem)) if problem.kind == "no-route" => Ok(Vec::new()),
-        result => result,
-    }
-}
-
 pub fn describe(quota: &PrefixQuota) -> String {
     let place = quota.cluster.as_ref().map_or(String::new(), |it| format!(" in cluster {it}"));
     let [used, limit] = [quota.used, quota.limit].map(format_size);
@@ -143,11 +132,8 @@ pub fn describe(quota: &PrefixQuota) -> String {
 
 fn check_enforced(quotas: &[PrefixQuota]) -> Result<(), CliError> {
     let Some(quota) = quotas.iter().find(|it| !it.enforced) else { return Ok(()) };
-    let cluster = quota.cluster.as_ref().map_or("the cluster", |it| it.as_str());
-    Err(CliError::new(
-        UNHEALTHY,
-        format!("{cluster} enforces no quotas below level 9: finish its upgrade"),
-    ))
+    let why = below_floor(quota.cluster.as_ref());
+    Err(CliError::new(UNHEALTHY, format!("a quota is not enforced, because {why}")))
 }
 
 fn explain(error: Error) -> CliError {
@@ -156,9 +142,6 @@ fn explain(error: Error) -> CliError {
             OUTCOME_UNKNOWN,
             format!("the change may have been made ({why}); see kv quota list"),
         ),
-        Error::InvalidRequest(problem) if problem.kind == "no-route" => {
-            CliError::other("a server is too old for quotas: upgrade it")
-        }
         error => error.into(),
     }
 }

@@ -1,5 +1,6 @@
 //! The JSON bodies of `/cluster/upgrade`.
 
+use kv_service::store::level::LEVEL_FLOOR;
 use serde::{Deserialize, Serialize};
 
 /// The answer to `GET /cluster/upgrade` and `POST /cluster/upgrade/finish`.
@@ -18,11 +19,23 @@ pub struct UpgradeStatus {
 }
 
 impl UpgradeStatus {
-    /// Names the members that an interrupted upgrade has left prepared for a higher level.
+    /// Whether the level is too low for a member to serve. Such a cluster rises without a command, as soon as
+    /// all its members run this release.
+    pub fn rises_by_itself(&self) -> bool {
+        // With `--max-level`, only the version tells this release from the last.
+        let is_of_this_release = |it: &MemberLevels| {
+            Some(LEVEL_FLOOR) < it.max_level
+                || it.version.as_ref().is_some_and(|it| it.starts_with(env!("CARGO_PKG_VERSION")))
+        };
+        self.level < LEVEL_FLOOR && self.members.iter().any(is_of_this_release)
+    }
+
+    /// Names the members that an interrupted upgrade has left prepared for a higher level, unless the cluster
+    /// rises by itself.
     pub fn describe_prepared_members(&self) -> Option<String> {
         let prepared = self.members.iter().filter(|it| Some(self.level) < it.prepared_level);
         let names = Vec::from_iter(prepared.map(|it| it.id.as_str())).join(", ");
-        (!names.is_empty()).then(|| {
+        (!names.is_empty() && !self.rises_by_itself()).then(|| {
             format!("older programs refuse {names} already, so run kv upgrade finish again")
         })
     }
@@ -43,4 +56,33 @@ pub struct MemberLevels {
     pub prepared_level: Option<u32>,
     /// Why it does not answer.
     pub problem: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cluster_that_serves_is_told_to_finish_its_upgrade() {
+        let this_release = env!("CARGO_PKG_VERSION");
+        for (level, version, max_level, rises) in [
+            (9, this_release, 11, true),
+            (9, this_release, 10, true),
+            (9, "0.7.0", 10, false),
+            (10, this_release, 11, false),
+        ] {
+            let (version, max_level) = (Some(version.to_owned()), Some(max_level));
+            let member = MemberLevels {
+                id: "n1".to_owned(),
+                version,
+                max_level,
+                prepared_level: max_level,
+                ..MemberLevels::default()
+            };
+            let members = vec![member, MemberLevels::default()];
+            let status = UpgradeStatus { level, members, ..UpgradeStatus::default() };
+            assert_eq!(status.rises_by_itself(), rises, "{status:?}");
+            assert_eq!(status.describe_prepared_members().is_none(), rises, "{status:?}");
+        }
+    }
 }

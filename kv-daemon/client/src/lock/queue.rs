@@ -44,8 +44,7 @@ impl QueueEntry {
 
     pub async fn leave(self) -> Result<(), Error> {
         match revoke(&self.client, self.prefix.as_bytes(), self.lease).await {
-            // Older servers let no token with prefixes revoke a lease, and newer ones refuse if
-            // somebody has attached a key that we may not write.
+            // A server refuses if somebody has attached a key that we may not write.
             Err(Error::Denied(_)) if self.create_revision != 0 => {
                 self.client.delete(self.key.as_bytes(), Precondition::Always).await.map(drop)
             }
