@@ -109,7 +109,7 @@ pub fn cron_job(cluster: &KvCluster, backups: &Backups, file: &str) -> Value {
     if let Some(secret) = &cluster.spec.tls_secret {
         pod.mount_secret("tls", secret, &["ca.crt"]);
     }
-    // Not the flag, which the programs of older images would refuse.
+    // Not the flag, which the kv of 0.7.0 would refuse.
     if backups.plain {
         pod.set("KV_BACKUP_PLAIN", "true");
     }

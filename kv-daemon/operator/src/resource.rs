@@ -60,7 +60,7 @@ pub struct Spec {
     /// The number of members: 1, or 3 to 9.
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub replicas: u32,
-    /// An image with the programs kv-daemon and kv, of version 0.2.0 or newer.
+    /// An image with the programs kv-daemon and kv, of version 0.7.0 or newer.
     #[schemars(pattern(r"^\S+$"))]
     pub image: String,
     /// The secrets with which the image is pulled.

@@ -111,7 +111,7 @@ spec:
                 nullable: true
                 type: string
               image:
-                description: An image with the programs kv-daemon and kv, of version 0.2.0 or newer.
+                description: An image with the programs kv-daemon and kv, of version 0.7.0 or newer.
                 pattern: ^\S+$
                 type: string
               imagePullSecrets:
