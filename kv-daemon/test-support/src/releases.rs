@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -17,6 +17,9 @@ use super::kv::{KvOutput, kv};
 use super::paths::workspace_root;
 use super::sandbox::Sandbox;
 use super::{wait_for, wait_until};
+
+/// The one release whose data waits for `kv upgrade finish`.
+const LAST_RELEASE: &str = "cf140012";
 
 pub fn data_path(name: &str) -> PathBuf {
     workspace_root().join("kv-daemon/tests/releases").join(name)
@@ -55,6 +58,8 @@ pub struct Fixture {
     pub nodes: Vec<Daemon>,
     pub sandbox: Sandbox,
     expected: Value,
+    /// The level of every node that is ready.
+    level: u32,
     pub keys: BTreeMap<Vec<u8>, KeyState>,
 }
 
@@ -72,11 +77,14 @@ impl Fixture {
         let expected = fs::read(data_path(&format!("{name}.json"))).unwrap();
         let expected: Value = serde_json::from_slice(&expected).unwrap();
         let keys = list(&expected["keys"]).iter().map(key_state).collect();
-        Fixture { nodes: Vec::new(), sandbox: unpack(name), expected, keys }
+        let is_new_cluster = !expected["backup"].is_null() || !expected["import"].is_null();
+        let can_go_back = name.starts_with(LAST_RELEASE) && !is_new_cluster;
+        let level = if can_go_back { LEVEL_FLOOR } else { LEVEL_MAX };
+        Fixture { nodes: Vec::new(), sandbox: unpack(name), expected, level, keys }
     }
 
     /// The nodes keep their identity and serve the expected keys. They do so again after a write, a
-    /// snapshot and a kill, and at the highest level.
+    /// snapshot and a kill. Only the data of the last release needs a command to reach the highest level.
     pub fn check(mut self) {
         let ports: Vec<u16> = list(&self.expected["nodes"]).iter().map(port_of).collect();
         budget::reserve(ports.len());
@@ -98,6 +106,7 @@ impl Fixture {
             self.finish_move();
             self.check_lists("after the move");
         }
+        self.wait_until_converted();
         self.write_new_key();
         // Only some of the nodes have a snapshot of today when the digests are compared.
         self.take_snapshot(&self.nodes[0]);
@@ -111,40 +120,30 @@ impl Fixture {
         self.check_lists("after a snapshot and a second start");
         self.check_requests("requests");
         self.check_requests("last_requests");
-        self.check_highest_level();
+        if self.level < LEVEL_MAX {
+            self.check_finished_upgrade();
+        }
     }
 
     /// The raise keeps the keys, also when it is replayed, and so does a snapshot of the new level.
-    fn check_highest_level(&mut self) {
-        if self.is_at_highest_level() {
-            return;
-        }
+    fn check_finished_upgrade(&mut self) {
         // The last requests may have changed keys.
         self.keys = self.list_keys(&self.nodes[0]);
         wait_until("kv upgrade finish succeeds", || {
             self.kv(&["upgrade", "finish"]).code == Some(0)
         });
+        self.level = LEVEL_MAX;
         self.wait_until_ready();
-        self.check_raised_keys("at the highest level");
+        self.check_lists("at the highest level");
         self.nodes.clear();
         self.start();
-        self.check_raised_keys("at the highest level, after a start");
+        self.check_lists("at the highest level, after a start");
         self.run_kv(&["check", "consistency"]);
         self.nodes.iter().for_each(|node| self.take_snapshot(node));
         self.nodes.clear();
         self.start();
-        self.check_raised_keys("at the highest level, after a snapshot");
+        self.check_lists("at the highest level, after a snapshot");
         self.check_reads();
-    }
-
-    fn check_raised_keys(&self, when: &str) {
-        assert!(self.is_at_highest_level(), "a node is below level {LEVEL_MAX} {when}");
-        self.check_lists(when);
-    }
-
-    fn is_at_highest_level(&self) -> bool {
-        let status = |node| self.call(node, &Request::get("/cluster/status")).json();
-        self.nodes.iter().all(|node| status(node)["level"] == LEVEL_MAX)
     }
 
     /// A backup gives all its permanent keys without a server.
@@ -174,6 +173,8 @@ impl Fixture {
         self.nodes.iter_mut().for_each(Daemon::wait_ready);
         for node in &self.nodes {
             self.call(node, &Request::get("/readyz?sync"));
+            let status = self.call(node, &Request::get("/cluster/status")).json();
+            assert_eq!(status["level"], self.level, "the level of {}", node.setup().name);
         }
     }
 
@@ -295,6 +296,15 @@ impl Fixture {
                         .any(|node| !self.call(node, &request).header(&name).is_empty())
                 });
             }
+        }
+    }
+
+    /// Large values from before level 3 go to files after the rise.
+    fn wait_until_converted(&self) {
+        for node in &self.nodes {
+            wait_until("all values are converted", || {
+                self.call(node, &Request::get("/metrics")).metric("kv_values_converting") == 0
+            });
         }
     }
 
