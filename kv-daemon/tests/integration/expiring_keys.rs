@@ -15,7 +15,6 @@ const HOUR: u64 = 3_600_000;
 /// Has the keys `lock` on a lease of two hours, `plain`, and `session` with a time to live of one hour.
 fn node_with_keys() -> OneNode {
     let node = OneNode::start("");
-    wait_until("the level has risen", || node.get("/cluster/status").json()["level"] != 0);
     node.request("POST", "/leases", &[], br#"{"ttl":"2h","id":7}"#);
     for key in ["lock?lease=7", "plain", "session?ttl=1h"] {
         node.put(&format!("/kv/{key}"), b"1");

@@ -230,7 +230,7 @@ fn a_single_node_has_no_peers_however_its_rights_have_arrived() {
     let (nobody, backup) = (Caller::nobody(cluster.ports()[0]), cluster.sandbox.path("backup"));
     let mut connection = Connection::to_port(nobody.port);
     assert_eq!(connection.call(&Request::get("/raft/hello")).unwrap().status, 200);
-    let upgrade = ["kv-from: 2", "connection: upgrade", "upgrade: kv-raft"];
+    let upgrade = ["kv-from: 2", "kv-max-level: 10", "connection: upgrade", "upgrade: kv-raft"];
     let mut stream = nobody.begin("GET /raft/log", &upgrade);
     assert_eq!(stream.receive("GET").unwrap().status, 101);
     let root = nobody.enable();

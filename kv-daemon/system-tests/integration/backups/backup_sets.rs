@@ -24,12 +24,10 @@ use crate::support::{SetOnDrop, number_from_env, wait_until};
 const KEY_COUNT: usize = 300;
 const COUNTER_COUNT: u64 = 12;
 
-fn three_clusters(flags: &[&str]) -> ShardedClusters {
+fn three_clusters() -> ShardedClusters {
     let layout =
         ShardingLayout { member_count: 3, spare_count: 0, nodes_per_cluster: 1, slot_bits: 12 };
-    let clusters = ShardedClusters::start_with(layout, |setup| {
-        setup.flags.extend(flags.iter().map(|it| it.to_string()));
-    });
+    let clusters = ShardedClusters::start(layout);
     clusters.write_keys(&Vec::from_iter((0..KEY_COUNT).map(|it| format!("k{it}"))), 100);
     clusters
 }
@@ -53,9 +51,10 @@ fn contents(set: &str) -> BTreeMap<Bytes, Bytes> {
 
 /// One client writes 0, 1, 2 ... to the counters in turn, so at any moment they hold consecutive
 /// numbers.
-fn take_sets_under_load(flags: &[&str], check_counters: impl Fn(&[u64])) {
+#[test]
+fn a_set_shows_one_moment_while_slots_move_and_nodes_are_killed() {
     budget::run_alone();
-    let mut clusters = three_clusters(flags);
+    let mut clusters = three_clusters();
     let (set, port) = (clusters.path("set").display().to_string(), clusters.port(0).to_string());
     let (client, runtime) = (clusters.new_client(), clusters.runtime.handle().clone());
     let should_stop = AtomicBool::new(false);
@@ -93,29 +92,18 @@ fn take_sets_under_load(flags: &[&str], check_counters: impl Fn(&[u64])) {
             assert_eq!(counters.split_off(&b"k"[..]).len(), KEY_COUNT);
             assert_eq!(counters.len() as u64, COUNTER_COUNT);
             let parse = |value: &Bytes| str::from_utf8(value).unwrap().parse().unwrap();
-            check_counters(&Vec::from_iter(counters.values().map(parse)));
+            let numbers: Vec<u64> = counters.values().map(parse).collect();
+            let lowest = numbers.iter().min().unwrap();
+            assert!(numbers.iter().all(|it| *it < lowest + COUNTER_COUNT), "{numbers:?}");
             assert_eq!(kv(&["backup", "verify", &set]).code, Some(0));
         }
     });
 }
 
 #[test]
-fn a_set_shows_one_moment_while_slots_move_and_nodes_are_killed() {
-    take_sets_under_load(&[], |numbers| {
-        let lowest = numbers.iter().min().unwrap();
-        assert!(numbers.iter().all(|it| *it < lowest + COUNTER_COUNT), "{numbers:?}");
-    });
-}
-
-#[test]
-fn a_set_of_level_0_has_every_key_once() {
-    take_sets_under_load(&["--max-level", "0"], |_| {});
-}
-
-#[test]
 fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
     budget::reserve(6);
-    let live = three_clusters(&[]);
+    let live = three_clusters();
     live.start_change(MapChange::LimitCopyRate(1024));
     live.start_change(set_weight(3));
     wait_until("slots are being copied", || {
@@ -171,7 +159,7 @@ fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
 
 #[test]
 fn a_set_is_private_and_is_refused_with_a_missing_or_foreign_file() {
-    let clusters = three_clusters(&[]);
+    let clusters = three_clusters();
     let [old, new] = ["old", "new"].map(|name| clusters.path(name).display().to_string());
     let second_of = |set: &str| format!("{set}.{}", NAMES[1]);
     fs::write(&old, "").unwrap();

@@ -142,29 +142,27 @@ fn more_data_than_the_quota_is_kept_restored_recovered_and_sent_to_a_new_member(
 }
 
 #[test]
-fn old_values_are_converted_and_move_once_both_clusters_have_files() {
+fn a_cluster_joins_and_gets_its_files_once_both_have_finished_the_upgrade() {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 4 };
     let mut sharded =
-        ShardedClusters::start_with(layout, |it| it.flags.push("--max-level=0".into()));
+        ShardedClusters::start_with(layout, |it| it.flags.push("--max-level=10".into()));
     let finish_upgrade = |cluster: &mut Cluster| {
         cluster.stop(0);
-        cluster.node_setup_mut(0).flags.retain(|it| it != "--max-level=0");
+        cluster.node_setup_mut(0).flags.retain(|it| it != "--max-level=10");
         restart(cluster, 0);
         assert_eq!(cluster.call(0, &Request::post("/cluster/upgrade/finish", b"")).status, 200);
-        wait_until("all is converted", || metric(cluster, 0, "kv_values_converting") == 0);
     };
     (0..10).for_each(|key| sharded.clusters[0].put(0, &format!("/kv/{key}"), &value(key, 600_000)));
-    finish_upgrade(&mut sharded.clusters[0]);
-    assert_eq!(metric(&sharded.clusters[0], 0, "kv_values_bytes"), 6_000_000);
-
-    // The refusal has another reason until the store has made its id.
-    sharded.settle();
     let member = sharded.member(1);
     let body = json!({ "id": member.id, "urls": member.urls }).to_string();
-    let refusal = sharded.clusters[0].call(0, &Request::post("/carp/members", body.as_bytes()));
-    assert!(refusal.text().contains("kv upgrade finish"), "{}", refusal.text());
-    finish_upgrade(&mut sharded.clusters[1]);
+    for i in 0..2 {
+        // The refusal has another reason until the store has made its id.
+        sharded.settle();
+        let refusal = sharded.clusters[0].call(0, &Request::post("/carp/members", body.as_bytes()));
+        assert!(refusal.text().contains("kv upgrade finish"), "{}", refusal.text());
+        finish_upgrade(&mut sharded.clusters[i]);
+    }
     sharded.change_and_wait(Change::Add(member));
     assert!(0 < metric(&sharded.clusters[1], 0, "kv_values_bytes"));
     assert!(

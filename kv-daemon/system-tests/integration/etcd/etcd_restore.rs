@@ -8,10 +8,10 @@ use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::{Etcd, GrpcClient, base64, etcdctl, post_json};
 
-fn prepare_from(etcd: &Etcd, login: &str) -> Cluster {
+fn prepare_from(etcd: &Etcd) -> Cluster {
     let mut cluster = Cluster::prepare(1, &[]);
     let file = cluster.sandbox.path("etcd.db").display().to_string();
-    etcdctl(etcd.port, &format!("{login}snapshot save {file}"));
+    etcdctl(etcd.port, &format!("snapshot save {file}"));
     cluster.node_setup_mut(0).flags.push(format!("--restore={file}"));
     cluster
 }
@@ -33,7 +33,7 @@ fn all_keys(port: u16, revision: i64) -> Value {
 fn keys_revisions_leases_and_the_last_changes_come_along() {
     budget::reserve(3);
     let Some(etcd) = Etcd::start() else { return };
-    let mut empty = prepare_from(&etcd, "");
+    let mut empty = prepare_from(&etcd);
     assert_eq!(all_keys(start(&mut empty, "--no-ui"), 0), all_keys(etcd.port, 0));
     let grpc = GrpcClient::connect(etcd.port);
     for number in 0..900 {
@@ -54,8 +54,8 @@ fn keys_revisions_leases_and_the_last_changes_come_along() {
         grpc.next_response(&mut grpc.watch(request))
     };
 
-    for flag in ["--no-ui", "--max-level=0"] {
-        let mut cluster = prepare_from(&etcd, "");
+    for flag in ["--no-ui", "--max-level=10"] {
+        let mut cluster = prepare_from(&etcd);
         let port = start(&mut cluster, flag);
         assert!(all_keys(port, 904) == all_keys(etcd.port, 904));
         assert_eq!(all_keys(port, 903)["error"], *Status::COMPACTED.message);
@@ -68,7 +68,7 @@ fn keys_revisions_leases_and_the_last_changes_come_along() {
 
     // etcd has now forgotten the deletes of its last revision.
     etcdctl(etcd.port, "compact 904 --physical");
-    let mut cluster = prepare_from(&etcd, "");
+    let mut cluster = prepare_from(&etcd);
     let port = start(&mut cluster, "--no-ui");
     assert!(all_keys(port, 0)["kvs"] == all_keys(etcd.port, 0)["kvs"]);
     assert_eq!(watch_from(port, 904).compact_revision, 905);
@@ -77,16 +77,11 @@ fn keys_revisions_leases_and_the_last_changes_come_along() {
 #[test]
 fn what_cannot_come_along_is_named_first() {
     let Some(etcd) = Etcd::start() else { return };
-    for line in
-        ["put a 1", &format!("put long{} 1", "g".repeat(5000)), "user add root:x", "auth enable"]
-    {
-        etcdctl(etcd.port, line);
-    }
-    let mut cluster = prepare_from(&etcd, "--user=root:x ");
-    // This level has no users.
-    cluster.node_setup_mut(0).flags.push("--max-level=6".to_owned());
+    etcdctl(etcd.port, "put a 1");
+    etcdctl(etcd.port, &format!("put long{} 1", "g".repeat(5000)));
+    let mut cluster = prepare_from(&etcd);
     let refusal = refusal_of(cluster.node_setup_mut(0));
-    for text in ["left out: longgg", "--auth-file", "left out: root", "--restore-partial"] {
+    for text in ["left out: longgg", "--restore-partial"] {
         assert!(refusal.contains(text), "{refusal}");
     }
     assert_eq!(all_keys(start(&mut cluster, "--restore-partial"), 3)["count"], "1");

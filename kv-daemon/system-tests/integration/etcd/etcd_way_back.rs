@@ -12,10 +12,8 @@ use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
 use crate::support::etcd::{Etcd, GrpcClient, etcdctl, is_installed, message_from_json, post_json};
-use crate::support::http::Request;
 use crate::support::kv::{kv, kv_at, kv_ok};
 use crate::support::sandbox::Sandbox;
-use crate::support::wait_until;
 
 /// An empty etcd, and its directory.
 fn etcd_at(revision: u64, flags: &[&str]) -> Option<(Etcd, Sandbox)> {
@@ -47,31 +45,25 @@ fn assert_fails(port: u16, etcd_port: u16, why: &str) {
     assert!(output.code == Some(1) && output.stderr.contains(why), "{output:?}");
 }
 
-/// Level 8 cannot compare a time to live.
 #[test]
-fn exactly_the_permanent_keys_arrive_at_any_level() {
+fn exactly_the_permanent_keys_arrive() {
     budget::reserve(2);
-    for level in [8, 9] {
-        let cluster = Cluster::start(1, &[&format!("--max-level={level}")]);
-        let port = cluster.ports()[0];
-        wait_until("the level has risen", || {
-            cluster.call(0, &Request::get("/cluster/status")).json()["level"] == level
-        });
-        kv_ok(port, "import -", &String::from_iter((0..1100).map(|it| format!("k{it}\t{it}\n"))));
-        kv_ok(port, r"--escaped put \x00\xff \xfe\n", "");
-        cluster.put(0, "/kv/empty", b"");
-        let pairs =
-            |all: RangeResponse| Vec::from_iter(all.kvs.into_iter().map(|it| (it.key, it.value)));
-        let permanent = pairs(all_keys(port));
-        let lease = kv_ok(port, "lease grant 1h", "");
-        kv_ok(port, &format!("put k5-leased x --lease {}", lease.text().trim()), "");
-        cluster.put(0, "/kv/k99-too-large?ttl=1h", &vec![7; 2 << 20]);
-        let Some((etcd, _dir)) = etcd_at(advised_revision(port, ""), &[]) else { return };
-        let report = kv_ok(port, &format!("to-etcd 127.0.0.1:{}", etcd.port), "").stderr;
-        assert!(report.contains("1102 keys") && report.contains("without 2 keys"), "{report}");
-        assert_eq!(pairs(all_keys(etcd.port)), permanent);
-        assert_fails(port, etcd.port, "has 1102 keys, and must be empty");
-    }
+    let cluster = Cluster::start(1, &[]);
+    let port = cluster.ports()[0];
+    kv_ok(port, "import -", &String::from_iter((0..1100).map(|it| format!("k{it}\t{it}\n"))));
+    kv_ok(port, r"--escaped put \x00\xff \xfe\n", "");
+    cluster.put(0, "/kv/empty", b"");
+    let pairs =
+        |all: RangeResponse| Vec::from_iter(all.kvs.into_iter().map(|it| (it.key, it.value)));
+    let permanent = pairs(all_keys(port));
+    let lease = kv_ok(port, "lease grant 1h", "");
+    kv_ok(port, &format!("put k5-leased x --lease {}", lease.text().trim()), "");
+    cluster.put(0, "/kv/k99-too-large?ttl=1h", &vec![7; 2 << 20]);
+    let Some((etcd, _dir)) = etcd_at(advised_revision(port, ""), &[]) else { return };
+    let report = kv_ok(port, &format!("to-etcd 127.0.0.1:{}", etcd.port), "").stderr;
+    assert!(report.contains("1102 keys") && report.contains("without 2 keys"), "{report}");
+    assert_eq!(pairs(all_keys(etcd.port)), permanent);
+    assert_fails(port, etcd.port, "has 1102 keys, and must be empty");
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::process::Command;
 use crate::support::cgroup::MemoryLimit;
 use crate::support::cluster::Cluster;
 use crate::support::http::{Connection, Request};
+use crate::support::kv::kv_ok;
 use crate::support::no_write_timeout;
 use crate::support::wait_until;
 
@@ -19,39 +20,54 @@ fn begin_get(port: u16, target: &str, accept: &str) -> Connection {
     client
 }
 
-#[test]
-fn stalled_readers_of_overwritten_values_are_cancelled_unless_those_are_in_files() {
-    for (level, cancelled_count) in [("--max-level=2", 3), ("--max-level=3", 0)] {
-        let mut cluster = Cluster::start(1, &["--quota=21MiB", level]);
-        no_write_timeout::restart(&mut cluster, |_| Command::new("env"));
-        let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
-        let write = |byte| {
-            cluster.put(0, "/kv/a?timeout=1m", &vec![byte; 20 * MIB]);
-            // The history always keeps its last change.
-            cluster.put(0, "/kv/b", b"");
-        };
-        write(b'x');
-        let readers = [("/kv", "application/x-ndjson"), ("/backup", "*/*"), ("/kv/a", "*/*")];
-        let readers = readers.map(|(target, accept)| {
-            let mut client = begin_get(cluster.ports()[0], target, accept);
-            let (_, headers) = client.read_head().unwrap();
-            (target, client, headers)
-        });
-        write(b'y');
-        wait_until("the old value has left the history", || {
-            metric("kv_store_history_bytes") < MIB as u64
-                && metric("kv_memory_cancelled_readers_total") == cancelled_count
-        });
-        for (target, mut client, headers) in readers {
-            let is_whole = client.read_body(&headers).map(|body| 20 * MIB <= body.len());
-            assert_eq!(
-                is_whole.ok(),
-                (cancelled_count == 0).then_some(true),
-                "{target} with {level}"
-            );
-        }
-        wait_until("nothing is pinned", || metric("kv_memory_used_bytes{part=\"pinned\"}") == 0);
+/// Leaves the responses to `targets` unread while `write` replaces all values. Each must then break off if
+/// `is_cancelled`, and else be whole.
+fn check_stalled_readers(
+    quota: &str,
+    targets: &[&str],
+    is_cancelled: bool,
+    write: impl Fn(&Cluster, u8),
+) {
+    let mut cluster = Cluster::start(1, &[quota]);
+    no_write_timeout::restart(&mut cluster, |_| Command::new("env"));
+    let metric = |name| cluster.call(0, &Request::get("/metrics")).metric(name);
+    write(&cluster, b'x');
+    let readers = Vec::from_iter(targets.iter().map(|&target| {
+        let accept = if target == "/kv" { "application/x-ndjson" } else { "*/*" };
+        let mut client = begin_get(cluster.ports()[0], target, accept);
+        let (_, headers) = client.read_head().unwrap();
+        (target, client, headers)
+    }));
+    write(&cluster, b'y');
+    let cancelled_count = if is_cancelled { targets.len() as u64 } else { 0 };
+    wait_until("most old values have left the history", || {
+        metric("kv_store_history_bytes") < 10 * MIB as u64
+            && metric("kv_memory_cancelled_readers_total") == cancelled_count
+    });
+    for (target, mut client, headers) in readers {
+        let is_whole = client.read_body(&headers).map(|body| 20 * MIB <= body.len());
+        assert_eq!(is_whole.ok(), (!is_cancelled).then_some(true), "{target}");
     }
+    wait_until("nothing is pinned", || metric("kv_memory_used_bytes{part=\"pinned\"}") == 0);
+}
+
+#[test]
+fn stalled_readers_of_an_overwritten_value_in_a_file_can_finish() {
+    check_stalled_readers("--quota=21MiB", &["/kv", "/backup", "/kv/a"], false, |cluster, byte| {
+        cluster.put(0, "/kv/a?timeout=1m", &vec![byte; 20 * MIB]);
+        // The history always keeps its last change.
+        cluster.put(0, "/kv/b", b"");
+    });
+}
+
+/// Values below 1 KiB stay in memory. Readers may pin 16 MiB of them, and the unused 9 MiB of the quota.
+#[test]
+fn stalled_readers_of_overwritten_values_in_memory_are_cancelled() {
+    check_stalled_readers("--quota=64MiB", &["/kv", "/backup"], true, |cluster, byte| {
+        let value = char::from(byte).to_string().repeat(1000);
+        let lines = String::from_iter((0..48_000).map(|key| format!("{key}\t{value}\n")));
+        kv_ok(cluster.ports()[0], "--timeout 1m import -", &lines);
+    });
 }
 
 /// The leader has room, but no majority has.

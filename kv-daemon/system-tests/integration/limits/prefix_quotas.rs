@@ -126,23 +126,3 @@ fn a_cluster_that_would_lose_its_quotas_does_not_join() {
     kv_ok(b, &format!("carp apply {file} --yes"), "");
     wait_until("b has it", || kv_at(b, "quota list").text().matches("web/").count() == 2);
 }
-
-#[test]
-fn finishing_the_upgrade_names_the_prefixes_that_times_to_live_fill() {
-    let mut cluster = Cluster::start(1, &["--max-level=9"]);
-    cluster.settle();
-    let root = Caller::nobody(cluster.ports()[0]).enable();
-    let [pay, shop] = [("pay", 500), ("shop", 5000)].map(|(name, limit)| {
-        root.expect(200, &format!("PUT /quotas?prefix={name}/&limit={limit}"));
-        root.add_team(name)
-    });
-    for (team, key) in [(&pay, "pay/a"), (&pay, "pay/b"), (&shop, "shop/a")] {
-        team.expect(201, &format!("PUT /kv/{key}?ttl=1h"));
-    }
-    cluster.stop(0);
-    cluster.node_setup_mut(0).flags.retain(|it| !it.starts_with("--max-level"));
-    cluster.start_node(0);
-    let notes = kv_ok(root.port, &format!("--token {} upgrade finish", root.token), "").stderr;
-    assert!(notes.contains("pay/ uses 810 B of its quota") && !notes.contains("shop/"), "{notes}");
-    pay.expect(507, "PUT /kv/pay/c");
-}

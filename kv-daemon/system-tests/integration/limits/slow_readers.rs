@@ -9,10 +9,14 @@ use crate::support::cgroup::MemoryLimit;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::{GrpcClient, base64, message_from_json};
 use crate::support::http::{Connection, Headers, Request};
+use crate::support::kv::kv_ok;
 use crate::support::no_write_timeout;
 use crate::support::wait_until;
 
 const MIB: usize = 1 << 20;
+
+/// A value of this size stays in memory.
+const SMALL_VALUE_BYTES: usize = 1000;
 
 const GET_AND_PUT: &[u8] = br#"{"success":[{"get":{"key":"a"}},{"put":{"key":"n","value":""}}]}"#;
 
@@ -23,9 +27,9 @@ struct LimitedCluster {
 }
 
 impl LimitedCluster {
-    fn start(node_count: usize, flags: &[&str]) -> LimitedCluster {
+    fn start(node_count: usize) -> LimitedCluster {
         let limits = Vec::from_iter((0..node_count).map(|_| MemoryLimit::new(256 * MIB)));
-        let mut cluster = Cluster::prepare(node_count, &[flags, &["--quota=128MiB"]].concat());
+        let mut cluster = Cluster::prepare(node_count, &["--quota=128MiB"]);
         for (i, limit) in limits.iter().enumerate() {
             cluster.spawn_node_with_wrapper(i, limit.wrapper());
         }
@@ -58,7 +62,7 @@ fn used_bytes(cluster: &Cluster, i: usize, part: &str) -> u64 {
 #[test]
 fn unread_answers_of_writes_hold_no_values_from_files() {
     budget::run_alone();
-    let LimitedCluster { cluster, .. } = &mut LimitedCluster::start(2, &[]).without_write_timeout();
+    let LimitedCluster { cluster, .. } = &mut LimitedCluster::start(2).without_write_timeout();
     let value = vec![0xfe; 6 * MIB];
     let keep_value = json!({ "key": base64("a"), "prev_kv": true, "ignore_value": true });
     let etcd_txn = json!({ "success": [{ "request_put": keep_value }] }).to_string();
@@ -97,10 +101,16 @@ fn unread_answers_of_writes_hold_no_values_from_files() {
 #[cfg(target_os = "linux")]
 fn unread_answers_of_writes_stay_within_the_memory_limit() {
     budget::run_alone();
-    let LimitedCluster { cluster, .. } =
-        &LimitedCluster::start(1, &["--max-level=2"]).without_write_timeout();
-    cluster.put(0, "/kv/a", &vec![b'x'; 11 * MIB]);
-    let write = || Request::post("/txn?timeout=1m", GET_AND_PUT);
+    let LimitedCluster { cluster, .. } = &LimitedCluster::start(1).without_write_timeout();
+    cluster.put(0, "/kv/a", &[b'x'; SMALL_VALUE_BYTES]);
+    // Each answer has that value so often that it takes about 11 MiB.
+    let transaction = |get: Value, count: usize, put: Value| {
+        let operations = Vec::from_iter(std::iter::repeat_n(get, count).chain([put]));
+        json!({ "success": operations }).to_string()
+    };
+    let put = json!({ "put": { "key": "n", "value": "" } });
+    let gets_and_put = transaction(json!({ "get": { "key": "a" } }), 10_000, put);
+    let write = || Request::post("/txn?timeout=1m", gets_and_put.as_bytes());
     let (mut unread, mut answers) =
         (Vec::new(), (0..60).map(|_| begin(cluster.ports()[0], write())));
     let (status, headers, mut refused) = loop {
@@ -113,10 +123,10 @@ fn unread_answers_of_writes_stay_within_the_memory_limit() {
     assert_eq!((&*status, &refusal["outcome"]), ("503", &json!("unknown")));
     assert!((4..40).contains(&unread.len()), "{} answers of 11 MiB", unread.len());
     // Clients of gRPC repeat a call after the code `Unavailable`.
-    let keep_value =
-        json!({ "key": base64("a"), "prev_kv": true, "ignore_value": true }).to_string();
-    let mut answers = (0..60)
-        .map(|_| begin(cluster.ports()[0], Request::post("/v3/kv/put", keep_value.as_bytes())));
+    let put = json!({ "request_put": { "key": base64("n") } });
+    let ranges_and_put = transaction(json!({ "request_range": { "key": base64("a") } }), 8000, put);
+    let write = || Request::post("/v3/kv/txn", ranges_and_put.as_bytes());
+    let mut answers = (0..60).map(|_| begin(cluster.ports()[0], write()));
     let (_, headers, mut refused) = loop {
         match answers.next().expect("an answer is refused") {
             answer if answer.0 == "200" => unread.push(answer),
@@ -134,12 +144,12 @@ fn unread_answers_of_writes_stay_within_the_memory_limit() {
 
 /// Regression: this range reserved the whole share for responses.
 #[test]
-fn others_are_served_beside_an_unread_range_of_large_values() {
-    for flags in [&[][..], &["--max-level=2"]] {
-        let LimitedCluster { cluster, .. } = &LimitedCluster::start(1, flags);
-        for (key, length) in [("/kv/a1", 8 * MIB), ("/kv/a2", 8 * MIB), ("/kv/b", 400_000)] {
-            cluster.put(0, key, &vec![b'x'; length]);
-        }
+fn others_are_served_beside_a_large_unread_range() {
+    for (count, length) in [(2, 8 * MIB), (16_000, SMALL_VALUE_BYTES)] {
+        let LimitedCluster { cluster, .. } = &LimitedCluster::start(1);
+        let lines = (0..count).map(|it| format!("a{it}\t{}\n", "x".repeat(length)));
+        kv_ok(cluster.ports()[0], "import -", &String::from_iter(lines));
+        cluster.put(0, "/kv/b", &vec![b'x'; 400_000]);
         let range = json!({ "key": base64("a"), "range_end": base64("b") }).to_string();
         let unread = begin(cluster.ports()[0], Request::post("/v3/kv/range", range.as_bytes()));
         assert_eq!(unread.0, "200");
@@ -150,61 +160,66 @@ fn others_are_served_beside_an_unread_range_of_large_values() {
             Request::post("/v3/kv/range", get.as_bytes()),
         ] {
             let response = cluster.call(0, &request);
-            assert_eq!(response.status, 200, "{} with {flags:?}", request.target);
+            assert_eq!(response.status, 200, "{} beside {count} values", request.target);
             assert!(400_000 < response.body.len());
         }
     }
 }
 
 #[test]
-fn values_from_files_are_encoded_like_those_from_memory() {
+fn values_from_files_are_whole_in_every_encoding() {
     // Characters and escapes span chunks and pieces. One value turns out to be no text at its end.
     let text = "\u{20ac}\"\u{1f600}\n\\a".repeat(30_000).into_bytes();
     let cut_text = [&text[..], b"\xe2\x82"].concat();
     let values = [text, cut_text, vec![1; 70_000], vec![0xff; 256 << 10], vec![b's'; 2000], vec![]];
-    let responses_of = |flags: &[&str]| {
-        let LimitedCluster { cluster, .. } = &LimitedCluster::start(1, flags);
-        let mut bodies = Vec::new();
-        let mut record = |method: &str, target: &str, headers: &[&str], body: &[u8]| {
-            let response = cluster.call(0, &Request { method, target, headers, body });
-            assert!(response.status < 300, "{target}: {response:?}");
-            bodies.push((target.to_owned(), response.body));
-        };
-        for (key, value) in values.iter().enumerate().chain(values.iter().enumerate()) {
-            record("PUT", &format!("/kv/{key}?prev"), &[], value);
-            record("GET", &format!("/kv/{key}"), &["accept: application/json"], b"");
-        }
-        for target in ["/kv", "/kv?pretty", "/kv?separator=/", "/api/v1/kv/0"] {
-            record("GET", target, &[], b"");
-        }
-        record("GET", "/kv", &["accept: application/x-ndjson"], b"");
-        record("POST", "/txn", &[], br#"{"success":[{"list":{}},{"get":{"key":"0"}}]}"#);
-
-        let all = json!({ "key": "AA==", "range_end": "AA==" });
-        let inner = json!({ "success": [{ "request_range": all }] });
-        let get = json!({ "key": base64("0") });
-        let txn = json!({ "success": [{ "request_txn": inner }, { "request_range": get }] });
-        let grpc = GrpcClient::connect(cluster.ports()[0]);
-        let request: TxnRequest = message_from_json(txn.clone());
-        let mut messages =
-            vec![json!(grpc.call::<TxnResponse>("KV/Txn", &request).unwrap().responses)];
-        for range in [&all, &get] {
-            let request: kv_proto::RangeRequest = message_from_json(range.clone());
-            let response: kv_proto::RangeResponse = grpc.call("KV/Range", &request).unwrap();
-            messages.push(json!(response.kvs));
-        }
-        for (path, request, field) in [("txn", &txn, "responses"), ("range", &all, "kvs")] {
-            let (target, body) = (format!("/v3/kv/{path}"), request.to_string());
-            messages.push(
-                cluster.call(0, &Request::post(&target, body.as_bytes())).json()[field].take(),
-            );
-        }
-        assert!(messages.iter().all(Value::is_array));
-        (bodies, messages)
+    let LimitedCluster { cluster, .. } = &LimitedCluster::start(1);
+    let check = |method: &str, target: &str, headers: &[&str], body: &[u8], values: &[Vec<u8>]| {
+        let response = cluster.call(0, &Request { method, target, headers, body });
+        assert!(response.status < 300, "{target}: {response:?}");
+        let documents = serde_json::Deserializer::from_slice(&response.body).into_iter::<Value>();
+        let documents = Value::from_iter(documents.map(Result::unwrap));
+        assert!(has_all(&documents, values), "{method} {target}");
     };
-    let (from_files, from_memory) = (responses_of(&[]), responses_of(&["--max-level=2"]));
-    for (a, b) in from_files.0.iter().zip(&from_memory.0) {
-        assert!(a == b, "{}", a.0);
+    let (first, all_values) = (&values[..1], &values[..]);
+    for (key, value) in values.iter().enumerate() {
+        let (target, own) = (format!("/kv/{key}"), &values[key..=key]);
+        check("PUT", &format!("{target}?prev"), &[], value, &[]);
+        check("PUT", &format!("{target}?prev"), &[], value, own);
+        check("GET", &target, &["accept: application/json"], b"", own);
     }
-    assert!(from_files.1 == from_memory.1);
+    for target in ["/kv", "/kv?pretty", "/kv?separator=/"] {
+        check("GET", target, &[], b"", all_values);
+    }
+    check("GET", "/api/v1/kv/0", &[], b"", first);
+    check("GET", "/kv", &["accept: application/x-ndjson"], b"", all_values);
+    check("POST", "/txn", &[], br#"{"success":[{"list":{}},{"get":{"key":"0"}}]}"#, all_values);
+
+    let all = json!({ "key": "AA==", "range_end": "AA==" });
+    let inner = json!({ "success": [{ "request_range": all }] });
+    let get = json!({ "key": base64("0") });
+    let txn = json!({ "success": [{ "request_txn": inner }, { "request_range": get }] });
+    let grpc = GrpcClient::connect(cluster.ports()[0]);
+    let request: TxnRequest = message_from_json(txn.clone());
+    let responses = grpc.call::<TxnResponse>("KV/Txn", &request).unwrap().responses;
+    assert!(has_all(&json!(responses), all_values));
+    check("POST", "/v3/kv/txn", &[], txn.to_string().as_bytes(), all_values);
+    for (range, values) in [(all, all_values), (get, first)] {
+        check("POST", "/v3/kv/range", &[], range.to_string().as_bytes(), values);
+        let request: kv_proto::RangeRequest = message_from_json(range);
+        let response: kv_proto::RangeResponse = grpc.call("KV/Range", &request).unwrap();
+        assert!(has_all(&json!(response.kvs), values));
+    }
+}
+
+/// Whether each value is a string in `json`, as text or in base64. etcd's API leaves an empty one out.
+fn has_all(json: &Value, values: &[Vec<u8>]) -> bool {
+    fn has(json: &Value, forms: [&[u8]; 2]) -> bool {
+        match json {
+            Value::String(text) => forms.contains(&text.as_bytes()),
+            Value::Array(items) => items.iter().any(|it| has(it, forms)),
+            Value::Object(fields) => fields.values().any(|it| has(it, forms)),
+            _ => false,
+        }
+    }
+    values.iter().all(|it| it.is_empty() || has(json, [it, base64(it).as_bytes()]))
 }

@@ -10,7 +10,7 @@ use crate::support::fake_server::{FakeServer, answer, closed_address};
 use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::{wait_for, wait_until};
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::node;
 use raft_core::storage::StorageOptions;
@@ -219,6 +219,7 @@ fn a_member_that_was_removed_before_it_had_data_reports_its_removal() {
 
 #[test]
 fn a_member_without_data_is_found_at_its_new_address() {
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
     let mut cluster = Cluster::start_only_first(2);
     put_numbered_keys(&cluster, 0, 20);
     // Add the member at the address of a fake server. The real node later runs at another address.
@@ -226,7 +227,9 @@ fn a_member_without_data_is_found_at_its_new_address() {
     let real_address = std::mem::replace(&mut identity.address, closed_address().to_string());
     let fake_server = FakeServer::start(move |request, _| {
         if request.target == "/raft/level" {
-            let levels = serde_json::json!({ "version": "", "max_level": LEVEL_MAX, "prepared_level": LEVEL_MAX });
+            let levels = serde_json::json!({
+                "version": VERSION, "max_level": LEVEL_MAX, "prepared_level": LEVEL_MAX, "floor": LEVEL_FLOOR,
+            });
             return answer(200, levels.to_string());
         }
         let hello = Hello {
@@ -235,7 +238,7 @@ fn a_member_without_data_is_found_at_its_new_address() {
             known_nodes: vec![identity.clone()],
             peers: Vec::new(),
             protocol: PROTOCOL_VERSION,
-            version: String::new(),
+            version: VERSION.to_owned(),
         };
         answer(200, serde_json::to_string(&hello).expect("JSON"))
     });

@@ -20,54 +20,46 @@ fn keys() -> Vec<String> {
 }
 
 /// Two clusters, with the same names in every store.
-fn start_store(level: u32) -> ShardedClusters {
+fn start_store() -> ShardedClusters {
     let layout =
         ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store =
-        ShardedClusters::start_with(layout, |it| it.flags.push(format!("--max-level={level}")));
+    let mut store = ShardedClusters::start(layout);
     store.change_and_wait(Change::Add(store.member(1)));
-    if 7 <= level {
-        store.settle();
-    }
+    store.settle();
     store
 }
 
 #[test]
 fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
     budget::reserve(4);
-    for [level, their_level] in [[6, 6], [7, 6], [7, 7]] {
-        let [mut ours, mut theirs] = [level, their_level].map(start_store);
-        ours.write_keys(&keys(), 10);
-        theirs.change_and_wait(Change::Weight(to_cluster_name("b"), 9));
-        let (map, port) = (ours.shard_map(), ours.port(1));
-        assert!(map.epoch() < theirs.shard_map().epoch());
+    let [mut ours, mut theirs] = [start_store(), start_store()];
+    ours.write_keys(&keys(), 10);
+    theirs.change_and_wait(Change::Weight(to_cluster_name("b"), 9));
+    let (map, port) = (ours.shard_map(), ours.port(1));
+    assert!(map.epoch() < theirs.shard_map().epoch());
 
-        ours.clusters[1].kill(0);
-        let address = ForwardedPort::open(port, theirs.port(1));
-        let why = if level == 6 { "may be that of another store" } else { "is not at its address" };
-        ours.clusters[0].daemon(0).wait_problem("shard-map", why);
-        if level == 7 {
-            let key = ours.key_of(1, "new");
-            let put = send_once(ours.port(0), &Request::put(&format!("/kv/{key}"), b"v"));
-            assert_eq!(put.unwrap().status, 503);
-            assert_ne!(ours.kv(&["--timeout", "1s", "put", &key, "v"]).code, Some(0));
-            let their_keys = theirs.kv(&["list", "--keys", "--all"]);
-            assert_eq!((their_keys.code, their_keys.text()), (Some(0), ""));
-            assert_ne!(ours.kv(&["--timeout", "1s", "upgrade", "status"]).code, Some(0));
-        }
+    ours.clusters[1].kill(0);
+    let address = ForwardedPort::open(port, theirs.port(1));
+    ours.clusters[0].daemon(0).wait_problem("shard-map", "is not at its address");
+    let key = ours.key_of(1, "new");
+    let put = send_once(ours.port(0), &Request::put(&format!("/kv/{key}"), b"v"));
+    assert_eq!(put.unwrap().status, 503);
+    assert_ne!(ours.kv(&["--timeout", "1s", "put", &key, "v"]).code, Some(0));
+    let their_keys = theirs.kv(&["list", "--keys", "--all"]);
+    assert_eq!((their_keys.code, their_keys.text()), (Some(0), ""));
+    assert_ne!(ours.kv(&["--timeout", "1s", "upgrade", "status"]).code, Some(0));
 
-        theirs.clusters[1].kill(0);
-        drop(address);
-        restart(&mut ours.clusters[1], 0);
-        ours.clusters[0].daemon(0).wait_no_problem("shard-map");
-        assert_eq!(Vec::from_iter(ours.kv(&["list", "--keys", "--all"]).text().lines()), keys());
-    }
+    theirs.clusters[1].kill(0);
+    drop(address);
+    restart(&mut ours.clusters[1], 0);
+    ours.clusters[0].daemon(0).wait_no_problem("shard-map");
+    assert_eq!(Vec::from_iter(ours.kv(&["list", "--keys", "--all"]).text().lines()), keys());
 }
 
 #[test]
 fn a_store_keeps_its_id_unless_it_is_restored_at_other_addresses() {
     budget::reserve(4);
-    let mut store = start_store(7);
+    let mut store = start_store();
     let id_at =
         |port| send_once(port, &Request::get("/carp")).unwrap().header("kv-store-id").to_owned();
     let (id, set) = (id_at(store.port(0)), store.path("set").display().to_string());
@@ -152,7 +144,7 @@ fn a_call_that_is_meant_for_another_address_changes_nothing() {
 
 #[test]
 fn an_empty_cluster_at_the_former_address_of_a_member_serves() {
-    let mut store = start_store(7);
+    let mut store = start_store();
     store.clusters[1].kill(0);
     let port = store.port(1);
     for flags in [&["--cluster-name=shop"][..], &[]] {

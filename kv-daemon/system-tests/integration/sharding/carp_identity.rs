@@ -169,15 +169,13 @@ fn no_restored_or_new_cluster_grants_the_lease_ids_of_another() {
     let post = |node: &Daemon, target: &str, body| node.call(&Request::post(target, body)).unwrap();
     let grant =
         |it: &Daemon| post(it, "/leases", br#"{"ttl":"1h"}"#).json()["id"].as_u64().unwrap();
-    for level in ["--max-level=0", "--max-level=2"] {
-        let sandbox = Sandbox::new();
-        let start = |name, flags: &[&str]| start_in(&sandbox, name, None, flags);
-        let (old, file) = (start("old", &[level]), sandbox.path("all").display().to_string());
-        assert_eq!(kv_at(&old, &["backup", &file]).code, Some(0));
-        let old_id = grant(&old);
-        for new in [start("restored", &[level, "--restore", &file]), start("fresh", &[])] {
-            assert!((1 << 52..1 << 53).contains(&grant(&new)));
-            assert_eq!(post(&new, &format!("/leases/{old_id}/keepalive"), b"").status, 404);
-        }
+    let sandbox = Sandbox::new();
+    let start = |name, flags: &[&str]| start_in(&sandbox, name, None, flags);
+    let (old, file) = (start("old", &[]), sandbox.path("all").display().to_string());
+    assert_eq!(kv_at(&old, &["backup", &file]).code, Some(0));
+    let old_id = grant(&old);
+    for new in [start("restored", &["--restore", &file]), start("fresh", &[])] {
+        assert!((1 << 52..1 << 53).contains(&grant(&new)));
+        assert_eq!(post(&new, &format!("/leases/{old_id}/keepalive"), b"").status, 404);
     }
 }

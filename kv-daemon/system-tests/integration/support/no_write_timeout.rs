@@ -13,17 +13,14 @@ use kv_daemon::config::{Config, Flags};
 use kv_daemon::run::Server;
 
 use super::cluster::Cluster;
-use super::http::Request;
 
 /// The test that becomes the node if it finds a command line in `NODE_ARGUMENTS`.
-const ENTRY_POINT: &str = "support::no_write_timeout::a_restarted_node_keeps_its_level_and_keys";
+const ENTRY_POINT: &str = "support::no_write_timeout::a_restarted_node_keeps_its_keys";
 
 /// Restarts all nodes, each through its wrapper program, and waits until they serve.
 pub fn restart(cluster: &mut Cluster, wrapper_of: impl Fn(usize) -> Command) {
     cluster.stop_all();
     for i in 0..cluster.ports().len() {
-        // The library lacks this flag, but only a new cluster raises its level by itself.
-        cluster.node_setup_mut(i).flags.retain(|flag| !flag.starts_with("--max-level="));
         let script = format!(
             r#"NODE_ARGUMENTS=$(printf '%s\n' "$@") exec "$0" --nocapture --exact {ENTRY_POINT}"#
         );
@@ -49,13 +46,12 @@ fn serve_until_killed(arguments: &str) {
 }
 
 #[test]
-fn a_restarted_node_keeps_its_level_and_keys() {
+fn a_restarted_node_keeps_its_keys() {
     if let Ok(arguments) = env::var("NODE_ARGUMENTS") {
         return serve_until_killed(&arguments);
     }
-    let mut cluster = Cluster::start(1, &["--max-level=2"]);
+    let mut cluster = Cluster::start(1, &[]);
     cluster.put(0, "/kv/color", b"blue");
     restart(&mut cluster, |_| Command::new("env"));
     assert_eq!(cluster.get(0, "/kv/color"), b"blue");
-    assert_eq!(cluster.call(0, &Request::get("/cluster/status")).json()["level"], 2);
 }

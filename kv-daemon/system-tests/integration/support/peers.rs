@@ -10,6 +10,9 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use hyper::Response;
+use hyper::body::Incoming;
+use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use kv_client::stream::Stream;
@@ -17,6 +20,7 @@ use kv_daemon::cluster::transport::{
     LocalNode, PeerServer, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
 };
 use kv_service::request::{Answer, Failure, Request};
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::{AppendResult, Body, Message};
@@ -250,11 +254,24 @@ pub fn send_http(address: &str, head: &str, body: &[u8]) -> (u16, String) {
 }
 
 /// Serves the `/raft/` endpoints on this listener, with the same HTTP libraries as the daemon.
+///
+/// A node refuses a stream whose other end names no level, and only the daemon can give its transport one. So the
+/// level is added here, for both ends.
 pub fn serve(runtime: &Runtime, listener: TcpListener, peer_server: PeerServer) -> JoinHandle<()> {
     listener.set_nonblocking(true).expect("a listener can be non-blocking");
     runtime.spawn(async move {
         let listener = tokio::net::TcpListener::from_std(listener).expect("a bound socket");
-        let service = TowerToHyperService::new(warp::service(routes(peer_server)));
+        let routes = TowerToHyperService::new(warp::service(routes(peer_server)));
+        let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+            request.headers_mut().insert("kv-max-level", LEVEL_MAX.into());
+            let response = routes.call(request);
+            async {
+                response.await.map(|mut response: Response<_>| {
+                    response.headers_mut().insert("kv-max-level", LEVEL_MAX.into());
+                    response
+                })
+            }
+        });
         while let Ok((stream, _)) = listener.accept().await {
             let service = service.clone();
             tokio::spawn(async move {
@@ -286,7 +303,7 @@ pub fn hello_of(id: NodeId, address: &str) -> Hello {
         state: NodeState::Formed { cluster: CLUSTER },
         peers: Vec::new(),
         protocol: PROTOCOL_VERSION,
-        version: "0.0.0".to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }
 
