@@ -1,5 +1,5 @@
 # Runs new seeds every night, in the simulator and on real processes. CI runs the same seeds each time, so only this finds rarer failures.
-# It also runs all steps of CI, and upgrades clusters of every release, where CI takes only the last one.
+# It also runs all steps of CI.
 name: Seeds
 
 on:
@@ -54,14 +54,3 @@ jobs:
         with:
           name: failed-round
           path: failed-round.tar.gz
-
-  upgrade:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
-          # The releases are built from the history.
-          fetch-depth: 0
-      - run: .ci/rolling-upgrade older

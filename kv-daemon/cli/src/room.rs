@@ -7,7 +7,6 @@ use kv_client::internal::history::usage;
 use kv_client::internal::rights;
 use kv_client::{Client, Error, KeyRange};
 use kv_service::internal::room::{Effect, Limit, order};
-use kv_service::store::level::LEVEL_FLOOR;
 
 use crate::batch::{self, BATCH_BYTES_MAX, BATCH_KEYS_MAX, write_if};
 use crate::du::format_size;
@@ -158,7 +157,7 @@ async fn read_quotas(
     for it in rights::quotas(client, cluster, b"").await? {
         let prefix = it.prefix.decode().unwrap_or_default();
         names.push(format!("the quota of `{}`", escaped(&prefix)));
-        limits.push(Limit::of_prefix(prefix, it.used, it.limit, LEVEL_FLOOR));
+        limits.push(Limit::of_prefix(prefix, it.used, it.limit));
     }
     let usages = Vec::from_iter(of_cluster.iter().map(|it| (it.used, it.limit)));
     limits.extend(Limit::of_cluster(&usages));

@@ -81,7 +81,7 @@ pub struct MapTaken {
     /// The resulting map.
     #[serde(flatten)]
     pub map: MapChanged,
-    /// How many keys the cluster drops, because others own their slots. Missing before 0.6.0.
+    /// How many keys the cluster drops, because others own their slots.
     pub dropped_keys: Option<u64>,
 }
 

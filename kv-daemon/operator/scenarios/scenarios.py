@@ -364,12 +364,8 @@ def plain_manifest(stage):
     text = (deploy / "kubernetes.yaml").read_text()
     # The owner of an open cluster has no settings for secrets, and adds the changelog's variable.
     insecure = '            - {name: KV_INSECURE, value: "true"}\n'
-
-    def opened(text):
-        text = re.sub(r" +- name: KV_TLS_CERT\n(.*\n)+?.*secretKeyRef.*\n", insecure, text)
-        return re.sub(r" +- \{name: (tls|auth), .*\n", "", text)
-
-    open_text = opened(text)
+    open_text = re.sub(r" +- name: KV_TLS_CERT\n(.*\n)+?.*secretKeyRef.*\n", insecure, text)
+    open_text = re.sub(r" +- \{name: (tls|auth), .*\n", "", open_text)
 
     def manifest(image, text=text):
         return re.sub("image: .*", f"image: {image}", text)

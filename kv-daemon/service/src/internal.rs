@@ -66,9 +66,6 @@ pub fn level_of_backup(info: &BackupInfo) -> u32 {
     info.format - FORMAT_VERSION
 }
 
-/// Below this level, [`is_permanent`] sees only a lease.
-pub const TTL_GUARD_LEVEL: u32 = crate::store::level::TTL_GUARD_LEVEL;
-
 /// Below this level, a key can begin or cease to expire without an event.
 pub const EXPIRY_EVENT_LEVEL: u32 = crate::store::level::EXPIRY_EVENT_LEVEL;
 

@@ -153,6 +153,7 @@ impl KvNode {
     /// The keys and bytes in each slot. `None` for a user that may not read all keys, because the size of a slot
     /// would tell that of another team's tag.
     pub async fn slot_loads(&self, client: &Client) -> Result<Option<Vec<SlotLoad>>, Reason> {
+        self.require_floor()?;
         let store = self.require_serving()?.whole_view()?;
         let is_user = matches!(client.principal(), Principal::User(_));
         if self.access_of(client)?.is_some_and(|it| is_user && !it.readable.is_everything()) {

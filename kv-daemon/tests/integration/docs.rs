@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_daemon::config::HttpLimits;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use kv_service::units::parse_duration;
 use kv_service::{call, request, retention, store, upkeep};
 use raft_core::membership::MEMBERS_MAX;
@@ -129,7 +129,10 @@ fn the_documented_levels_are_those_of_the_program() {
     assert_eq!(newest_release[0], env!("CARGO_PKG_VERSION"));
     assert_eq!(newest_release[2], LEVEL_MAX.to_string());
     let levels = table_rows("upgrades.md", "Levels").into_iter().map(|row| row[0].clone());
-    assert_eq!(Vec::from_iter(levels), Vec::from_iter((0..=LEVEL_MAX).map(|it| it.to_string())));
+    assert_eq!(
+        Vec::from_iter(levels),
+        Vec::from_iter((LEVEL_FLOOR..=LEVEL_MAX).map(|it| it.to_string()))
+    );
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub struct PrefixQuota {
     pub used: u64,
     /// The size of the quota in bytes.
     pub limit: u64,
-    /// False while the cluster is below level 9.
+    /// False only in a cluster of 0.7.0 that is below level 9.
     pub enforced: bool,
 }
 

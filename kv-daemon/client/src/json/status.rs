@@ -64,7 +64,7 @@ impl Health {
 pub struct HealthReport {
     #[serde(flatten)]
     pub health: Health,
-    /// What is wrong with this node, or soon will be. Servers before 0.3.0 leave it out.
+    /// What is wrong with this node, or soon will be.
     pub problems: Option<Vec<NodeProblem>>,
 }
 
@@ -106,8 +106,7 @@ impl std::fmt::Display for NodeProblem {
 pub struct ClusterReport {
     #[serde(flatten)]
     pub status: ClusterStatus,
-    /// The `--leader-priority` of each member that this node has heard from, by name. Servers before
-    /// 0.3.0 leave it out.
+    /// The `--leader-priority` of each member that this node has heard from, by name.
     #[serde(default)]
     pub leader_priorities: BTreeMap<String, u32>,
 }

@@ -23,10 +23,8 @@ enum Procedure {
 }
 
 impl Procedure {
-    fn choose(step: &mut Step<'_>) -> Result<Procedure> {
-        let refuses_peers = r#"[[ $("$daemon" --version) != 'kv-daemon 0.'[1-5].* ]] || echo yes"#;
-        let is_old = !step.site.shell.run(refuses_peers)?.is_empty();
-        Ok(if step.rng.below(4) == 0 || is_old { Procedure::Join } else { Procedure::Peers })
+    fn choose(step: &mut Step<'_>) -> Procedure {
+        if step.rng.below(4) == 0 { Procedure::Join } else { Procedure::Peers }
     }
 
     fn gives_file(self, site: &Site, node: &Node) -> bool {
@@ -66,7 +64,7 @@ impl Procedure {
 
 /// Restores the whole store, on the same machines.
 pub fn restore(step: &mut Step<'_>) -> Result {
-    let (site, procedure, since) = (step.site, Procedure::choose(step)?, take_backup(step.site)?);
+    let (site, procedure, since) = (step.site, Procedure::choose(step), take_backup(step.site)?);
     step.linger();
     let nodes = site.state().in_service();
     let founders = Vec::from_iter(nodes.iter().filter(|it| procedure.gives_file(site, it)));
@@ -90,7 +88,7 @@ pub fn restore_with_map(step: &mut Step<'_>) -> Result {
 }
 
 fn restore_drained(step: &mut Step<'_>, flags: &str) -> Result {
-    let (site, procedure) = (step.site, Procedure::choose(step)?);
+    let (site, procedure) = (step.site, Procedure::choose(step));
     await_in_map(site, &step.cluster)?;
     let since = take_backup(site)?;
     drain(step)?;
@@ -106,7 +104,7 @@ fn restore_drained(step: &mut Step<'_>, flags: &str) -> Result {
 /// A cluster has gained all its slots since its backup. It has to say that their keys are missing, until the
 /// operator accepts that.
 pub fn restore_old_backup(step: &mut Step<'_>) -> Result {
-    let (site, procedure) = (step.site, Procedure::choose(step)?);
+    let (site, procedure) = (step.site, Procedure::choose(step));
     let nodes = &step.cluster;
     await_in_map(site, nodes)?;
     drain(step)?;
@@ -125,7 +123,7 @@ pub fn restore_old_backup(step: &mut Step<'_>) -> Result {
 
 /// A cluster is taken for lost, restored on other machines and attached. Then its own machines boot again.
 pub fn boot_replaced(step: &mut Step<'_>) -> Result {
-    let (site, procedure) = (step.site, Procedure::choose(step)?);
+    let (site, procedure) = (step.site, Procedure::choose(step));
     let (old, name) = (&step.cluster, format!("cluster-{}", step.node.cluster));
     let map = step.shard_map()?.ok_or("several clusters have no map")?;
     let mut keys = (0..10_000).map(|it| format!("late/{}/{it}", step.node.machine));

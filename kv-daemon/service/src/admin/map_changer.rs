@@ -233,6 +233,11 @@ impl MapChanger {
         if !joining.is_empty() || !leaving.is_empty() {
             self.check_levels(store)?;
         }
+        // A cluster that has never answered may still run a program that drops pins.
+        if !store.carries_users() && current.pinned_slots().len() < next.pinned_slots().len() {
+            let why = "slots can be pinned only once all clusters have answered each other; see kv carp check";
+            return Err(why.to_owned().into());
+        }
         // A change that is refused leaves a cluster without a map as it is.
         if self.is_first {
             self.order(now, store, current.coordinator(), &current)??;

@@ -137,9 +137,12 @@ fn is_majority(
 #[cfg(test)]
 mod tests {
     use raft_core::membership::Member;
+    use raft_core::state_machine::StateMachine;
+    use raft_core::types::LogPosition;
 
     use super::*;
     use crate::store::level::{LEVEL_MAX, encode_raise};
+    use crate::store::shared::SharedStore;
 
     /// The members n1, n2 and n3, which answer as `n`ew, as `l`imited to the floor, as 0.`7`.0, as 0.`6`.0, or not.
     fn cluster(programs: &str, prepared: u32) -> (Membership, Answers) {
@@ -197,13 +200,13 @@ mod tests {
             (0, 10, "nnn", "prepare 11"),
             (0, 10, "nn-", "raise 10"),
         ] {
-            let mut store = Store::default();
+            let mut store = SharedStore::new();
             if 0 < level {
-                store.apply(&encode_raise(level));
+                store.apply(LogPosition::ORIGIN, &encode_raise(level));
             }
             let (membership, answers) = cluster(programs, prepared);
             let own = LevelReport::new(LEVEL_MAX, prepared);
-            let found = match next_rise(&store, own, &membership, &answers) {
+            let found = match next_rise(&store.view(), own, &membership, &answers) {
                 RiseStep::Level(UpgradeStep::Prepare(level)) => format!("prepare {level}"),
                 RiseStep::Level(UpgradeStep::Raise(it)) => format!("raise {}", it.level()),
                 RiseStep::Level(UpgradeStep::TooOld(_)) => "too old".to_owned(),

@@ -62,9 +62,8 @@ impl UndoPlan {
             self.batches.extend(departed.iter().cloned());
             refusal(self).is_none()
         };
-        let prefixes = store
-            .prefix_quotas()
-            .map(|it| Limit::of_prefix(it.prefix, it.used, it.limit, store.level));
+        let prefixes =
+            store.prefix_quotas().map(|it| Limit::of_prefix(it.prefix, it.used, it.limit));
         let mut limits = Vec::from_iter(prefixes);
         let prefix_count = limits.len();
         let meters = [quota].into_iter().chain(quota.disk());

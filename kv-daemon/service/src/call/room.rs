@@ -60,8 +60,8 @@ struct Ledger<'a> {
 }
 
 impl Limit {
-    /// The quota of a prefix. It counts the same at all levels that serve.
-    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64, _level: u32) -> Limit {
+    /// The quota of a prefix.
+    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64) -> Limit {
         Limit { prefix: Some(prefix), used, limit, measure: 0, counts_ttl: true }
     }
 

@@ -62,7 +62,7 @@ pub(super) const UNDO_GUARD_LEVEL: u32 = 8;
 pub(super) const TTL_HISTORY_LEVEL: u32 = 9;
 
 /// From this level on, a compare can tell that a key has no time to live of its own.
-pub(crate) const TTL_GUARD_LEVEL: u32 = 9;
+pub(super) const TTL_GUARD_LEVEL: u32 = 9;
 
 /// From this level on, a restore is a stored fact, and a successor skips epochs.
 pub(crate) const LINEAGE_LEVEL: u32 = 10;

@@ -35,10 +35,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             continue;
         };
         let epoch = view.ownership().map_or(0, |it| it.shard_map().epoch().0);
-        let facts = Node {
-            is_leader: raft.handle.status().is_leader(),
-            is_raising_level: node.is_raising_level(),
-        };
+        let facts = Node { is_leader: raft.handle.status().is_leader() };
         if !facts.is_leader {
             node.note_attempt(FOLLOW_TASK, None);
         }

@@ -1,7 +1,10 @@
 //! Data below the floor on real processes: the gate, the rise, and upgrades that are begun by mistake.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 
+use carp::Change;
+use kv_client::MapChange;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 
 use super::upgrade::{check_digests, kv_at, previous_release, use_new_program, wait_level};
@@ -12,6 +15,7 @@ use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::releases::{call, unpack};
 use crate::support::sandbox::Sandbox;
+use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 use crate::support::{budget, wait_until};
 
 const FIXTURE_PORTS: [u16; 3] = [21_140, 21_141, 21_142];
@@ -47,7 +51,7 @@ fn old_data_waits_for_all_members_until_the_lost_one_is_removed() {
                 assert_eq!(call(node, &Request::get(target)).status, 200, "{target}");
             }
             for target in
-                ["/kv/early", "/kv/early?stale", "/kv?stale", "/watch?all", "/backup", "/usage"]
+                ["/kv/early", "/kv/early?stale", "/kv?stale", "/watch", "/backup", "/usage"]
             {
                 let joint = if target.contains('?') { '&' } else { '?' };
                 let answer = node.get(&format!("{target}{joint}timeout=100ms")).unwrap();
@@ -89,6 +93,12 @@ fn old_cluster(program: PathBuf, flags: &[&str]) -> Cluster {
     cluster
 }
 
+fn leave_out() {
+    // `eprintln!` would show nothing for a test that passes.
+    let line = b"\nleft out: upgrades by mistake, which need a release: see .ci/rolling-upgrade\n";
+    std::io::stderr().write_all(line).unwrap();
+}
+
 fn upgrade(cluster: &mut Cluster, i: usize) {
     cluster.stop(i);
     use_new_program(cluster.node_setup_mut(i));
@@ -107,7 +117,7 @@ fn check_migrated(cluster: &mut Cluster) {
 fn an_upgrade_by_mistake_from_before_the_last_release_changes_nothing() {
     let older = std::env::var_os("OLDER_KV_DAEMON").map(PathBuf::from);
     let Some(program) = older.clone().or_else(previous_release) else {
-        return println!("left out: upgrades by mistake, which .ci/rolling-upgrade tests");
+        return leave_out();
     };
     let mut cluster = old_cluster(program.clone(), &["--max-level=9"]);
     if older.is_none() {
@@ -149,7 +159,7 @@ fn an_upgrade_by_mistake_from_before_the_last_release_changes_nothing() {
 #[test]
 fn an_upgrade_by_mistake_from_below_the_floor_leaves_the_lead_to_the_last_release() {
     let Some(program) = previous_release() else {
-        return println!("left out: upgrades by mistake, which .ci/rolling-upgrade tests");
+        return leave_out();
     };
     let mut cluster = old_cluster(program, &["--max-level=9"]);
     cluster.start_all();
@@ -165,4 +175,34 @@ fn an_upgrade_by_mistake_from_below_the_floor_leaves_the_lead_to_the_last_releas
     });
     upgrade(&mut cluster, 2);
     check_migrated(&mut cluster);
+}
+
+#[test]
+fn a_cluster_rises_without_the_others_and_takes_no_slots_from_an_old_one() {
+    let Some(program) = previous_release() else { return leave_out() };
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 4 };
+    let mut sharded = ShardedClusters::start_with(layout, |it| {
+        it.program.clone_from(&program);
+        it.flags.push("--max-level=9".to_owned());
+    });
+    sharded.clusters.iter().for_each(|it| wait_level(it, LEVEL_FLOOR - 1));
+    let keys = [0, 1].map(|it| sharded.key_of(it, "key"));
+    sharded.write_keys(&keys, 8);
+    let migrate = |cluster: &mut Cluster| {
+        cluster.node_setup_mut(0).flags.retain(|it| it != "--max-level=9");
+        upgrade(cluster, 0);
+        cluster.start_all();
+        wait_level(cluster, LEVEL_MAX);
+    };
+    migrate(&mut sharded.clusters[0]);
+    let epoch = sharded.start_change(MapChange::Members(Change::Drain(sharded.member(1).id)));
+    wait_until("the move says why it waits", || {
+        sharded.get(0, "/carp/moves").text().contains("below level 10")
+    });
+    assert_eq!(sharded.shard_map().route(keys[1].as_bytes()).member.id.as_str(), "b");
+
+    migrate(&mut sharded.clusters[1]);
+    sharded.wait_for_moves(epoch);
+    assert!(keys.iter().all(|key| sharded.clusters[0].get(0, &format!("/kv/{key}")).len() == 8));
 }

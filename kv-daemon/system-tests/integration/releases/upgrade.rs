@@ -330,7 +330,7 @@ fn no_cluster_joins_or_leaves_until_the_upgrade_is_finished() {
             "{output:?}"
         );
     };
-    check_refused(&sharded, &["add", "c", &sharded.member(2).urls[0]]);
+    check_refused(&sharded, &["add", "c", "--url", &sharded.member(2).urls[0]]);
     check_refused(&sharded, &["remove", "b"]);
     sharded.clusters[1].kill_all();
     let forget = ["carp", "forget", "b", "--accept-data-loss"];
@@ -347,7 +347,8 @@ fn no_cluster_joins_or_leaves_until_the_upgrade_is_finished() {
 fn the_last_kv_gets_all_keys_of_a_sharded_store_once_or_an_error() {
     let layout =
         ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut sharded = ShardedClusters::start(layout);
+    // That `kv` refuses the backups of a higher level.
+    let mut sharded = ShardedClusters::start_with(layout, |it| it.flags.push(STAND_IN.to_owned()));
     sharded.settle();
     let keys = Vec::from_iter((0..6).map(|it| sharded.key_of(it % 2, &format!("app/{it}."))));
     sharded.write_keys(&keys, 8);
@@ -357,16 +358,17 @@ fn the_last_kv_gets_all_keys_of_a_sharded_store_once_or_an_error() {
         kv_output(Command::new(&program).env_clear().args(line.split(' ')).output().unwrap())
     };
     let is_whole = |text: &str| keys.iter().all(|key| text.matches(key).count() == 1);
-    let is_refused = |it: &KvOutput| it.code != Some(0) && it.stderr.contains("upgrade kv");
 
     let watch = old_kv("watch app/ --prefix --from 1 --count 6");
-    assert!(is_whole(watch.text()) || is_refused(&watch) && watch.stdout.is_empty(), "{watch:?}");
+    let is_refused = watch.code != Some(0) && watch.stderr.contains("upgrade kv");
+    assert!(is_whole(watch.text()) || is_refused && watch.stdout.is_empty(), "{watch:?}");
     for key in &keys[..2] {
         let watch = old_kv(&format!("watch {key} --from 1 --count 1"));
         assert!(watch.code == Some(0) && watch.text().contains(key), "{watch:?}");
     }
     let path = sharded.path("backup").display().to_string();
     let backup = old_kv(&format!("backup {path}"));
-    let is_saved = backup.code == Some(0) && is_whole(kv(&["export", "--backup", &path]).text());
-    assert!(is_saved || is_refused(&backup) && !sharded.path("backup").exists(), "{backup:?}");
+    assert_eq!(backup.code, Some(0), "{backup:?}");
+    let export = kv(&["export", "--backup", &path]);
+    assert!(is_whole(export.text()), "{export:?}");
 }

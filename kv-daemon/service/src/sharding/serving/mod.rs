@@ -265,7 +265,7 @@ impl Serving {
                 Some((Round::CatchingUp { has_serving_peer }, Step::CatchUp))
             }
             (Round::CatchingUp { has_serving_peer }, Input::Done(true)) => {
-                self.on_caught_up(store, node, has_serving_peer)
+                self.on_caught_up(store, has_serving_peer)
             }
             (Round::Surveying(asked), Input::Surveyed(findings)) if self.state == State::Member => {
                 self.end_check(check_slots(store, self.file.as_ref(), &asked, &findings))
@@ -388,12 +388,7 @@ impl Serving {
             .then_some((Round::Following, Step::FollowNodes))
     }
 
-    fn on_caught_up(
-        &mut self,
-        store: &Store,
-        node: Node,
-        has_serving_peer: bool,
-    ) -> Option<(Round, Step)> {
+    fn on_caught_up(&mut self, store: &Store, has_serving_peer: bool) -> Option<(Round, Step)> {
         self.has_caught_up = true;
         match (store.ownership().map(|it| it.shard_map().epoch()), self.asked_at.take()) {
             // A cluster that has no map after all its entries had no place to lose.
@@ -408,10 +403,7 @@ impl Serving {
             _ if !self.has_unchecked_slots => None,
             _ if store.doubtful_ownership().is_none() => self.end_check(Ok(())),
             State::Member if has_serving_peer || members.is_empty() => self.end_check(Ok(())),
-            // The level decides what it has to wait for.
-            State::Member if !node.is_raising_level => {
-                Some((Round::Surveying(members.clone()), Step::Survey(members)))
-            }
+            State::Member => Some((Round::Surveying(members.clone()), Step::Survey(members))),
             _ => None,
         }
     }

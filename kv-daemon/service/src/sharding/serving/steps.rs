@@ -94,6 +94,4 @@ pub enum Input {
 pub struct Node {
     /// Whether it leads.
     pub is_leader: bool,
-    /// Whether a new cluster is about to rise to its first level.
-    pub is_raising_level: bool,
 }

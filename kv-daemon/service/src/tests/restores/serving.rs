@@ -11,7 +11,7 @@ use crate::internal::sharding::{MapFile, StoreId};
 use crate::internal::{Purpose, Readiness, Unready};
 use crate::sharding::own_urls::Target;
 
-const LEADER: Node = Node { is_leader: true, is_raising_level: false };
+const LEADER: Node = Node { is_leader: true };
 
 fn new_node() -> Serving {
     let mut serving = Serving::new(None, None);
@@ -57,15 +57,6 @@ fn a_serving_peer_ends_the_wait_once_that_is_recorded() {
     assert_eq!(step(200, true).0, Step::Record(Record::default()));
     assert_eq!(step(200, true).1, State::Member);
     assert!(serving.verdict().is_plain());
-}
-
-#[test]
-fn the_slots_are_checked_only_at_the_first_level() {
-    for is_raising_level in [false, true] {
-        let (mut serving, store) = (new_node(), restored("b", &first_map()).view());
-        run(&mut serving, &store, (Node { is_raising_level, ..LEADER }, Target::Node), |_| false);
-        assert_eq!(serving.problems(ms(0), Duration::ZERO).is_empty(), is_raising_level);
-    }
 }
 
 #[test]
@@ -128,7 +119,7 @@ fn only_a_leader_follows_the_nodes_also_after_a_change_was_taken_back() {
         serving.on(Event::Members(BTreeSet::from([address.to_owned()])));
     }
     let mut follows = |is_leader| {
-        let node = Node { is_leader, ..LEADER };
+        let node = Node { is_leader };
         run(&mut serving, &store, (node, Target::Node), |it| *it == Step::FollowNodes)
             == Step::FollowNodes
     };

@@ -46,8 +46,7 @@ impl Cluster {
     pub async fn decide_serving(self: Rc<Self>, world: Rc<World>) -> Checked {
         let mut input = Input::Done(true);
         while self.is_running() {
-            let node =
-                Node { is_leader: self.elects_until.get() <= world.now(), is_raising_level: false };
+            let node = Node { is_leader: self.elects_until.get() <= world.now() };
             self.tell(Event::Members(BTreeSet::from([self.address.borrow().clone()])));
             let step = self.serving.borrow_mut().step(world.now(), &self.store.view(), node, input);
             input = match step {
