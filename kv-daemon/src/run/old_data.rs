@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::admin::rise::{Answer, Answers, check_start, may_stand};
-use kv_service::store::level::LEVEL_FLOOR;
+use kv_service::admin::rise::{Answer, Answers, check_start, is_old_data, may_stand};
 use raft_core::bootstrap::NodeState;
 use raft_core::membership::Membership;
 use raft_core::storage::Storage;
@@ -25,7 +24,7 @@ impl NodeTask {
     /// Waits until this node may open its log. Returns whether it may stand for election then.
     pub(super) async fn wait_for_members(&self, dir: &DataDir) -> Result<bool, ExitCause> {
         let mark = dir.level_mark();
-        if LEVEL_FLOOR <= mark.report().prepared() {
+        if !is_old_data(mark.report()) {
             return Ok(true);
         }
         let (disk, meta) = (Arc::clone(dir.disk()), dir.meta().clone());
@@ -35,7 +34,7 @@ impl NodeTask {
         loop {
             let (answers, has_started) = self.ask_cluster(dir, &membership).await;
             // A leader that this node does not know may have prepared it.
-            let has_started = has_started || LEVEL_FLOOR <= mark.report().prepared();
+            let has_started = has_started || !is_old_data(mark.report());
             let verdict = check_start(&membership, &answers, has_started);
             self.node.set_wait_for_members(verdict.clone().err());
             if verdict.is_ok() {

@@ -162,6 +162,10 @@ impl Raft {
         self.common.stands_aside = stands_aside;
     }
 
+    pub(crate) fn stands_aside(&self) -> bool {
+        self.common.stands_aside
+    }
+
     /// Handles an event. Time never goes back: if an earlier call passed a later `now`, that time
     /// is used instead.
     pub fn step(&mut self, now: Time, event: Event) {

@@ -40,6 +40,12 @@ pub enum RiseStep {
     Level(UpgradeStep),
 }
 
+/// Whether the directory of this report shows that its cluster is below the floor. A store does not, until it has
+/// applied its log.
+pub fn is_old_data(report: LevelReport) -> bool {
+    report.prepared() < LEVEL_FLOOR
+}
+
 /// Whether a node talks to a peer whose program supports the levels up to `level_max`.
 pub fn can_talk_to(level_max: u32) -> bool {
     LEVEL_FLOOR <= level_max
@@ -91,9 +97,13 @@ pub fn next_rise(
         return RiseStep::ConfirmMap(command);
     }
     // Founders prepare the floor before they form a cluster, so the early death of one does not stop it.
-    let is_new = LEVEL_FLOOR <= own.prepared() && *store == Store::default();
+    let is_new = !is_old_data(own) && *store == Store::default();
     let of_founder = LevelReport::new(LEVEL_FLOOR, LEVEL_FLOOR);
     let mut reports = BTreeMap::from_iter(answers.iter().map(|(id, answer)| match answer {
+        // It could follow to the floor, but nobody has asked it to give up its way back.
+        Ok(it) if it.is_older_release && is_old_data(it.report) => {
+            (*id, Err("it runs an older release".to_owned()))
+        }
         Ok(answer) => (*id, Ok(answer.report)),
         Err(_) if is_new => (*id, Ok(of_founder)),
         Err(why) => (*id, Err(why.clone())),
@@ -194,7 +204,9 @@ mod tests {
             (9, 9, "nnn", "prepare 11"),
             (9, 11, "nnn", "raise 11"),
             (9, 9, "nnl", "prepare 10"),
-            (9, 9, "nn6", "too old"),
+            (9, 9, "nn6", "silent"),
+            (9, 9, "nn7", "silent"),
+            (0, 10, "ll7", "raise 10"),
             (9, 11, "nn-", "silent"),
             (0, 0, "nn-", "silent"),
             (0, 10, "nnn", "prepare 11"),
@@ -209,7 +221,6 @@ mod tests {
             let found = match next_rise(&store.view(), own, &membership, &answers) {
                 RiseStep::Level(UpgradeStep::Prepare(level)) => format!("prepare {level}"),
                 RiseStep::Level(UpgradeStep::Raise(it)) => format!("raise {}", it.level()),
-                RiseStep::Level(UpgradeStep::TooOld(_)) => "too old".to_owned(),
                 RiseStep::Level(UpgradeStep::Silent(_)) => "silent".to_owned(),
                 step => format!("{step:?}"),
             };

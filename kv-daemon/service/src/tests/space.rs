@@ -34,6 +34,7 @@ fn a_full_disk_accepts_what_frees_space_and_the_end_of_a_pause() {
         (encode_as_command(&delete("large")), FreesSpace),
         (delete_all_or(Vec::new()), FreesSpace),
         (encode_compact(3), Essential),
+        (encode_raise(crate::store::level::LEVEL_MAX), Essential),
     ];
     for (command, priority) in cases {
         assert_eq!(store.space_priority(&command), priority, "{command:?}");

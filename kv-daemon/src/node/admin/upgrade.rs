@@ -25,7 +25,7 @@ use raft_core::types::NodeId;
 
 use super::Admin;
 use super::forward::{decode, encode};
-use crate::cluster::discovery::{NodeAnswer, send_as};
+use crate::cluster::discovery::{NodeAnswer, fetch_hello, send_as};
 use crate::cluster::transport::headers::problem_detail;
 use crate::cluster::transport::http1::unexpected_status_message;
 use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
@@ -79,7 +79,9 @@ pub(in crate::node) async fn survey(
         true => (id, NodeLevels::prepare(raft.handle.level_mark(), level_to_prepare).await),
         false => (id, ask_node(node, &address, id, level_to_prepare, deadlines).await),
     };
-    let members = Vec::from_iter(membership.members().map(|(id, it)| (id, it.address.clone())));
+    // Only a leader records a new address, and old data gets a leader only by these answers.
+    let address_of = |(id, _)| Some((id, node.driver().address_of(id, &membership)?));
+    let members = Vec::from_iter(membership.members().filter_map(address_of));
     let answers = BTreeMap::from_iter(join_all(members.into_iter().map(ask)).await);
     let (store, own) = (raft.store.view(), raft.handle.level_mark().report());
     let next_step = match store.level() < LEVEL_FLOOR {
@@ -118,7 +120,7 @@ impl Survey {
     }
 
     /// The status, unless a member keeps the level from rising.
-    fn unless_blocked(&self) -> Result<UpgradeStatus, AdminError> {
+    pub fn unless_blocked(&self) -> Result<UpgradeStatus, AdminError> {
         let status = self.to_status();
         let Some(why) = &status.problem else { return Ok(status) };
         let is_too_old = matches!(self.next_step, RiseStep::Level(UpgradeStep::TooOld(_)));
@@ -158,7 +160,11 @@ impl Survey {
 
 /// Raises the level as far as the members allow; only the leader can do this. The last survey says
 /// whether the upgrade is done.
-async fn raise(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Result<Survey, AdminError> {
+pub(in crate::node) async fn raise(
+    node: &KvNode,
+    raft: &RunningRaft,
+    deadline: Instant,
+) -> Result<Survey, AdminError> {
     let mut level_to_prepare = 0;
     while Instant::now() < deadline {
         if node.require_floor().is_err() {
@@ -221,13 +227,15 @@ pub(crate) async fn ask_node(
         post(node, address, "/raft/level", request, deadlines).await?;
     match status {
         StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
-        // A program without levels.
-        StatusCode::NOT_FOUND => Ok(NodeLevels {
-            version: "0.1.0".to_owned(),
-            max_level: 0,
-            prepared_level: 0,
-            floor: None,
-        }),
+        // A program without levels, or a stranger.
+        StatusCode::NOT_FOUND => {
+            match fetch_hello(address, node.tls.between_nodes.as_deref(), deadlines).await? {
+                Hello { identity, version, .. } if identity.node_id == id => {
+                    Ok(NodeLevels { version, max_level: 0, prepared_level: 0, floor: None })
+                }
+                hello => Err(format!("another node is at its address: {}", hello.identity)),
+            }
+        }
         _ => Err(unexpected_status_message(status, &problem_detail(&body))),
     }
 }

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_service::admin::rise::{RiseStep, explain_wait, may_stand};
+use kv_service::admin::AdminError;
+use kv_service::admin::rise::{RiseStep, explain_wait, is_old_data, may_stand};
 use kv_service::store::level::LEVEL_FLOOR;
 use raft_core::bootstrap::BootstrapDecision;
 use raft_core::internal::stand_aside;
 use raft_core::level::UpgradeStep;
 use raft_core::state_machine::StateMachine;
 
-use crate::node::admin::upgrade::{RETRY_INTERVAL, finish_on_leader, survey};
-use crate::node::{KvNode, RECHECK_INTERVAL, RunningRaft};
+use crate::node::admin::upgrade::{RETRY_INTERVAL, finish_on_leader, raise, survey};
+use crate::node::{KvNode, RunningRaft};
 
 /// How long a new cluster tries to rise beyond the floor by itself.
 const RISE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
@@ -59,36 +60,50 @@ pub async fn after_floor(node: Arc<KvNode>, work: impl Future<Output = ()>) {
 }
 
 async fn reach_floor(node: &KvNode, raft: &RunningRaft) {
-    // Otherwise the store may be below the floor only because it has not applied its log yet.
-    let mut is_cluster_below = raft.handle.level_mark().report().prepared() < LEVEL_FLOOR;
-    while node.require_floor().is_err() && !node.is_stopping() {
-        let deadline = || Instant::now() + node.deadlines().change;
+    let mut is_cluster_below = is_old_data(raft.handle.level_mark().report());
+    let deadline = || Instant::now() + node.deadlines().change;
+    while node.require_floor().is_err() && !raft.handle.status().is_stop_requested {
         let leader = raft.handle.status().leader();
         is_cluster_below =
             is_cluster_below || leader.is_some() && raft.read_barrier(deadline()).await.is_ok();
-        let mut pause = RECHECK_INTERVAL;
-        if is_cluster_below && node.require_floor().is_err() {
-            let survey = survey(node, raft, 0, deadline()).await;
-            let answers = survey.answers();
-            stand_aside(&raft.handle, !may_stand(&survey.membership, &answers));
-            let wait = explain_wait(&survey.membership, &answers);
-            let is_blocked = matches!(
-                survey.next_step,
-                RiseStep::Level(UpgradeStep::Silent(_) | UpgradeStep::TooOld(_))
-            );
-            if raft.handle.status().is_leader() && !is_blocked {
-                finish_on_leader(node, raft, deadline()).await;
-            } else if wait.is_some() {
-                pause = SILENT_MEMBER_INTERVAL;
-            }
-            let has_older = answers.values().flatten().any(|it| it.is_older_release);
-            node.set_wait_for_members(wait.filter(|_| is_blocked || has_older));
+        if node.require_floor().is_ok() {
+            return;
         }
+        let survey = survey(node, raft, 0, deadline()).await;
+        let answers = survey.answers();
+        is_cluster_below |= answers.values().flatten().any(|it| is_old_data(it.report));
+        stand_aside(&raft.handle, is_cluster_below && !may_stand(&survey.membership, &answers));
+        let wait = match survey.next_step {
+            _ if !is_cluster_below => None,
+            RiseStep::Level(UpgradeStep::Silent(_) | UpgradeStep::TooOld(_)) => {
+                explain_wait(&survey.membership, &answers)
+            }
+            _ => raise_as_leader(node, raft, deadline()).await,
+        };
+        let is_idle = wait.is_some() || leader.is_none();
+        node.set_wait_for_members(wait);
         if node.require_floor().is_err() {
-            node.wait_for_leader_change(raft, leader, pause).await;
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            let pause = if is_idle { SILENT_MEMBER_INTERVAL } else { RETRY_INTERVAL };
+            match node.is_removed(&raft.handle.status()) {
+                true => tokio::time::sleep(SILENT_MEMBER_INTERVAL).await,
+                false => node.wait_for_leader_change(raft, leader, pause).await,
+            }
         }
     }
+}
+
+/// Returns why this node, as the leader, has failed.
+async fn raise_as_leader(node: &KvNode, raft: &RunningRaft, deadline: Instant) -> Option<String> {
+    let is_leader = || raft.handle.status().is_leader();
+    if !is_leader() {
+        return None;
+    }
+    let why = match raise(node, raft, deadline).await.and_then(|it| it.unless_blocked()).err()? {
+        AdminError::Refused(_, why) => why,
+        AdminError::Failed(failure) => format!("{:?}", failure.reason),
+        AdminError::AtLeader(_) => return None,
+    };
+    is_leader().then(|| format!("the data is below level {LEVEL_FLOOR}, and cannot migrate: {why}"))
 }
 
 /// Raises a cluster that has just formed, unless a member is too old. This node is not ready until then,

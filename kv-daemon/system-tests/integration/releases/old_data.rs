@@ -206,3 +206,22 @@ fn a_cluster_rises_without_the_others_and_takes_no_slots_from_an_old_one() {
     sharded.wait_for_moves(epoch);
     assert!(keys.iter().all(|key| sharded.clusters[0].get(0, &format!("/kv/{key}")).len() == 8));
 }
+
+/// As when the migration is tried on the copy.
+#[test]
+fn old_data_migrates_at_new_addresses() {
+    budget::reserve(3);
+    let sandbox = unpack("88186d2e/three-nodes-clean");
+    sandbox.ports.reserve_fixed(&FIXTURE_PORTS);
+    let ports = [(); 3].map(|()| sandbox.reserve_port());
+    let mut nodes = [0, 1, 2].map(|i| {
+        let mut setup = Setup::new(sandbox.root(), &format!("n{}", i + 1), ports[i]);
+        let peers = ports.iter().filter(|it| **it != ports[i]).map(|it| format!("127.0.0.1:{it}"));
+        setup.flags.push(format!("--peers={}", Vec::from_iter(peers).join(",")));
+        setup.start()
+    });
+    for node in &mut nodes {
+        node.wait_ready();
+        assert_eq!(call(node, &Request::get("/kv?count")).json()["count"], 16);
+    }
+}

@@ -196,7 +196,9 @@ impl Leadership {
     }
 
     fn is_willing(&self, cx: &Context) -> bool {
-        cx.raft.log().membership().is_voter(cx.raft.id()) && !self.is_stopping
+        cx.raft.log().membership().is_voter(cx.raft.id())
+            && !self.is_stopping
+            && !cx.raft.stands_aside()
     }
 }
 
