@@ -26,7 +26,7 @@ pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
 pub use crate::replica::submit::{Batch, BatchResult, Retry, SubmissionId, Submissions, Update};
-pub use crate::side_message::{is_priority_signal, is_probe};
+pub use crate::side_message::is_probe;
 use crate::space::DiskUsage;
 pub use crate::space::shortage::Shortage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};
@@ -66,11 +66,6 @@ pub fn call_state_in_passes(node: &mut OpenedNode) {
 /// Spares a program whose state is empty at every start the snapshot of its first state.
 pub fn begin_empty(node: &mut OpenedNode) {
     node.has_first_state = false;
-}
-
-/// See [`Setup::sharing_level`].
-pub fn share_acknowledgements_from(node: &mut OpenedNode, level: u32) {
-    node.sharing_level = level;
 }
 
 /// Keeps a node from standing for election, from its start until [`stand_aside`] ends that.

@@ -104,12 +104,7 @@ impl SideMessage {
     }
 }
 
-/// Whether this message is about priorities. Version 0.2.0 and earlier ones cannot read it.
-pub fn is_priority_signal(body: &Body) -> bool {
-    body.side_kind() == Some(PRIORITY)
-}
-
-/// Whether this is a probe or its answer. Version 0.5.0 and earlier ones cannot read those.
+/// Whether this is a probe or its answer.
 pub fn is_probe(body: &Body) -> bool {
     matches!(body.side_kind(), Some(PROBE | ECHO))
 }

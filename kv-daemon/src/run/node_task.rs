@@ -4,13 +4,10 @@ use std::sync::{Arc, PoisonError};
 
 use futures_util::FutureExt;
 use kv_service::internal::serving::Event;
-use kv_service::store::fingerprint::COMPARE_LEVEL;
 use kv_service::store::legacy::MapState;
 use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{
-    begin_aside, begin_empty, call_state_in_passes, set_replaced_dir, share_acknowledgements_from,
-};
+use raft_core::internal::{begin_aside, begin_empty, call_state_in_passes, set_replaced_dir};
 use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
@@ -101,7 +98,6 @@ impl NodeTask {
         if !may_stand {
             begin_aside(&mut opened_node);
         }
-        share_acknowledgements_from(&mut opened_node, COMPARE_LEVEL);
         opened_node.set_scrub_interval(self.added.scrub_interval());
 
         let membership = opened_node.membership();

@@ -73,12 +73,6 @@ impl Query {
 }
 
 impl Answer {
-    /// Stands in for the answer of a program that knows no repair. All that it can do is to admit a
-    /// new node.
-    pub fn of_older_program() -> Answer {
-        Answer { has_leader: true, ..Answer::default() }
-    }
-
     /// The bytes to send.
     pub fn encode(&self) -> Bytes {
         let payloads =

@@ -60,10 +60,10 @@ impl<S: StateMachine> Replica<S> {
         let Some(last) = self.healing.poll(&self.cx, self.snapshots.is_writing()) else { return };
         match self.cx.raft.leader() {
             Some(leader) if leader == self.cx.raft.id() => self.append_for_healing(last),
-            Some(leader) if self.calls.shares_acknowledgements() => {
+            Some(leader) => {
                 self.cx.send(leader, 0, SideMessage::Notice(Notice::WantsEntry(last)));
             }
-            _ => {}
+            None => {}
         }
     }
 

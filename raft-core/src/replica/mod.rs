@@ -307,7 +307,7 @@ impl<S: StateMachine> Replica<S> {
         if self.leadership.probe(&mut self.cx) {
             self.guard.share_now(self.cx.now);
         }
-        self.guard.poll(&mut self.cx, || self.calls.shares_acknowledgements());
+        self.guard.poll(&mut self.cx);
         self.signal_priority();
         self.log_limit.adjust(&self.cx, self.space.state_bytes(&self.cx));
         self.propose_waiting();

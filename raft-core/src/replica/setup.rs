@@ -22,11 +22,6 @@ pub struct Setup {
     pub defers_state_calls: bool,
     /// Limits the memory of the log. Proposals may then wait before they are appended.
     pub log_bytes_max: Option<u64>,
-    /// Whether it heals damage, and notices that it is an old copy. Off only to simulate version 0.1.0.
-    pub guards_disk: bool,
-    /// From which level members tell each other what they have acknowledged. 0, except for a server whose
-    /// peers may be of version 0.1.0, which cannot read those messages.
-    pub sharing_level: u32,
     /// Whether it keeps within its disk. Off only for simulated disks without a size.
     pub watches_space: bool,
 }
@@ -42,13 +37,10 @@ impl Setup {
         let found_values = state.value_store().map(|it| storage.snapshots().open_values(it));
         let mut replica = Replica::new(self.config, recovered, state, self.waiting_max, now);
         replica.cx.raft.hasten_first_election();
-        replica.calls.sharing_level = self.sharing_level;
         if self.defers_state_calls {
             replica.calls.defer();
         }
-        if self.guards_disk {
-            guard_disk(&mut replica, storage.snapshots())?;
-        }
+        guard_disk(&mut replica, storage.snapshots())?;
         if let Some(found) = found_values {
             replica.keep_values(found?);
         }

@@ -37,8 +37,6 @@ pub(super) struct StateCalls<S> {
     deferred: Option<Box<DeferredCalls>>,
     /// Whether the state keeps itself on disk.
     is_state_kept: bool,
-    /// See [`Setup::sharing_level`](super::setup::Setup::sharing_level).
-    pub sharing_level: u32,
     /// Why the state has ended the replica.
     pub failure: Option<Malformed>,
 }
@@ -71,13 +69,7 @@ struct DeferredCalls {
 impl<S: StateMachine> StateCalls<S> {
     pub fn new(state: S) -> StateCalls<S> {
         let is_state_kept = state.applied_position().is_some();
-        StateCalls {
-            state: Some(state),
-            deferred: None,
-            is_state_kept,
-            sharing_level: 0,
-            failure: None,
-        }
+        StateCalls { state: Some(state), deferred: None, is_state_kept, failure: None }
     }
 
     /// Makes a new replica hand out its calls as jobs.
@@ -224,10 +216,6 @@ impl<S: StateMachine> StateCalls<S> {
 
     pub fn snapshot_bytes(&self) -> Option<u64> {
         self.fact(|it| it.snapshot_bytes, S::snapshot_bytes)
-    }
-
-    pub fn shares_acknowledgements(&self) -> bool {
-        self.sharing_level <= self.fact(|it| it.level, S::cluster_level)
     }
 
     /// The level after the last job; 0 if calls are not deferred.

@@ -28,8 +28,6 @@ fn waits_in_term(term: u64) -> Vec<Duration> {
         waiting_max: 1,
         defers_state_calls: false,
         log_bytes_max: None,
-        sharing_level: 0,
-        guards_disk: false,
         watches_space: false,
     };
     let mut now = Time(0);

@@ -86,10 +86,6 @@ pub trait App: Sized + fmt::Debug + 'static {
     #[doc(hidden)]
     const BINDS_TO_TERMS: bool = false;
 
-    /// From which level members tell each other what they have acknowledged.
-    #[doc(hidden)]
-    const SHARING_LEVEL: u32 = 0;
-
     /// Whether a request may be in the log several times, and must change the state only once.
     #[doc(hidden)]
     const REPEATS_COMMANDS: bool = false;

@@ -162,10 +162,6 @@ impl<A: App> ObservedState<A> {
         self.taken_effect.get()
     }
 
-    pub(crate) fn shares_acknowledgements(&self) -> bool {
-        A::SHARING_LEVEL <= self.inner.cluster_level()
-    }
-
     fn value_read_count(&self) -> Option<u64> {
         self.inner.value_store().map(|values| values.stats().reads)
     }

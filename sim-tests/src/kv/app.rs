@@ -55,7 +55,6 @@ impl App for Kv {
     type Call = KvCall;
 
     const LEVEL_MAX: u32 = LEVEL_MAX;
-    const SHARING_LEVEL: u32 = kv_service::store::fingerprint::COMPARE_LEVEL;
 
     fn empty_state() -> SharedStore {
         SharedStore::new()

@@ -183,8 +183,6 @@ impl RepairingProcess {
 pub(super) struct OldCopy {
     pub(super) image: SimulatedDisk,
     pub(super) wipe_count: u64,
-    /// Whether the cluster shared acknowledgements when the copy was made.
-    pub(super) was_sharing: bool,
 }
 
 /// A process that has no cluster yet.
@@ -414,12 +412,6 @@ impl<A: App> Host<A> {
 
     pub(super) fn has_older_program(&self) -> bool {
         self.level_max < A::LEVEL_MAX
-    }
-
-    /// Whether the program is of version 0.1.0, which knows no notices, value files or repairs.
-    pub(super) fn has_first_program(&self) -> bool {
-        let level_max = self.level_mark().map_or(self.level_max, |it| it.report().level_max());
-        level_max == 0 && A::LEVEL_MAX != 0
     }
 
     /// Whether META has a level that the program does not support.

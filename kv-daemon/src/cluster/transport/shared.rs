@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
-use kv_service::admin::rise::can_talk_to;
 use log::warn;
-use raft_core::internal::is_priority_signal;
 use raft_core::membership::{MEMBERS_MAX, Membership};
 use raft_core::message::Message;
 use raft_core::transport::stream::{PeerLink, StreamKind};
@@ -92,12 +90,6 @@ impl Shared {
     pub(super) fn send_request(self: &Arc<Self>, now: Time, message: Message, should_flush: bool) {
         let peer = self.peer(message.to);
         let Some(kind) = StreamKind::of(&message.body) else {
-            let is_accepted = |program: &Program| can_talk_to(program.max_level);
-            if is_priority_signal(&message.body)
-                && !lock(&peer.program).as_ref().is_some_and(is_accepted)
-            {
-                return;
-            }
             // Snapshot chunks and values do not travel on a stream: separate tasks send them. In a
             // full queue, a new message replaces the oldest.
             let (queue, task) = match message.body.value_message() {

@@ -9,7 +9,7 @@ use super::protocol::{Answer, Request};
 use crate::cluster::{Settings, Standing};
 use crate::codec::decode_leading_value;
 use crate::node::{Handle, RepairPeers, lock};
-use crate::repair::{self, Repair};
+use crate::repair::Repair;
 use crate::state_machine::StateMachine;
 use crate::transport::MemberTransport;
 use crate::types::Time;
@@ -34,7 +34,6 @@ impl<S: StateMachine, T: MemberTransport> RepairPeers for Peers<'_, S, T> {
             .map_err(|it| it.to_string())?;
         match decode_leading_value(&bytes, "an answer").map_err(|it| it.to_string())? {
             (Answer::Done, length) => Ok(bytes.slice(length..)),
-            (Answer::Refused(_), _) => Ok(repair::Answer::of_older_program().encode()),
             (other, _) => Err(other.into_error_text()),
         }
     }

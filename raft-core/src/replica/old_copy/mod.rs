@@ -35,10 +35,6 @@ pub(super) struct RollbackGuard {
     is_unshared: bool,
     share_at: Time,
     repeat_at: Time,
-    /// Whether the peers are known to understand notices.
-    may_ask: bool,
-    /// The end of the log at the start, until it is applied. Only then the state knows its level.
-    replays_until: Option<Index>,
     /// Differs from start to start, so that no old answer counts.
     question_id: u64,
     /// Who is not asked again before `ask_at`.
@@ -51,19 +47,17 @@ pub(super) struct RollbackGuard {
 }
 
 impl RollbackGuard {
-    /// The guard of a new replica. Without a stored table, its peers may be too old to answer.
+    /// The guard of a new replica. Without a stored table, it begins without a quarantine.
     pub fn begin(cx: &Context, stored: Option<Acknowledged>, has_lost_table: bool) -> Self {
-        let (me, last) = (cx.raft.id(), cx.raft.log().last());
-        let (may_ask, table) = (stored.is_some() || has_lost_table, stored.unwrap_or_default());
+        let me = cx.raft.id();
+        let (had_table, table) = (stored.is_some() || has_lost_table, stored.unwrap_or_default());
         let own = table.of(me);
         let mut guard = RollbackGuard {
             table: Some(table),
             is_unstored: has_lost_table,
-            may_ask,
-            replays_until: Some(last.index),
             question_id: cx.raft.last_request_id(),
             ask_at: cx.now,
-            quarantine: may_ask.then(|| Quarantine::begin(&cx.raft, has_lost_table)),
+            quarantine: had_table.then(|| Quarantine::begin(&cx.raft, has_lost_table)),
             ..RollbackGuard::default()
         };
         guard.check_not_behind(&cx.raft, me, own);
@@ -186,10 +180,8 @@ impl RollbackGuard {
     }
 
     /// Asks or tells the other members, if that is due.
-    pub fn poll(&mut self, cx: &mut Context, shares_acknowledgements: impl FnOnce() -> bool) {
-        self.may_ask = self.may_ask || self.table.is_some() && shares_acknowledgements();
+    pub fn poll(&mut self, cx: &mut Context) {
         let now = cx.now;
-        self.replays_until.take_if(|last| cx.raft.log().last().index.min(*last) <= cx.applied);
         self.quarantine.take_if(|it| it.ends_at <= now);
         if self.ask_at <= now {
             self.ask_at = now + cx.raft.config().election_timeout_min / 4;
@@ -221,15 +213,13 @@ impl RollbackGuard {
     }
 
     fn avoids(&self, raft: &Raft, peer: NodeId) -> bool {
-        raft.is_only_voter()
-            && (self.may_ask || self.replays_until.is_some())
-            && !self.answered.contains(&peer)
+        raft.is_only_voter() && self.table.is_some() && !self.answered.contains(&peer)
     }
 
     fn ask(&mut self, cx: &mut Context, peer: NodeId) {
         // A peer that has answered may lead by now, and be the only one that this node can ask.
         let is_open = !self.answered.contains(&peer) || self.quarantine.is_some();
-        if self.may_ask && is_open && self.asked.insert(peer) {
+        if self.table.is_some() && is_open && self.asked.insert(peer) {
             cx.send(peer, self.question_id, SideMessage::Notice(Notice::Question));
         }
     }
@@ -261,7 +251,7 @@ impl RollbackGuard {
 
     /// Returns whether this node leads, and shares a table.
     fn sample_acknowledged(&mut self, raft: &Raft) -> bool {
-        let term = raft.term_if_ready_leader().filter(|_| self.may_ask);
+        let term = raft.term_if_ready_leader();
         let (Some(table), Some(term)) = (&mut self.table, term) else { return false };
         // What a sole voter commits may be made up, and must not hide the evidence against it.
         let is_recorded = |(id, _): &(NodeId, Index)| *id != raft.id() || !raft.is_only_voter();

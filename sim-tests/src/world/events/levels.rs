@@ -11,7 +11,6 @@ use raft_core::level::{LevelReport, UpgradeStep, next_step};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::META_FILE;
-use raft_core::storage::trust::ACKED_FILE;
 use raft_core::types::{AdminRequestId, NodeId, ProposalId, Time};
 
 use super::membership::CHANGE_TIMEOUT;
@@ -76,31 +75,6 @@ impl<A: App> World<A> {
         self.exit_process(machine, Exit::from_storage_error(error));
         self.install_newest_program(machine);
         self.schedule_start(machine, UPGRADE_DOWNTIME);
-    }
-
-    /// The first program gets a notice or a value message. Nobody asks a removed node for its level.
-    pub(super) fn on_unknown_message(&mut self, from: Machine, to: Machine) {
-        if self.is_certainly_member(to, self.hosts[to].id) && A::SHARING_LEVEL != 0 {
-            self.record_violation(
-                Rule::I20,
-                format!("{from} sends what the program of {to} cannot read"),
-            );
-        }
-    }
-
-    /// The first program must find no file that it does not know in a directory that it accepts.
-    pub(super) fn check_files_of_first_program(&mut self, machine: Machine) {
-        let disk = &self.hosts[machine].disk;
-        let unknown = disk.paths().into_iter().find(|it| it == ACKED_FILE || it.ends_with(".pack"));
-        if let Some(path) = unknown.filter(|_| disk.wrong_file().is_none())
-            && self.is_certainly_member(machine, self.hosts[machine].id)
-            && A::SHARING_LEVEL != 0
-        {
-            self.record_violation(
-                Rule::I20,
-                format!("the program of {machine} cannot read {path}"),
-            );
-        }
     }
 
     /// Lets a leader try to raise the level, if its cluster is new or the faults are over.

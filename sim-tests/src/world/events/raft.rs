@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use raft_core::cluster::{self, ChangeInput, Contact};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{Jobs, ReplicaDriver, is_priority_signal, is_probe};
+use raft_core::internal::{Jobs, ReplicaDriver};
 use raft_core::message::{Body, Message};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
@@ -136,15 +136,6 @@ impl<A: App> World<A> {
         if message.body.is_from_leader() && self.hosts[from].is_astray && !self.hosts[to].is_astray
         {
             self.record_violation(Rule::I14, format!("{from} leads {to} with wrong data"));
-        }
-        // The server's transport knows the programs of its peers. One may still run that is replaced.
-        if (is_priority_signal(&message.body) || is_probe(&message.body))
-            && (self.hosts[to].has_older_program() || self.hosts[to].has_first_program())
-        {
-            return;
-        }
-        if message.body.value_message().is_some() && self.hosts[to].has_first_program() {
-            return self.on_unknown_message(from, to);
         }
         let host = &mut self.hosts[to];
         if host.faults.has_foreign_peer || host.faults.has_byzantine_peer {

@@ -28,8 +28,7 @@ impl<A: App> World<A> {
     /// The storage has failed to open. An operator takes care of a wrong file.
     pub(super) fn repair_or_exit(&mut self, machine: Machine, dir: DataDir, damage: StorageError) {
         let (now, host) = (self.local_time(machine), &mut self.hosts[machine]);
-        let is_repairable =
-            damage.is_damage() && host.disk.wrong_file().is_none() && !host.has_first_program();
+        let is_repairable = damage.is_damage() && host.disk.wrong_file().is_none();
         // The checkers judge an exit for which there is no reason.
         if !is_repairable || !host.is_disk_damaged && !host.must_repair {
             return self.exit_process(machine, Exit::from_storage_error(&damage));
@@ -111,9 +110,6 @@ impl<A: App> World<A> {
         let Some(dir) = peer.dir().filter(|_| peer.disk.wrong_file().is_none()) else {
             return Some((delay, Err("connection refused".to_owned())));
         };
-        if peer.has_first_program() {
-            return Some((delay, Ok(Answer::of_older_program().encode())));
-        }
         if let Process::Repairing(_) = peer.process {
             self.marks.hit_added(AddedMark::DamagedNodeAnswered);
         }
@@ -189,9 +185,7 @@ impl<A: App> World<A> {
         machines.iter().any(|it| self.hosts[it].lacks_room())
             || machines.iter().all(|machine| {
                 let host = &self.hosts[machine];
-                let Some(running) =
-                    host.running().filter(|it| it.replica.state().shares_acknowledgements())
-                else {
+                let Some(running) = host.running() else {
                     return true;
                 };
                 let disk = running.dir.disk();

@@ -121,9 +121,6 @@ impl<A: App> World<A> {
         );
         let driver = self.hosts[machine].driver.as_mut().expect("the directory is open");
         driver.set_cluster(local_time, cluster, founding);
-        if self.hosts[machine].has_first_program() {
-            self.check_files_of_first_program(machine);
-        }
         let lacks_only_inodes = self.lacks_only_inodes(machine);
         let (mut storage, mut recovered) = match self.recover(machine, &dir) {
             Ok(opened) => opened,
@@ -168,15 +165,12 @@ impl<A: App> World<A> {
         }
         let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let host = &self.hosts[machine];
-        let has_table =
-            !host.has_first_program() && host.disk.contents(trust::ACKED_FILE).is_some();
+        let has_table = host.disk.contents(trust::ACKED_FILE).is_some();
         let setup = Setup {
             config: raft_config(&settings, id, seed),
             waiting_max: settings.waiting_max as usize,
             defers_state_calls: self.has_apply_threads(),
             log_bytes_max: self.plan.log_bytes_max().filter(|_| !A::IS_EMBEDDED),
-            sharing_level: A::SHARING_LEVEL,
-            guards_disk: !host.has_first_program(),
             watches_space: self.space.is_limited(),
         };
         let (mut replica, log_writer) =

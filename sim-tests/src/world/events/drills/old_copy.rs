@@ -29,18 +29,15 @@ impl<A: App> World<A> {
     pub(in crate::world) fn copy_disk(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let is_intact = !host.is_disk_damaged && host.disk.wrong_file().is_none();
-        host.old_copy = host.running().filter(|_| is_intact).map(|running| OldCopy {
-            image: host.disk.durable_image(),
-            wipe_count: host.wipe_count,
-            was_sharing: running.replica.state().shares_acknowledgements(),
-        });
+        host.old_copy = (is_intact && host.running().is_some())
+            .then(|| OldCopy { image: host.disk.durable_image(), wipe_count: host.wipe_count });
     }
 
     /// The cluster shrinks to one voter, whose disk is copied, and grows again.
     pub(super) fn drill_lone_copy(&mut self) -> Option<()> {
         let machine = *self.rng.pick(&self.voters());
         let others = Vec::from_iter(self.plan.peers(machine));
-        if others.len() < 2 || self.state_on(machine).cluster_level() < A::SHARING_LEVEL {
+        if others.len() < 2 {
             return Some(());
         }
         for other in others.iter().rev() {
@@ -77,10 +74,9 @@ impl<A: App> World<A> {
             return Some(());
         }
         let machine = voters.swap_remove(self.rng.below(voters.len() as u64) as usize);
-        let is_sharing = A::SHARING_LEVEL <= self.state_on(machine).cluster_level();
         self.wait(self.a_while())?;
         self.copy_disk(machine);
-        let unaware = (is_sharing && self.rng.coin()).then(|| *self.rng.pick(&voters));
+        let unaware = self.rng.coin().then(|| *self.rng.pick(&voters));
         self.kill(unaware.as_slice());
         self.drill_old_copy(machine, unaware)
     }
@@ -118,7 +114,7 @@ impl<A: App> World<A> {
         let cast = Cast { copy, others, witnesses, unaware, is_lone };
         if !is_lone && true_end <= log.last().index {
             // Its uncommitted entries hide what it lacks, and Raft replaces them.
-        } else if has_table || is_lone && old.was_sharing {
+        } else if has_table || is_lone {
             self.run_alone(&cast)?;
             self.meet_witness(&cast)?;
             self.use_distrusted_dir(&cast)?;

@@ -140,8 +140,6 @@ impl Directory {
             waiting_max: WAITING_MAX,
             defers_state_calls: false,
             log_bytes_max: None,
-            guards_disk: true,
-            sharing_level: kv_service::store::fingerprint::COMPARE_LEVEL,
             watches_space: self.disk.free_bytes().is_some(),
         };
         adjust(&mut setup);
