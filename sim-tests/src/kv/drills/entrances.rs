@@ -245,9 +245,9 @@ impl Case {
 #[cfg(test)]
 mod tests {
     use carp::{ClusterName, ShardMap};
-    use kv_service::internal::rights::{Change, RIGHTS_LEVEL, ROOT, RightsCommand};
+    use kv_service::internal::rights::{Change, ROOT, RightsCommand};
     use kv_service::key_range::KeyRange;
-    use kv_service::store::level::encode_raise;
+    use kv_service::store::level::{LEVEL_FLOOR, encode_raise};
     use kv_service::store::ownership::SetMap;
     use raft_core::state_machine::StateMachine;
     use raft_core::types::LogPosition;
@@ -263,7 +263,7 @@ mod tests {
     fn every_entrance_is_right_during_the_life_of_a_user() -> Result<(), String> {
         check(None)?;
         let mut store = SharedStore::new();
-        store.apply(LogPosition::ORIGIN, &encode_raise(RIGHTS_LEVEL));
+        store.apply(LogPosition::ORIGIN, &encode_raise(LEVEL_FLOOR));
         let (grant, _, [deletion, ..]) = life_of_user(0, KeyRange::default());
         for changes in [
             grant,
@@ -289,7 +289,7 @@ mod tests {
         for more in [vec![], vec![Change::EnsureRoot, Change::Enable([1; 32])]] {
             let (mut store, change) =
                 (SharedStore::new(), RightsCommand::Change([grant.clone(), more].concat()));
-            for command in [encode_raise(RIGHTS_LEVEL), change.encode(), map.encode()] {
+            for command in [encode_raise(LEVEL_FLOOR), change.encode(), map.encode()] {
                 store.apply(LogPosition::ORIGIN, &command);
             }
             assert!(awaits_rights(&store, true));

@@ -6,10 +6,9 @@
 use kv_service::admin::members::node_id_hex;
 use kv_service::internal::Roster;
 use kv_service::request::{ReadLevel, Request};
+use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::reservations::ReservationCommand;
-use kv_service::store::reservations::{
-    RESERVATIONS_LEVEL, Reservation, ReservationStep, member_at,
-};
+use kv_service::store::reservations::{Reservation, ReservationStep, member_at};
 use raft_core::cluster::ChangeRequest;
 use raft_core::consensus::event::MembershipChange;
 use raft_core::membership::{LearnerGoal, Membership};
@@ -64,7 +63,7 @@ struct View {
 
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     let level = bed.leader().and_then(|it| bed.state(it)).map_or(0, |it| it.cluster_level());
-    let Some((machine, address)) = bed.spare().filter(|_| RESERVATIONS_LEVEL <= level) else {
+    let Some((machine, address)) = bed.spare().filter(|_| LEVEL_FLOOR <= level) else {
         return Some(());
     };
     (0..RESERVATION_COUNT).try_for_each(|number| {

@@ -5,14 +5,14 @@
 
 use bytes::Bytes;
 use kv_service::internal::rights::{
-    Access, Change, EntryStep, Modes, Principal, Proof, RIGHTS_LEVEL, Refusal, RightsCommand, Role,
-    Token, TokenId,
+    Access, Change, EntryStep, Modes, Principal, Proof, Refusal, RightsCommand, Role, Token,
+    TokenId,
 };
 use kv_service::internal::{Viewer, barrier};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Condition, Expiry, Failure, LeaseAction, ReadLevel, Request};
 use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::level::encode_raise;
+use kv_service::store::level::{LEVEL_FLOOR, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
@@ -54,11 +54,11 @@ struct Story<'a, 'b> {
 
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     let level = bed.leader().and_then(|it| bed.state(it)).map_or(0, |it| it.cluster_level());
-    if level < RIGHTS_LEVEL {
+    if level < LEVEL_FLOOR {
         return Some(());
     }
     let mut courier = SharedStore::new();
-    courier.apply(LogPosition::ORIGIN, &encode_raise(RIGHTS_LEVEL));
+    courier.apply(LogPosition::ORIGIN, &encode_raise(level));
     let (user, phase) = (Principal::Anonymous, Phase::Granted);
     let mut story = Story {
         bed,
@@ -83,7 +83,7 @@ pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
         story.user_number = Some(number);
         story.write("shared/key".into())?;
         if number == 0 {
-            story.check_leases(RIGHTS_LEVEL < level)?;
+            story.check_leases()?;
         }
         let revocation = story.bed.rng.pick(&revocations).clone();
         story.take_right(vec![revocation])?;
@@ -240,7 +240,7 @@ impl Story<'_, '_> {
     }
 
     /// A lease is open to whoever may write all its keys. The key of another is hidden, and ends no renewals.
-    fn check_leases(&mut self, knows_holder: bool) -> Option<()> {
+    fn check_leases(&mut self) -> Option<()> {
         let (user, node) = (self.user.clone(), Principal::Trusted);
         let line = Access::of_line("file".into(), Role::Write, [0; 32], vec!["team/".into()]);
         let revoker =
@@ -269,7 +269,7 @@ impl Story<'_, '_> {
         self.change(grant)?;
         for (who, request, is_allowed) in [
             (&node, attach("other/b"), true),
-            (&user, lease(LeaseAction::Renew { id }), knows_holder),
+            (&user, lease(LeaseAction::Renew { id }), true),
             (&colleague, lease(LeaseAction::Renew { id }), false),
             (&node, delete("other/"), true),
             (&user, attach("team/a"), true),
@@ -279,7 +279,7 @@ impl Story<'_, '_> {
             (&node, attach("their/b"), true),
             (&user, lease(LeaseAction::Renew { id }), true),
             (&revoker, lease(LeaseAction::Show { id }), true),
-            (&user, attach("team/c"), knows_holder),
+            (&user, attach("team/c"), true),
             (&revoker, lease(LeaseAction::Revoke { id }), false),
             (&user, delete("their/"), false),
             (&node, delete("their/"), true),

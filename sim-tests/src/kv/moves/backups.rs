@@ -9,7 +9,8 @@ use kv_service::backup::set::{check_pause, check_slots};
 use kv_service::backup::{BackupEncoder, BackupInfo, read_ownership, restore};
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery};
 use kv_service::store::Store;
-use kv_service::store::control::{CONTROL_LEVEL, Control};
+use kv_service::store::control::Control;
+use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
@@ -23,7 +24,7 @@ const ROUNDS_PER_BACKUP: u64 = 20;
 
 /// Half of the plans with several clusters have backups. Every fourth backup forgets to resume.
 pub(in crate::kv) fn due_command(store: &SharedStore, plan: &Plan, round: u64) -> Option<Bytes> {
-    if plan.clusters == 1 || plan.seed % 2 == 1 || store.cluster_level() < CONTROL_LEVEL {
+    if plan.clusters == 1 || plan.seed % 2 == 1 || store.cluster_level() < LEVEL_FLOOR {
         return None;
     }
     match (round / ROUNDS_PER_BACKUP % 4, round % ROUNDS_PER_BACKUP) {

@@ -98,7 +98,6 @@ impl Cluster {
         let (url, elects_until, is_cut_off, problems, applied, epoch_at_refusal) =
             Default::default();
         let (store, world) = (SharedStore::new(), Rc::clone(world));
-        let level = level.min(world.level_max.get());
         let cluster = Cluster {
             serving: Serving::new(Some(name.clone()), file.clone()).into(),
             name,

@@ -41,7 +41,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::ShardMap;
 use kv_service::internal::sharding::ClientAccess;
-use kv_service::store::level::LEVEL_MAX;
 use raft_core::types::Time;
 
 use self::cluster::Cluster;
@@ -51,9 +50,6 @@ use crate::observers::marks::AddedMark;
 use crate::rng::Rng;
 use crate::world::Testbed;
 
-/// The highest level of 0.6.0.
-const LEVEL_BEFORE_SKIPS: u32 = 9;
-
 struct World {
     executor: Executor,
     rng: RefCell<Rng>,
@@ -62,8 +58,6 @@ struct World {
     marks: RefCell<Vec<AddedMark>>,
     /// Whether its nodes authenticate each other, so that stores can have rights.
     has_certificates: bool,
-    /// The highest level of its programs.
-    level_max: Cell<u32>,
     /// Whether a survey of a cluster that cannot be reached lasts until its timeout.
     drops_packets: Cell<bool>,
     /// For the clusters that start from now on.
@@ -137,15 +131,9 @@ impl World {
             clusters,
             marks,
             has_certificates,
-            level_max: Cell::new(LEVEL_MAX),
             drops_packets: Cell::new(false),
             history_bytes_max: Cell::new(20_000),
         })
-    }
-
-    /// Whether the successor of a coordinator skips epochs.
-    fn has_skips(&self) -> bool {
-        LEVEL_BEFORE_SKIPS < self.level_max.get()
     }
 
     fn run(&self, story: impl Future<Output = Checked> + 'static) -> Checked {

@@ -8,7 +8,7 @@ use carp::{Change, ClusterName, Member, MemberState, ShardMap, SlotBits};
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::sharding::{ClientAccess, Intent, MapFile, StoreId};
 use kv_service::request::Failure;
-use kv_service::store::level::{LEVEL_MAX, encode_raise};
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
 
 use super::client::{Client, KEY_COUNT, key};
 use super::cluster::Cluster;
@@ -18,35 +18,23 @@ use crate::observers::marks::AddedMark;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const TURN_COUNT: u64 = 18;
-/// The highest level of 0.3.0, whose stores have no id.
-const OLD_LEVEL: u32 = 6;
 
 pub(super) async fn run(world: Rc<World>) -> Checked {
     super::watchers::run(&world).await?;
     super::limits::run(&world).await?;
-    if world.below(4) == 0 {
-        world.level_max.set(super::LEVEL_BEFORE_SKIPS);
-    }
     if world.below(3) == 0 {
         super::lone_backup::run(&world).await?;
     }
-    let (is_old, has_file) = (world.below(4) == 0, world.below(2) == 0);
-    let level = if is_old { OLD_LEVEL } else { LEVEL_MAX };
+    // At the floor no cluster can be added, so such a store begins with a file.
+    let is_old = world.below(4) == 0;
+    let has_file = is_old || world.below(2) == 0;
+    let level = if is_old { LEVEL_FLOOR } else { LEVEL_MAX };
     let stores = [0, 1].map(|it| Store::new(&world, it, has_file));
     for store in &stores {
         world.executor.spawn(Client::run(Rc::clone(store)));
         store.start(level, has_file).await?;
     }
     if is_old {
-        // Without ids, only a map that takes slots away is known to be that of another store.
-        let name = name("b");
-        stores[1].must(members(Change::Weight(name.clone(), 400))).await?;
-        stores[1].settle().await?;
-        for store in &stores {
-            store.settle().await?;
-            store.quieten().await;
-        }
-        exchange_addresses(&stores, &name, &name).await?;
         for store in &stores {
             store.upgrade().await?;
         }
@@ -165,7 +153,7 @@ impl Store {
         if !has_file {
             self.must(members(Change::Add(self.cluster(&name("b")).member()))).await?;
         }
-        if self.access == ClientAccess::Tokens {
+        if self.access == ClientAccess::Tokens && level == LEVEL_MAX {
             let open = Cluster::new(&self.world, name("open"), (ClientAccess::Open, level), None);
             open.start_at(format!("{}open:1", self.domain));
             self.settle().await?;
@@ -195,12 +183,13 @@ impl Store {
 
     /// One cluster after the other, while slots move.
     async fn upgrade(&self) -> Checked {
-        self.must(members(Change::Add(self.cluster(&name("d")).member()))).await?;
-        expect_failure(self.change(Intent::Pin(key(0), name("d"))).await, "at level 7")?;
+        let add = members(Change::Add(self.cluster(&name("d")).member()));
+        expect_failure(self.change(add).await, "level 11")?;
+        self.must(members(Change::Weight(name("b"), 400))).await?;
         let clusters = self.clusters.borrow().clone();
         let first = self.world.below(clusters.len() as u64) as usize;
         for cluster in clusters[first..].iter().chain(&clusters[..first]) {
-            cluster.apply(&encode_raise(self.world.level_max.get()));
+            cluster.apply(&encode_raise(LEVEL_MAX));
             self.change_at_random().await;
             self.world.sleep(Duration::from_millis(self.world.below(1500))).await;
         }

@@ -35,21 +35,20 @@ impl Store {
         self.clusters.borrow_mut().push(Rc::clone(&new));
         self.wants_quiet.set(false);
         self.expect("the replacement serves", || new.state() == State::Member).await?;
-        // From level 10 on, to have served is enough.
-        if !world.has_skips() || self.map().coordinator().id != new.name {
+        // For a coordinator, to have served is enough.
+        if self.map().coordinator().id != new.name {
             self.settle().await?;
         }
         world.sleep(Duration::from_millis(world.below(2) * world.below(2000))).await;
 
-        let may_miss_rival = world.has_skips() || !has_unseen_maps;
-        self.bring_back(&lost, &new, own_key, may_miss_rival).await?;
-        if has_unseen_maps && may_miss_rival {
+        self.bring_back(&lost, &new, own_key).await?;
+        if has_unseen_maps {
             world.hit(AddedMark::ReplacementOutlastedUnseenMaps);
         }
-        if let Some(false_start) = false_start.filter(|_| world.has_skips()) {
+        if let Some(false_start) = false_start {
             let booted = false_start.boot_again();
             booted.is_cut_off.set(world.below(2) == 0);
-            self.cut_one_way(&booted, &new, true);
+            self.cut_one_way(&booted, &new);
             for _ in 0..80 {
                 booted.is_cut_off.set(booted.is_cut_off.get() && world.below(20) != 0);
                 ensure!(booted.state() != State::Member, "the false start of {} serves", new.name);
@@ -80,9 +79,7 @@ impl Store {
     pub(super) async fn forget_coordinator(&self) -> Checked {
         self.settle().await?;
         let (world, lost) = (&self.world, self.coordinator());
-        if !world.has_skips()
-            || self.change(members(Change::Drain(lost.name.clone()))).await.is_err()
-        {
+        if self.change(members(Change::Drain(lost.name.clone()))).await.is_err() {
             return Ok(());
         }
         self.settle().await?;
@@ -93,7 +90,7 @@ impl Store {
         self.must(Intent::Forget(vec![lost.name.clone()])).await?;
         self.wants_quiet.set(false);
         let old = lost.boot_again();
-        self.cut_one_way(&old, &self.any_member(), true);
+        self.cut_one_way(&old, &self.any_member());
         world.sleep(Duration::from_secs(3)).await;
         old.unreachable.take();
         self.expect("it has left", || old.store.ownership().is_some_and(|it| !it.is_member()))
@@ -163,29 +160,23 @@ impl Store {
     }
 
     /// `old` reaches at least one member besides `rival`, unless there is none.
-    fn cut_one_way(&self, old: &Cluster, rival: &Rc<Cluster>, may_miss_rival: bool) {
+    fn cut_one_way(&self, old: &Cluster, rival: &Rc<Cluster>) {
         let mut others = self.members();
         others.retain(|it| it.name != rival.name);
         let reached = self.world.pick(&others).unwrap_or_else(|| Rc::clone(rival));
-        others.extend(may_miss_rival.then(|| Rc::clone(rival)));
+        others.push(Rc::clone(rival));
         others.retain(|it| it.name != reached.name && self.world.below(3) != 0);
         old.unreachable.replace(others.iter().flat_map(|it| it.member().urls).collect());
     }
 
-    async fn bring_back(
-        &self,
-        lost: &Cluster,
-        new: &Rc<Cluster>,
-        own_key: Bytes,
-        may_miss_rival: bool,
-    ) -> Checked {
+    async fn bring_back(&self, lost: &Cluster, new: &Rc<Cluster>, own_key: Bytes) -> Checked {
         let (world, was_only_cut_off) = (&self.world, self.world.below(2) == 0);
         // It then serves until it hears of the others, also what a former member forwards to it.
         if was_only_cut_off {
             self.quieten().await;
         }
         let old = lost.boot_again();
-        self.cut_one_way(&old, new, may_miss_rival);
+        self.cut_one_way(&old, new);
         if was_only_cut_off {
             old.is_cut_off.set(true);
             self.expect("the old cluster serves alone", || old.state() == State::Member).await?;

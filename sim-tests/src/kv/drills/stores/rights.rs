@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::rights::{
-    Announcement, Change, Modes, Principal, RIGHTS_LEVEL, ROOT, Refusal, RightsCommand,
-    awaits_rights, renew_rights, with_rights,
+    Announcement, Change, Modes, Principal, ROOT, Refusal, RightsCommand, awaits_rights,
+    renew_rights, with_rights,
 };
 use kv_service::internal::sharding::Intent;
 use kv_service::internal::{TokenGate, Viewer};
@@ -39,7 +39,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
     ask_voters(&world)?;
     let has_file = world.below(2) == 0;
     let store = Store::new(&world, 0, has_file);
-    store.start(if world.below(4) == 0 { RIGHTS_LEVEL } else { LEVEL_MAX }, has_file).await?;
+    store.start(LEVEL_MAX, has_file).await?;
     store.await_ids().await?;
     store.await_same_rights().await?;
     let before_rights = store.back_up();
@@ -133,7 +133,7 @@ impl Store {
         }
         other.misses_rights.set(true);
         let change = Principal::Trusted.guard(&[&RightsCommand::Change(changes).encode()]);
-        match RIGHTS_LEVEL < coordinator.store.cluster_level() && self.world.below(2) == 0 {
+        match self.world.below(2) == 0 {
             true => drop(coordinator.overtaking.replace(Some(change))),
             false => drop(coordinator.apply(&change)),
         }

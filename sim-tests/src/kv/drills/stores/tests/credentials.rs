@@ -1,12 +1,12 @@
 //! Who gets in: with a token, a login or a certificate.
 
 use kv_service::internal::rights::{
-    Change, Modes, Principal, Proof, RIGHTS_LEVEL, ROOT, RightsCommand, Token, TokenId, with_rights,
+    Change, Modes, Principal, Proof, ROOT, RightsCommand, Token, TokenId, with_rights,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Expiry, LeaseAction};
 use kv_service::store::command::{Command, Operation};
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use raft_core::state_machine::{SpacePriority, StateMachine};
 
 use super::client::{key, on_lease, put};
@@ -118,13 +118,13 @@ fn a_team_neither_sees_nor_deletes_a_foreign_key_on_its_lease() -> Checked {
             expect_verdict(revoked, id == 2, "Forbidden")?;
         }
         let attached = cluster.serve_for(team, attach("later", 1)).await;
-        expect_verdict(attached, RIGHTS_LEVEL < cluster.store.cluster_level(), "Forbidden")
+        expect_verdict(attached, true, "Forbidden")
     })
 }
 
 fn at_both_levels(test: impl AsyncFn(&Cluster) -> Checked + 'static) -> Checked {
     with_certificates(async move |world| {
-        test(&Cluster::alone(world, RIGHTS_LEVEL)).await?;
+        test(&Cluster::alone(world, LEVEL_FLOOR)).await?;
         test(&Cluster::alone(world, LEVEL_MAX)).await
     })
 }

@@ -3,11 +3,11 @@
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::Limits;
 use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Access, Change, Principal, RIGHTS_LEVEL, RightsCommand, Role};
+use kv_service::internal::rights::{Access, Change, Principal, RightsCommand, Role};
 use kv_service::internal::sharding::Intent;
 use kv_service::request::{LeaseAction, Request};
 use kv_service::store::command::{Command, Operation};
-use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 
 use super::client::{key, on_lease, put};
 use super::cluster::Cluster;
@@ -16,13 +16,13 @@ use super::{Store, expect_failure, transaction, with_certificates};
 
 #[test]
 fn an_idempotency_key_is_not_reused_for_another_write() -> Checked {
-    expect_refusal(LEVEL_MAX, Principal::Anonymous, write_once(2), "IdempotencyKeyReused")
+    expect_refusal(Principal::Anonymous, write_once(2), "IdempotencyKeyReused")
 }
 
 #[test]
 fn too_large_a_value_is_refused() -> Checked {
     let value = vec![0; Limits::default().value_bytes_max as usize + 1];
-    expect_refusal(LEVEL_MAX, Principal::Anonymous, put(key(0), value.into()), "TooLarge")
+    expect_refusal(Principal::Anonymous, put(key(0), value.into()), "TooLarge")
 }
 
 /// It would be repeated after a timeout.
@@ -31,44 +31,26 @@ fn a_write_does_not_pass_for_a_read() -> Checked {
     let then = vec![Operation::Put { key: key(0), value: key(2) }];
     let command = Command { then, ..Command::default() }.encode();
     let request = Request::Transaction { command, only_reads: true, idempotency_key: None };
-    expect_refusal(LEVEL_MAX, Principal::Anonymous, request, "read-only flag")
+    expect_refusal(Principal::Anonymous, request, "read-only flag")
 }
 
 #[test]
 fn a_change_of_rights_does_not_pass_for_a_read() -> Checked {
     let command = RightsCommand::Change(vec![Change::EnsureRoot]).encode();
     let request = Request::Transaction { command, only_reads: true, idempotency_key: None };
-    expect_refusal(LEVEL_MAX, Principal::Anonymous, request, "about rights is malformed")
+    expect_refusal(Principal::Anonymous, request, "about rights is malformed")
 }
 
 #[test]
 fn a_stranger_does_not_write() -> Checked {
     let stranger = Principal::Declared(Access::of_stranger().into());
-    expect_refusal(LEVEL_MAX, stranger, put(key(0), key(2)), "needs the role `write`")
-}
-
-#[test]
-fn rights_do_not_change_below_their_level() -> Checked {
-    let request = RightsCommand::Change(vec![Change::EnsureRoot]).into_request();
-    expect_refusal(RIGHTS_LEVEL - 1, Principal::Anonymous, request, "Rights need all clusters")
-}
-
-#[test]
-fn a_team_revokes_no_lease_below_the_level_of_rights() -> Checked {
-    let team = Access::of_line("team".into(), Role::Write, [0; 32], vec!["team/".into()]);
-    let request = on_lease(LeaseAction::Revoke { id: 1 });
-    expect_refusal(
-        RIGHTS_LEVEL - 1,
-        Principal::Declared(team.into()),
-        request,
-        "can revoke a lease only once",
-    )
+    expect_refusal(stranger, put(key(0), key(2)), "needs the role `write`")
 }
 
 /// A member that has the map, but neither the id nor the rights, cannot name its client to the coordinator.
 #[test]
 fn a_member_without_the_id_of_its_store_does_not_change_the_map() -> Checked {
-    [RIGHTS_LEVEL, LEVEL_MAX].into_iter().try_for_each(|level| {
+    [LEVEL_FLOOR, LEVEL_MAX].into_iter().try_for_each(|level| {
         with_certificates(async move |world| {
             let store = Store::new(world, 0, true);
             store.start(level, true).await?;
@@ -88,9 +70,9 @@ fn a_member_without_the_id_of_its_store_does_not_change_the_map() -> Checked {
 }
 
 /// The cluster has the lease 1, and has answered `write_once(1)`.
-fn expect_refusal(level: u32, user: Principal, request: Request, why: &'static str) -> Checked {
+fn expect_refusal(user: Principal, request: Request, why: &'static str) -> Checked {
     with_certificates(async move |world| {
-        let cluster = Cluster::alone(world, level);
+        let cluster = Cluster::alone(world, LEVEL_MAX);
         cluster.must(write_once(1)).await?;
         cluster.must(on_lease(LeaseAction::Grant { id: 1, ttl_ms: 3_600_000 })).await?;
         let before = cluster.store.view();

@@ -8,7 +8,6 @@ use kv_service::admin::map_change::MapChange;
 use kv_service::internal::serving::State;
 use kv_service::internal::sharding::{Intent, SKIPPED_EPOCHS};
 
-use super::super::LEVEL_BEFORE_SKIPS;
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::{World, expect_failure, members, start_clusters, text, with_store};
@@ -82,46 +81,4 @@ async fn cut_off_at_skip(world: Rc<World>, heir: Rc<Cluster>, other: Rc<Cluster>
     }
     other.is_cut_off.set(true);
     Ok(())
-}
-
-#[test]
-fn a_former_member_does_not_pass_on_the_map_of_a_replaced_coordinator() -> Checked {
-    with_store(true, async |store| {
-        store.world.level_max.set(LEVEL_BEFORE_SKIPS);
-        let [old, b, former] = start_clusters(store, ["a", "b", "c"], true);
-        store.settle().await?;
-        store.await_ids().await?;
-        for change in [Change::Drain, Change::Remove] {
-            store.must(members(change(former.name.clone()))).await?;
-            store.settle().await?;
-        }
-        let has_left = || former.store.ownership().is_some_and(|it| !it.is_member());
-        store.expect("it has left", has_left).await?;
-        former.is_cut_off.set(true);
-        let (backup, _) = store.lose_with_unseen_maps(&old).await?;
-        let new = store.attach_backup(&backup).await?;
-        store.expect("the replacement serves", || new.state() == State::Member).await?;
-
-        // The old coordinator reaches nobody, and only the former member reaches it.
-        let old = old.boot_again();
-        old.is_cut_off.set(true);
-        store.expect("it serves alone", || old.state() == State::Member).await?;
-        for is_paused in [true, false, true, false] {
-            let pause = Intent::Change(MapChange::SetPaused(is_paused));
-            old.change_map(pause, &store.first_map, false).await.map_err(text)?;
-        }
-        old.unreachable.replace([&b, &new, &former].map(|it| it.member().urls).concat());
-        old.is_cut_off.set(false);
-        former.is_cut_off.set(false);
-        let has_its_map = || former.store.map_epoch() == old.store.map_epoch();
-        store.expect("the former member has its map", has_its_map).await?;
-        store.world.sleep(Duration::from_secs(4)).await;
-        ensure!(b.store.map_epoch() == new.store.map_epoch(), "b has taken that map");
-        ensure_matches!("the replacement", new.state(), State::Member);
-        ensure!(
-            new.store.map_epoch() < old.store.map_epoch(),
-            "the replacement has taken that map"
-        );
-        Ok(())
-    })
 }
