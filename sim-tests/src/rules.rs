@@ -105,6 +105,11 @@ described_enum! {
     /// a watch returns every change of its keys once and in order, whichever nodes serve it;
     /// a read far back in the history agrees with those changes
     I24,
+    /// below its floor, the newest program serves no request and proposes no maintenance. It opens no
+    /// old log beside a program below the floor, and stands for no election while an older release
+    /// answers. Old data rises only with all members, to the highest level that they support, and
+    /// keeps its shard map
+    I25,
     /// some order of all requests explains all answers
     Linearizable,
     /// once the faults are over, a quorum serves again and all requests end, then every change of

@@ -5,6 +5,7 @@
 
 pub(crate) mod comparison;
 pub(crate) mod database;
+pub(crate) mod floor;
 #[doc(hidden)]
 pub mod limits;
 pub mod observed;
@@ -186,6 +187,11 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn request_to_store(_key: u64, _value: Bytes) -> Option<Self::Request> {
         None
     }
+    /// The rules for data below the floor, if the newest program has one.
+    #[doc(hidden)]
+    fn floor() -> Option<&'static dyn floor::Floor<Self>> {
+        None
+    }
     /// Compares replicas, if the application does.
     #[doc(hidden)]
     fn comparer() -> Option<Box<dyn comparison::Comparer<Self>>> {
@@ -299,6 +305,9 @@ pub trait Call<A: App> {
     /// Tells the call a number that no other call or upload of the run has, before its first step.
     #[doc(hidden)]
     fn set_id(&mut self, _id: u64) {}
+    /// Tells the call the lowest level at which its node serves, unless that is 0.
+    #[doc(hidden)]
+    fn set_floor(&mut self, _level: u32) {}
     /// Lets the call meet faults of its own making. Called after `set_id`, while faults strike.
     #[doc(hidden)]
     fn allow_faults(&mut self) {}

@@ -35,7 +35,7 @@ impl NodeConditions {
         &mut self,
         call: &mut Call,
         (now, view, input): (Time, &LocalView<'_>, Input),
-        store: &SharedStore,
+        (store, floor): (&SharedStore, u32),
     ) -> Step {
         let admission = Admission {
             store,
@@ -45,7 +45,7 @@ impl NodeConditions {
             is_out_of_memory: self.is_out_of_memory,
 
             comes_from_ac9c422: false,
-            readiness: Readiness::default(),
+            readiness: Readiness { floor, ..Readiness::default() },
         };
         if let Input::Proposed(Outcome::Applied { reply: Reply::WrongCluster(_), .. }) = input
             && let Some(pause) = store.paused_at()

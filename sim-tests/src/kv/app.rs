@@ -26,12 +26,14 @@ use twox_hash::XxHash64;
 
 use super::call::KvCall;
 use super::comparison::KvComparer;
+use super::floor::KvFloor;
 use super::history::revision_of;
 use super::limits::KvLimiter;
 use super::sharding::{self, initial_shard_map, to_cluster_name};
 use super::uploads::KvUploader;
 use super::{random_transactions, tasks};
 use crate::app::comparison::Comparer;
+use crate::app::floor::Floor;
 use crate::app::limits::Limiter;
 use crate::app::task::Task;
 use crate::app::uploads::Uploader;
@@ -58,6 +60,10 @@ impl App for Kv {
 
     fn empty_state() -> SharedStore {
         SharedStore::new()
+    }
+
+    fn floor() -> Option<&'static dyn Floor<Kv>> {
+        Some(&KvFloor)
     }
 
     fn comparer() -> Option<Box<dyn Comparer<Kv>>> {

@@ -36,6 +36,7 @@ pub struct KvCall {
     forwarded: Option<Request>,
     id: u64,
     is_from_client: bool,
+    floor: u32,
     conditions: NodeConditions,
     stream: Option<Box<Stream>>,
 }
@@ -74,6 +75,7 @@ impl Call<Kv> for KvCall {
             forwarded: None,
             id: 0,
             is_from_client: hops == 0,
+            floor: 0,
             conditions,
             stream: None,
         }
@@ -81,6 +83,10 @@ impl Call<Kv> for KvCall {
 
     fn set_id(&mut self, id: u64) {
         self.id = id;
+    }
+
+    fn set_floor(&mut self, level: u32) {
+        self.floor = level;
     }
 
     fn allow_faults(&mut self) {
@@ -126,7 +132,8 @@ impl Call<Kv> for KvCall {
             phase,
             ownership: ownership.as_deref(),
         };
-        let step = self.conditions.step(&mut self.call, (now, &local_view, input), state);
+        let step =
+            self.conditions.step(&mut self.call, (now, &local_view, input), (state, self.floor));
         if let Step::Forward { .. } | Step::ForwardToCluster { .. } = step
             && let Cow::Owned(request) = request_to_forward(&self.call, state)
         {

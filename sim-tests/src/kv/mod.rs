@@ -31,6 +31,7 @@ pub mod brute_force;
 mod call;
 mod comparison;
 mod drills;
+mod floor;
 pub mod history;
 mod history_recorder;
 mod limits;

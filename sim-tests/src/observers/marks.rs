@@ -317,6 +317,24 @@ described_enum! {
     /// slots moved between clusters at different levels
     MovedBetweenLevels,
 
+    // The marks below are about data below the floor.
+    /// a node waited for the members before it opened its old log
+    StartHeldBack,
+    /// a node stood aside while an older release answered
+    StoodAsideForOlderRelease,
+    /// a request waited below the floor
+    RequestWaitedBelowFloor,
+    /// a node below the floor replaced the tail of its log
+    OldTailReplaced,
+    /// old data did not rise while a member was away
+    RiseWaitedForMember,
+    /// a process crashed at a step of the rise to the floor
+    CrashInRise,
+    /// old data rose to the highest level without an operator
+    OldDataRose,
+    /// a new cluster rose to the floor without one of its founders
+    RoseWithoutFounder,
+
     // The marks below are about the driver of a cluster.
     /// a node that had formed a second cluster was fenced
     NodeFenced,

@@ -157,6 +157,8 @@ pub enum ChangeFault {
 pub enum AddedMoment {
     /// The process records in META that it has prepared a level.
     PreparingLevel,
+    /// It runs the newest program, in a script with a floor.
+    Rising(RiseMoment),
     /// It writes to its log.
     Writing,
     /// It packs the values of a snapshot, and has done this many steps.
@@ -169,6 +171,28 @@ pub enum AddedMoment {
     SendingValues,
     /// It has started since the fault began to wait, and has run for this long.
     Restarted(#[serde(with = "duration")] Duration),
+}
+
+/// A step on the way to the floor. [`AddedMoment::PreparingLevel`] comes before `Prepared`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RiseMoment {
+    /// The process has not opened its log yet.
+    Waiting,
+    /// It has learned of a leader, or has become that.
+    Replaying,
+    /// As the leader, it asks the members.
+    Asking,
+    /// It has not applied the entry that confirms an old shard map.
+    Confirming,
+    /// Its directory is prepared.
+    Prepared,
+    /// It has not synced the raise.
+    Appended,
+    /// It has synced the raise, and not applied it.
+    Synced,
+    /// It has applied the raise.
+    Risen,
 }
 
 impl AnyFault {

@@ -1,6 +1,6 @@
-//! Adds programs and upgrades to a generated plan. In five plans of ten, the clusters rise to the
-//! highest level at once. In four, old and new programs mix, and an operator upgrades each cluster
-//! during the faults. In one, the programs mix and the level stays 0.
+//! Adds programs and upgrades to a generated plan without a floor. In five plans of ten, the clusters
+//! rise to the highest level at once. In four, old and new programs mix, and an operator upgrades each
+//! cluster during the faults. In one, the programs mix and the level stays 0.
 
 use std::time::Duration;
 
@@ -37,7 +37,12 @@ pub(super) fn add_levels(script: &mut Script) {
     let faults = lines.faults;
     script.faults.extend(faults.into_iter().filter(|fault| fault.at < plan.fault_phase));
     script.faults.sort_by_key(|fault| fault.at);
-    script.levels = LevelSettings { programs, rises_at_once: false, finishes_at_end: has_upgrades };
+    script.levels = LevelSettings {
+        programs,
+        rises_at_once: false,
+        finishes_at_end: has_upgrades,
+        ..Default::default()
+    };
 }
 
 struct LevelFaults<'a> {

@@ -16,6 +16,12 @@ pub struct LevelSettings {
     pub rises_at_once: bool,
     /// Whether the upgrade has to finish after the faults, when all machines run the newest program.
     pub finishes_at_end: bool,
+    /// Whether the newest program keeps to the application's floor: it serves only from that level
+    /// on, and gets there by itself. Otherwise it serves at every level, like the older programs.
+    pub has_floor: bool,
+    /// Whether the log begins with a command that has to be confirmed before the rise, which is a
+    /// shard map of ac9c422. Needs a floor, a formed cluster, and older programs of level 0.
+    pub has_unconfirmed_map: bool,
 }
 
 /// A version of the application. A plan does not know how many levels the application has.

@@ -18,6 +18,7 @@ mod app_drills;
 mod damage;
 mod fault;
 mod generate;
+mod generate_floor;
 mod generate_levels;
 mod generate_moves;
 mod levels;
@@ -37,7 +38,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use any_fault::{AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault, Drill};
+pub(crate) use any_fault::{
+    AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault, Drill, RiseMoment,
+};
 pub use fault::*;
 pub use generate::generate;
 pub(crate) use levels::{LevelSettings, Program};

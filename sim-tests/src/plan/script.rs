@@ -2,6 +2,7 @@
 
 use super::app_drills::add_app_drills;
 use super::damage::add_damage;
+use super::generate_floor::add_floor;
 use super::generate_levels::add_levels;
 use super::sequences::{add_cut_off_submitters, add_sequences};
 use super::space::add_space_limits;
@@ -26,7 +27,9 @@ impl Script {
     /// sequences of faults, values in files, more damage, and faults of the state machine.
     pub fn generate(seed: u64) -> Script {
         let mut script = Script::from(generate(seed));
-        add_levels(&mut script);
+        if !add_floor(&mut script) {
+            add_levels(&mut script);
+        }
         add_space_limits(&mut script);
         add_sequences(&mut script);
         add_values(&mut script);
@@ -98,12 +101,11 @@ mod tests {
     #[test]
     fn generated_scripts_mix_the_kinds_of_upgrades() {
         let levels = Vec::from_iter((0..400).map(|seed| Script::generate(seed).levels));
-        assert!((160..240).contains(&levels.iter().filter(|it| it.rises_at_once).count()));
-        assert!(
-            (120..200).contains(
-                &levels.iter().filter(|it| it.finishes_at_end && !it.rises_at_once).count()
-            )
-        );
+        let count = |holds: fn(&&LevelSettings) -> bool| levels.iter().filter(holds).count();
+        assert!((110..190).contains(&count(|it| it.rises_at_once && !it.has_floor)));
+        assert!((80..160).contains(&count(|it| it.finishes_at_end && !it.rises_at_once)));
+        assert!((20..60).contains(&count(|it| it.has_floor && it.programs.is_empty())));
+        assert!((50..100).contains(&count(|it| it.has_floor && !it.programs.is_empty())));
     }
 
     #[test]

@@ -40,6 +40,8 @@ pub(super) struct ActiveCall<A: App> {
     /// The probe that is under way, and its receiver. It has an id of its own, so that a late answer
     /// is not taken for the answer to the request.
     pub(super) probe: Option<(CallId, NodeId)>,
+    /// The floor of the program that works on the call.
+    pub(super) floor: Option<u32>,
 }
 
 /// What an active call is waiting for. Times are on the simulator's global clock, not on a

@@ -48,7 +48,7 @@ use super::cluster_packet::PendingChange;
 use super::embedded::Embedded;
 use super::events::Filler;
 use super::node_config::node_name;
-use super::survey::{LevelQuestion, Survey, SurveyResult};
+use super::survey::{LevelQuestion, Rise, Survey, SurveyResult};
 use super::task::LateProposal;
 use crate::app::database::Database;
 use crate::app::limits::Limiter;
@@ -158,10 +158,18 @@ pub(super) enum Process<A: App> {
     Opening,
     /// A process that has no cluster yet and looks for the other nodes.
     Forming(Box<FormingProcess>),
+    /// A process that waits for the members before it opens a log below its floor.
+    Waiting(Box<WaitingProcess>),
     /// A node of a cluster.
     Running(Box<RunningNode<A>>),
     /// A process that has found its files damaged.
     Repairing(Box<RepairingProcess>),
+}
+
+pub(super) struct WaitingProcess {
+    pub(super) dir: DataDir,
+    /// The newest that its log knows.
+    pub(super) members: Membership,
 }
 
 pub(super) struct RepairingProcess {
@@ -289,6 +297,7 @@ pub(super) struct RunningNode<A: App> {
     pub(super) reads: BTreeMap<ReadId, CallId>,
     pub(super) changes_at_barrier: BTreeMap<ReadId, Box<PendingChange>>,
     pub(super) surveys: BTreeMap<CallId, Survey>,
+    pub(super) rise: Rise,
     /// Calls (requests in progress) that wait for a leader change, each with the leader that was
     /// known when the call began to wait.
     pub(super) waiting_for_leader: Vec<(CallId, Option<NodeId>)>,
@@ -436,6 +445,7 @@ impl<A: App> Host<A> {
         match &self.process {
             Process::Down | Process::Opening => None,
             Process::Forming(process) => Some(&process.dir),
+            Process::Waiting(process) => Some(&process.dir),
             Process::Repairing(process) => Some(&process.dir),
             Process::Running(running) => Some(&running.dir),
         }

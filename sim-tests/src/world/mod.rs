@@ -40,6 +40,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::{ClusterId, NodeId, Time};
 
+use crate::app::floor::Floor;
 use crate::app::{App, OpId, whole_state_digest};
 use crate::checkers::invariants::Invariants;
 use crate::checkers::submissions::SubmissionChecker;
@@ -77,6 +78,8 @@ use view::WorldView;
 pub struct World<A: App> {
     plan: Plan,
     levels: LevelSettings,
+    /// `None` unless both the script and the application have a floor.
+    floor: Option<&'static dyn Floor<A>>,
     space: SpaceSettings,
     values: Option<ValueSettings>,
     /// All faults of the script. `plan.faults` lacks the added ones.
@@ -226,6 +229,7 @@ impl<A: App> World<A> {
             free_packet_indexes: Vec::new(),
             active_faults: vec![None; faults.len()],
             faults,
+            floor: A::floor().filter(|_| levels.has_floor),
             levels,
             space,
             values,
@@ -362,7 +366,9 @@ impl<A: App> World<A> {
         let mut dirs = Vec::new();
         for machine in self.plan.initial_members_of(cluster) {
             let dir = self.hosts[machine].open_dir(machine, node_id_for(machine, 0));
-            dirs.push((machine, dir.expect("a new disk does not fail")));
+            let dir = dir.expect("a new disk does not fail");
+            self.prepare_floor(&dir).expect("a new disk does not fail");
+            dirs.push((machine, dir));
         }
         let member = |(machine, dir): &(Machine, DataDir)| {
             let (name, address) = (dir.meta().name.clone(), machine.address());
@@ -425,6 +431,7 @@ impl<A: App> World<A> {
         match event {
             ProcessEvent::Start => self.start(machine),
             ProcessEvent::DiskOpened => self.finish_opening(machine),
+            ProcessEvent::AskMembers => self.ask_before_start(machine),
             ProcessEvent::ClusterFormed => self.finish_forming(machine),
             ProcessEvent::DriverTimer => self.on_driver_timer(machine),
             ProcessEvent::RestartWithJoin => self.restart_with_join(machine),

@@ -109,6 +109,8 @@ pub(super) enum ProcessEvent {
     StateJobStep = 43,
     /// The thread that sends submitted commands may have something to do.
     SubmitTimer = 44,
+    /// A process that waits before it opens its log asks the members.
+    AskMembers = 45,
 }
 
 impl Event {

@@ -3,7 +3,7 @@
 use raft_core::consensus::event::MembershipChange;
 use raft_core::level::{Confirmation, LevelReport, LevelReports};
 use raft_core::membership::Membership;
-use raft_core::types::NodeId;
+use raft_core::types::{NodeId, ReadId};
 
 use super::call::CallId;
 use super::cluster_packet::PendingChange;
@@ -19,6 +19,8 @@ pub(super) struct Survey {
 pub(super) enum SurveyPurpose {
     /// To finish an upgrade. The members were asked.
     Upgrade(Membership),
+    /// To reach the floor. The members were asked.
+    Rise(Membership),
     /// To add a node, which was asked.
     Admission(NodeId, Box<PendingChange>),
 }
@@ -37,4 +39,16 @@ pub(super) enum SurveyResult {
     /// The membership is the one that was asked.
     Raise(Confirmation, Membership),
     Admit(MembershipChange, LevelReport),
+}
+
+/// How far a node below the floor has come; see `events/floor.rs`.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Rise {
+    /// Whether the node knows that its whole cluster is below the floor.
+    pub(super) is_cluster_below: bool,
+    pub(super) stands_aside: bool,
+    /// Whether an older release has answered its last question.
+    pub(super) has_heard_older: bool,
+    /// The read barrier that is under way, and the level that the survey after it will ask for.
+    pub(super) barrier: Option<(ReadId, u32)>,
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::Input;
+use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
@@ -42,6 +43,8 @@ impl<A: App> World<A> {
             && matches!(caller, Caller::Client(client, _) if client % 2 == 1);
         let mut call = A::Call::new(request, deadline, hops, follows_redirects);
         call.set_id(id.0);
+        let floor = self.hosts[machine].dir().and_then(|it| self.floor_of(it)).map(|it| it.level());
+        floor.inspect(|it| call.set_floor(*it));
         if matches!((&self.phase, caller), (Phase::Faults, Caller::Client(..) | Caller::Node(..))) {
             call.allow_faults();
         }
@@ -57,6 +60,7 @@ impl<A: App> World<A> {
             log_index,
             applied_at_arrival,
             probe: None,
+            floor,
         };
         self.calls.insert(id, Box::new(active));
         self.step_call(id, CallInput::Begin, None);
@@ -100,6 +104,21 @@ impl<A: App> World<A> {
             match (&step, view.leader) {
                 (CallStep::Forward { .. }, None) => self.marks.hit_added(AddedMark::RequestRelayed),
                 _ => running.last_failed_relay = member,
+            }
+        }
+        if let Some(floor) = active.floor
+            && running.replica.state().inner().cluster_level() < floor
+        {
+            match step {
+                CallStep::WaitToRetry { .. } => {
+                    self.marks.hit_added(AddedMark::RequestWaitedBelowFloor)
+                }
+                // A state that is being restored says nothing about the level of its cluster.
+                CallStep::Forward { .. } if view.is_restoring => {}
+                CallStep::Propose(_) | CallStep::Read | CallStep::Forward { .. } => {
+                    return self.check_at_floor(machine, "serves a request");
+                }
+                _ => {}
             }
         }
         match step {

@@ -54,8 +54,13 @@ impl<A: App> World<A> {
         let time_limit =
             election_timeout_max * RECOVERY_ELECTION_TIMEOUTS + self.plan.disk.sync_max * 20;
         for cluster in self.plan.clusters() {
-            self.check_election(cluster, time_limit);
             let cluster_index = usize::from(cluster.0);
+            if self.has_mixed_floors(cluster) {
+                self.leaderless_periods[cluster_index] = None;
+                self.calm_periods[cluster_index] = None;
+                continue;
+            }
+            self.check_election(cluster, time_limit);
             let previous_period = self.calm_periods[cluster_index].take();
             let Some(members) = self.settled_members(cluster) else { continue };
             let ongoing_period = previous_period.filter(|it| {

@@ -2,7 +2,7 @@
 //! faults are reverted, and then each cluster is checked twice:
 //!
 //! 1. A random quorum has to serve requests again, without the other nodes. This check is skipped
-//!    if the voters are changing, and given up once a disk is full.
+//!    if the voters are changing or the floor is not reached, and given up once a disk is full.
 //! 2. The other nodes are started again, damaged disks are replaced by empty ones, and older
 //!    programs by the newest. Every change of the membership and the upgrade have to end, every
 //!    member has to catch up, and removed nodes must not disrupt the cluster.
@@ -103,8 +103,9 @@ impl<A: App> World<A> {
         for cluster in self.plan.clusters() {
             let memberships = &self.memberships[usize::from(cluster.0)];
             let is_changing = !memberships.is_empty() && memberships.are_changing();
-            if is_changing {
-                // Skip the first check: the current quorum may not be a quorum after the change.
+            if is_changing || !memberships.is_empty() && self.may_wait_for_floor(cluster) {
+                // Skip the first check: the current quorum may not be a quorum after the change, and
+                // the rise to the floor needs all members.
                 if self.plan.recoverable {
                     recoveries.push(self.begin_second_check(cluster));
                 }

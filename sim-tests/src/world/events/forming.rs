@@ -150,7 +150,7 @@ impl<A: App> World<A> {
         match process.write_decision::<A>(has_first_state, &options) {
             Ok(cluster) => {
                 self.emit_on_machine(machine, MachineEvent::ClusterFormed(cluster));
-                self.run_node(machine, process.dir);
+                self.run_node_or_wait(machine, process.dir);
             }
             Err(error) => self.exit_after_first_write(machine, error),
         }

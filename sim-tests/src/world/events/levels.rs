@@ -98,7 +98,9 @@ impl<A: App> World<A> {
 
     /// Whether these machines are at the level that the plan requires after the faults.
     pub(super) fn is_upgrade_finished(&self, machines: MachineSet) -> bool {
-        !self.levels.finishes_at_end || machines.iter().all(|it| self.has_highest_level(it))
+        machines.iter().all(|it| self.floor_above(it).is_none())
+            && (!self.levels.finishes_at_end
+                || machines.iter().all(|it| self.has_highest_level(it)))
     }
 
     fn has_highest_level(&self, machine: Machine) -> bool {
@@ -108,7 +110,9 @@ impl<A: App> World<A> {
 
     /// Asks all members to prepare `level`. An attempt to finish an upgrade begins with level 0.
     pub(super) fn survey_members(&mut self, machine: Machine, level: u32) {
-        let Some(running) = self.hosts[machine].running() else { return };
+        // Below its floor, a leader needs nobody to ask it.
+        let running = self.hosts[machine].running();
+        let Some(running) = running.filter(|_| self.floor_above(machine).is_none()) else { return };
         let membership = running.replica.raft().log().membership().clone();
         let nodes = Vec::from_iter(membership.members().map(|(node, _)| node));
         self.begin_survey(machine, SurveyPurpose::Upgrade(membership), &nodes, level);
@@ -203,19 +207,25 @@ impl<A: App> World<A> {
         let Some(running) = host.running_mut() else { return };
         let Some(Survey { purpose, reports, .. }) = running.surveys.remove(&id) else { return };
         let level = running.replica.state().inner().cluster_level();
-        let result = match purpose {
+        let (step, members) = match purpose {
             SurveyPurpose::Admission(node, change) => {
                 let levels = ChangeInput::Levels(reports[&node].clone());
                 return self.resume_change(Duration::ZERO, machine, change, levels);
             }
-            SurveyPurpose::Upgrade(members) => match next_step(level, &members, &reports) {
-                UpgradeStep::Done => return,
-                UpgradeStep::TooOld(_) => return self.marks.hit_added(AddedMark::MemberTooOld),
-                UpgradeStep::Silent(_) => return self.marks.hit_added(AddedMark::MemberSilent),
-                UpgradeStep::Prepare(level) => return self.survey_members(machine, level),
-                UpgradeStep::Raise(confirmation) => SurveyResult::Raise(confirmation, members),
+            SurveyPurpose::Upgrade(members) => (next_step(level, &members, &reports), members),
+            SurveyPurpose::Rise(members) => match self.step_rise(machine, &members, &reports) {
+                Some(raise) => (raise, members),
+                None => return,
             },
         };
+        let result = match step {
+            UpgradeStep::Done => return,
+            UpgradeStep::TooOld(_) => return self.marks.hit_added(AddedMark::MemberTooOld),
+            UpgradeStep::Silent(_) => return self.marks.hit_added(AddedMark::MemberSilent),
+            UpgradeStep::Prepare(level) => return self.survey_members(machine, level),
+            UpgradeStep::Raise(confirmation) => SurveyResult::Raise(confirmation, members),
+        };
+        let running = self.hosts[machine].running_mut().expect("its survey has ended");
         running.inbox.survey_results.push_back(result);
         self.wake_raft_thread(machine);
     }
@@ -263,7 +273,12 @@ impl<A: App> World<A> {
         let state = running.replica.state();
         let levels = NodeLevels {
             level: state.inner().cluster_level(),
-            prepared: running.dir.level_mark().report().prepared(),
+            prepared: running
+                .dir
+                .level_mark()
+                .report()
+                .prepared()
+                .max(self.level_prepared_by_trust()),
             failure: state.refusal(),
         };
         let Err(violation) = check_levels(machine, levels) else { return true };

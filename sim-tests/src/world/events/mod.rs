@@ -13,6 +13,7 @@
 //! membership                                       changes of the membership, new disks
 //! repair, rot_everywhere, rollback                 damaged disks, and old copies of them
 //! levels                                           old and new programs, upgrades
+//! floor                                            the newest program on data below its floor
 //! priority                                         preferred leaders
 //! space                                            small disks, and the way out of full ones
 //! sharding                                         which cluster owns which keys
@@ -33,6 +34,7 @@ mod drills;
 mod embedded;
 mod faults;
 mod final_checks;
+mod floor;
 mod forming;
 mod levels;
 mod membership;

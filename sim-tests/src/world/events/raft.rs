@@ -76,7 +76,7 @@ impl<A: App> World<A> {
                 }
                 LossReason::NodeDown
             }
-            Process::Down | Process::Opening => LossReason::NodeDown,
+            Process::Down | Process::Opening | Process::Waiting(_) => LossReason::NodeDown,
         };
         match why {
             LossReason::Malformed => self.marks.hit(CoverageMark::FrameRefused),
@@ -327,6 +327,8 @@ impl<A: App> World<A> {
             let Some(running) = self.hosts[machine].running_mut() else { break };
             if let Some(call) = running.reads.remove(id) {
                 self.step_call(call, CallInput::ReadBarrier(*result), None);
+            } else if let Some((_, level)) = running.rise.barrier.take_if(|it| it.0 == *id) {
+                self.end_rise_barrier(machine, level, result.is_ok());
             } else if let Some(change) = running.changes_at_barrier.remove(id) {
                 self.resume_change(
                     Duration::ZERO,
@@ -412,6 +414,9 @@ impl<A: App> World<A> {
         self.emit_on_machine(machine, MachineEvent::WriteIssued(&write));
         if write.truncate_from.is_some() {
             self.marks.hit(CoverageMark::LogTruncated);
+            if self.floor_above(machine).is_some() {
+                self.marks.hit_added(AddedMark::OldTailReplaced);
+            }
         }
         if write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_))) {
             self.marks.hit(CoverageMark::SnapshotInstalled);
@@ -533,6 +538,11 @@ impl<A: App> World<A> {
         progress.commit_index = progress.commit_index.max(committed);
         if previous_role == role {
             return;
+        }
+        let stands = |role| matches!(role, RoleName::Candidate | RoleName::Leader);
+        if running.rise.has_heard_older && stands(role) && !stands(previous_role) {
+            let what = format!("{machine} stands for election although an older release answers");
+            return self.record_violation(Rule::I25, what);
         }
         match (previous_role, role) {
             (_, RoleName::Leader) => {

@@ -79,7 +79,7 @@ impl<A: App> World<A> {
                 } else {
                     AddedMark::RepairedAlone
                 });
-                return self.run_node(machine, process.dir);
+                return self.run_node_or_wait(machine, process.dir);
             }
             Ok(Step::Replace(why)) if host.must_repair && !host.is_astray => {
                 return self.record_violation(

@@ -9,7 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{FIRST_STATE_FILE, Setup, keep_first_state};
+use raft_core::internal::{FIRST_STATE_FILE, ReplicaDriver, Setup, keep_first_state};
 use raft_core::log_writer::SnapshotFileReader;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
@@ -36,6 +36,7 @@ use crate::world::node_config::{
     ALIAS_PREFIX, identity, node_id_for, raft_config, storage_options,
 };
 use crate::world::queue::ProcessEvent;
+use crate::world::survey::Rise;
 
 /// On average, one start in this many runs storage recovery twice and compares the results.
 const RECOVER_TWICE_ONE_IN: u64 = 6;
@@ -73,7 +74,10 @@ impl<A: App> World<A> {
             .with_election_timeout(self.plan.settings.election_timeout_min);
         self.hosts[machine].driver = Some(Box::new(driver));
         if dir.meta().cluster.is_some() {
-            return self.run_node(machine, dir);
+            return self.run_node_or_wait(machine, dir);
+        }
+        if let Err(error) = self.prepare_floor(&dir) {
+            return self.exit_process(machine, Exit::from_storage_error(&error));
         }
         let proposed_cluster = ProposedCluster::default();
         let forming = FormingProcess { dir, decision: None, proposed_cluster, stray: None };
@@ -107,7 +111,7 @@ impl<A: App> World<A> {
     }
 
     /// Starts a node on a data directory that belongs to a cluster.
-    pub(super) fn run_node(&mut self, machine: Machine, dir: DataDir) {
+    pub(super) fn run_node(&mut self, machine: Machine, dir: DataDir, rise: Rise) {
         let id = dir.meta().node_id;
         let seed = self.hosts[machine].rng.bits();
         let had_no_space = dir.disk().free_bytes() == Some(0);
@@ -189,6 +193,7 @@ impl<A: App> World<A> {
         }
         let quarantine = has_table.then(|| Quarantine::begin(id, replica.raft()));
         replica.set_prepared_level(levels.prepared());
+        replica.stand_aside(rise.stands_aside);
         self.leader_priority_at_start(machine).inspect(|it| replica.set_leader_priority(*it));
         if self.takes_part_in(Drill::SlowNode, machine) {
             replica.avoid_slow_leaders();
@@ -244,6 +249,7 @@ impl<A: App> World<A> {
             reads: BTreeMap::new(),
             changes_at_barrier: BTreeMap::new(),
             surveys: BTreeMap::new(),
+            rise,
             waiting_for_leader: Vec::new(),
             last_failed_relay: self.hosts[machine].id,
             leader: None,

@@ -240,7 +240,7 @@ impl<A: App> World<A> {
             }
         }
         match &mut host.process {
-            Process::Down => {}
+            Process::Down | Process::Waiting(_) => {}
             Process::Repairing(process) => _ = process.step(local_time),
             Process::Opening => {
                 if let Ok(dir) = host.open_dir(machine, node_id_for(machine, host.wipe_count))
@@ -332,7 +332,7 @@ impl<A: App> World<A> {
                 }
             }
             Process::Repairing(_) => self.marks.hit_added(AddedMark::CrashInRepair),
-            Process::Forming(_) | Process::Down => {}
+            Process::Forming(_) | Process::Waiting(_) | Process::Down => {}
         }
     }
 

@@ -68,6 +68,12 @@ impl<A: App> World<A> {
             if matches!(fault.basic(), Some(Fault::DuringMove { .. })) {
                 self.marks.hit(CoverageMark::FaultDuringMove);
             }
+            if let AnyFault::Added(AddedFault::Triggered {
+                moment: AddedMoment::Rising(_), ..
+            }) = fault
+            {
+                self.marks.hit_added(AddedMark::CrashInRise);
+            }
             next_trigger -= 1;
             self.take_trigger(next_trigger, machine);
             match effect {
@@ -105,6 +111,7 @@ impl<A: App> World<A> {
         let host = &self.hosts[machine];
         match moment {
             AddedMoment::PreparingLevel => !host.levels_to_prepare.is_empty(),
+            AddedMoment::Rising(moment) => self.is_at_rise_moment(machine, moment),
             AddedMoment::Writing => {
                 let writes =
                     host.running().and_then(|it| it.log_thread.writes_in_progress.as_ref());
@@ -167,7 +174,7 @@ impl<A: App> Host<A> {
     fn is_at_moment(&self, moment: Moment) -> bool {
         match &self.process {
             Process::Opening => moment == Moment::Recovering,
-            Process::Repairing(_) => false,
+            Process::Waiting(_) | Process::Repairing(_) => false,
             Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
             Process::Running(running) => running.is_at_moment(moment),
             Process::Down => false,

@@ -30,13 +30,17 @@ const PROPOSAL_DELAY_MAX: Duration = Duration::from_secs(8);
 impl<A: App> World<A> {
     pub(in crate::world) fn run_upkeep(&mut self) {
         for machine in self.plan.machines() {
-            if 1 < self.plan.clusters {
+            if self.floor.is_some() {
+                self.tend_floor(machine);
+            }
+            if 1 < self.plan.clusters && self.floor_above(machine).is_none() {
                 self.start_leader_tasks(machine);
             }
             self.finish_upgrade_if_due(machine);
             if self.space.is_limited() {
                 self.tend_space(machine);
             }
+            let floor = self.hosts[machine].dir().and_then(|it| self.floor_of(it));
             let host = &mut self.hosts[machine];
             let local_now = host.clock.read(self.now);
             if self.now < host.paused_until {
@@ -52,6 +56,9 @@ impl<A: App> World<A> {
                 continue;
             }
             let (state, applied) = (running.replica.state().inner(), running.replica.applied());
+            if floor.is_some_and(|it| it.rests(state)) {
+                continue;
+            }
             let mut commands =
                 A::due_maintenance_commands(state, &self.plan, local_now, term, applied);
             commands
@@ -83,6 +90,7 @@ impl<A: App> World<A> {
                     (ProposalId(running.next_request_id()), local_now + PROPOSAL_TIMEOUT);
                 running.inbox.requests.push_back(Input::Propose { id, command, deadline });
             }
+            self.check_at_floor(machine, "proposes maintenance");
             // Make the machine's Raft thread process its inbox.
             self.wake_raft_thread(machine);
         }

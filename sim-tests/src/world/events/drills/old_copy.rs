@@ -2,7 +2,6 @@
 //! acknowledged later entries. The copy has to be distrusted once it can reach one of them, whatever it has
 //! done meanwhile, and whoever has restarted. Nothing of it may get into a repair or a recovery.
 
-use raft_core::state_machine::StateMachine;
 use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 
 use crate::app::{App, whole_state_digest};
@@ -29,7 +28,10 @@ impl<A: App> World<A> {
     pub(in crate::world) fn copy_disk(&mut self, machine: Machine) {
         let host = &mut self.hosts[machine];
         let is_intact = !host.is_disk_damaged && host.disk.wrong_file().is_none();
-        host.old_copy = (is_intact && host.running().is_some())
+        // A copy from below the floor would wait for its peers, and so never run alone.
+        let floor = self.floor.map_or(0, |it| it.level());
+        let is_prepared = host.level_mark().is_some_and(|it| floor <= it.report().prepared());
+        host.old_copy = (is_intact && is_prepared && host.running().is_some())
             .then(|| OldCopy { image: host.disk.durable_image(), wipe_count: host.wipe_count });
     }
 

@@ -134,18 +134,13 @@ fn only_a_coordinator_that_has_the_rights_applies_a_change_of_them() -> Checked 
         let reply = coordinator.apply(&change).1;
         ensure!(reply == Refusal::Awaited.into(), "a change of awaited rights gets {reply:?}");
 
-        // An older program does not understand the poll, and so has no rights to wait for.
-        for (reason, waits) in
-            [(Refusal::Awaited.into(), true), (Reason::invalid("unknown"), false)]
-        {
+        // Whatever a cluster refuses the poll with, it may have the rights.
+        for reason in [Refusal::Awaited.into(), Reason::invalid("unknown")] {
             let results = [Err(Failure::from_reason(reason))];
             if let Some(request) = conclude_poll(&coordinator.store, &results) {
                 coordinator.must(request).await?;
             }
-            ensure!(
-                awaits_rights(&coordinator.store, true) == waits,
-                "a poll misjudges {results:?}"
-            );
+            ensure!(awaits_rights(&coordinator.store, true), "a poll misjudges {results:?}");
         }
         Ok(())
     })

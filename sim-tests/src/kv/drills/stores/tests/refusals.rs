@@ -3,7 +3,7 @@
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::Limits;
 use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Access, Change, Principal, RightsCommand, Role};
+use kv_service::internal::rights::{Access, Change, Principal, RightsCommand};
 use kv_service::internal::sharding::Intent;
 use kv_service::request::{LeaseAction, Request};
 use kv_service::store::command::{Command, Operation};

@@ -3,14 +3,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use carp::Change;
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::serving::State;
 use kv_service::internal::sharding::{Intent, SKIPPED_EPOCHS};
 
 use super::cluster::Cluster;
 use super::executor::Checked;
-use super::{World, expect_failure, members, start_clusters, text, with_store};
+use super::{World, expect_failure, start_clusters, text, with_store};
 
 #[test]
 fn a_coordinator_that_gets_its_place_back_waits_for_all_and_skips() -> Checked {

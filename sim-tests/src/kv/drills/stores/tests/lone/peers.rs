@@ -60,7 +60,8 @@ fn a_notice_keeps_old_and_new_voters_apart() -> Checked {
     ensure_matches!(
         "a question during a change of voters",
         dir.load(SharedStore::new()).map_err(text)?.ask()?[..],
-        [(_, Notice::Table { log: Some((_, voters)), .. })] if *voters == [3, 1, 2].map(NodeId)
+        [(_, Notice::Table { log: Some((_, voters)), .. }), (_, Notice::Question)]
+            if *voters == [3, 1, 2].map(NodeId)
     );
     Ok(())
 }
