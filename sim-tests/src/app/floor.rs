@@ -11,6 +11,9 @@ use super::App;
 pub trait Floor<A: App> {
     /// The lowest level at which the newest program serves.
     fn level(&self) -> u32;
+
+    /// Whether the directory of this report shows that its cluster is below the floor.
+    fn is_old_data(&self, report: LevelReport) -> bool;
     /// Whether a node may open a log that is not prepared for the floor. `has_started` tells that
     /// another node of its cluster runs Raft.
     fn may_start(&self, members: &Membership, reports: &LevelReports, has_started: bool) -> bool;

@@ -24,6 +24,10 @@ impl Floor<Kv> for KvFloor {
         LEVEL_FLOOR
     }
 
+    fn is_old_data(&self, report: LevelReport) -> bool {
+        rise::is_old_data(report)
+    }
+
     fn may_start(&self, members: &Membership, reports: &LevelReports, has_started: bool) -> bool {
         rise::check_start(members, &to_answers(reports), has_started).is_ok()
     }

@@ -167,10 +167,10 @@ impl Admission<'_> {
         )
     }
 
-    /// The leader may run the last release, which serves below the floor. A store that is still being filled says
-    /// nothing about the level of its cluster.
+    /// The leader may run the last release, which serves below the floor. A store that is still being filled, or that
+    /// no leader reaches, says nothing about the level of its cluster.
     fn check_floor(&self, view: &LocalView<'_>) -> Checked {
-        if self.readiness.has_empty_log || view.phase == Phase::Restoring {
+        if self.readiness.has_empty_log || view.phase == Phase::Restoring || view.leader.is_none() {
             return Ok(());
         }
         let verdict = self.readiness.check_floor(self.store.with_store(Store::level));

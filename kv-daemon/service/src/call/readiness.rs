@@ -93,9 +93,6 @@ impl Readiness {
         if let (Cluster | Keys | All, Some(reason)) = (purpose, &self.lacks_store) {
             return Err(Unready::Store(reason.clone()));
         }
-        if purpose != Purpose::Entry {
-            store.map_or(Ok(()), |it| self.check_floor(it.level()))?;
-        }
         let lacks_rights = self.may_lack_rights && (purpose == All || !self.has_token_file);
         // With rights on, the node checks every client by them, so it needs no file of tokens.
         if purpose != Cluster && !store.is_some_and(|it| it.rights().is_enabled()) {
@@ -106,6 +103,9 @@ impl Readiness {
                 TokenGate::Closed => return Err(Unready::Tokens),
                 TokenGate::Open => {}
             }
+        }
+        if purpose != Purpose::Entry {
+            store.map_or(Ok(()), |it| self.check_floor(it.level()))?;
         }
         let Some(store) = store.filter(|_| purpose != Cluster) else { return Ok(()) };
         // One key of another cluster would make this one refuse its map. One that has keys may be a store of its own.
@@ -157,7 +157,7 @@ impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unready::Store(_) => f.write_str("this node does not have the store of its cluster"),
-            Unready::Floor => f.write_str("the store has not reached the level at which this program serves"),
+            Unready::Floor => f.write_str("this node has not applied the entry that raises its cluster to a level that serves"),
             Unready::Tokens => f.write_str(
                 "the cluster requires tokens, and this node has neither --auth-file nor --allow-no-tokens",
             ),

@@ -9,6 +9,7 @@ use super::command::{Command, KeyOrRange, Operation};
 use super::control::Control;
 use super::entry::Entry;
 use super::files::{FileCommand, Filed, Files};
+use super::level::LEVEL_FLOOR;
 use super::moves::MoveCommand;
 use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
 use super::{LeaseCommand, LogCommand, Store};
@@ -65,6 +66,8 @@ impl Store {
             // A token must be revocable at any time.
             Entry::Rights(_) => FreesLittle,
             Entry::Guarded(_, command) => self.space_priority(&command),
+            // Below the floor, nobody can delete a key to make room.
+            Entry::Raise { .. } if self.level < LEVEL_FLOOR => Essential,
             Entry::Legacy
             | Entry::Raise { .. }
             | Entry::Control(Control::Pause)

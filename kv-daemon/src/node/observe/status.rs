@@ -153,9 +153,10 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             "behind: applied {} of {} committed entries",
             status.core.applied, status.core.leader_commit
         )),
-        (false, true) if node.is_raising_level() || node.require_floor().is_err() => {
-            Some("raising the level of the cluster".to_owned())
+        (false, true) if node.is_raising_level() => {
+            Some("raising the level of the new cluster".to_owned())
         }
+        (false, true) if node.require_floor().is_err() => Some(Unready::Floor.to_string()),
         (false, true) if node.require_original() == Err(Reason::Restoring) => {
             Some("checking this cluster's URLs in the shard map".to_owned())
         }

@@ -326,7 +326,7 @@ fn no_cluster_joins_or_leaves_until_the_upgrade_is_finished() {
     let check_refused = |sharded: &ShardedClusters, args: &[&str]| {
         let output = sharded.kv(&[&["carp"], args].concat());
         assert!(
-            output.code != Some(0) && output.stderr.contains("kv upgrade finish"),
+            output.code != Some(0) && output.stderr.contains(" upgrade finish. "),
             "{output:?}"
         );
     };
@@ -357,7 +357,8 @@ fn the_last_kv_gets_all_keys_of_a_sharded_store_once_or_an_error() {
         let line = format!("--timeout 100s -p {} {line}", sharded.port(0));
         kv_output(Command::new(&program).env_clear().args(line.split(' ')).output().unwrap())
     };
-    let is_whole = |text: &str| keys.iter().all(|key| text.matches(key).count() == 1);
+    let is_whole =
+        |text: &str| keys.iter().all(|key| text.lines().filter(|it| it.contains(key)).count() == 1);
 
     let watch = old_kv("watch app/ --prefix --from 1 --count 6");
     let is_refused = watch.code != Some(0) && watch.stderr.contains("upgrade kv");

@@ -47,7 +47,11 @@ impl HostCluster {
             Mutex::new(Some(setup.start_with_wrapper(hosts.command_on(i))))
         };
         let processes = (0..count).map(start_node).collect();
-        Some(HostCluster { processes, hosts, cluster })
+        let cluster = HostCluster { processes, hosts, cluster };
+        // A node that is cut off before its cluster has risen serves nothing.
+        let is_ready = |i| cluster.ask(i, &Request::get("/readyz")).filter(|it| it.status == 200);
+        (0..count).for_each(|i| drop(wait_for("the node is ready", || is_ready(i))));
+        Some(cluster)
     }
 
     pub fn others(&self, i: usize) -> Vec<usize> {

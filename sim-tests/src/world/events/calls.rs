@@ -113,8 +113,8 @@ impl<A: App> World<A> {
                 CallStep::WaitToRetry { .. } => {
                     self.marks.hit_added(AddedMark::RequestWaitedBelowFloor)
                 }
-                // A state that is being restored says nothing about the level of its cluster.
-                CallStep::Forward { .. } if view.is_restoring => {}
+                // A state that is being restored, or that no leader reaches, says nothing about the level of its cluster.
+                CallStep::Forward { .. } if view.is_restoring || view.leader.is_none() => {}
                 CallStep::Propose(_) | CallStep::Read | CallStep::Forward { .. } => {
                     return self.check_at_floor(machine, "serves a request");
                 }

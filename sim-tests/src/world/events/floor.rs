@@ -105,9 +105,10 @@ impl<A: App> World<A> {
             return running.replica.stand_aside(false);
         };
         // Otherwise the state may be below the floor only because it has not applied its log yet.
-        if running.rise.is_cluster_below {
-            let members = running.replica.raft().log().membership().clone();
-            let reports = self.ask_members(machine, &members);
+        let (members, is_known) =
+            (running.replica.raft().log().membership().clone(), running.rise.is_cluster_below);
+        let reports = self.ask_members(machine, &members);
+        if is_known || reports.values().flatten().any(|it| floor.is_old_data(*it)) {
             let decision = self.decide_on_standing(floor, &members, &reports);
             let running = self.hosts[machine].running_mut().expect("it has asked");
             running.rise = Rise { barrier: running.rise.barrier, ..decision };
