@@ -102,14 +102,13 @@ fn unread_answers_of_writes_hold_no_values_from_files() {
 fn unread_answers_of_writes_stay_within_the_memory_limit() {
     budget::run_alone();
     let LimitedCluster { cluster, .. } = &LimitedCluster::start(1).without_write_timeout();
-    cluster.put(0, "/kv/a", &[b'x'; SMALL_VALUE_BYTES]);
-    // Each answer has that value so often that it takes about 11 MiB.
-    let transaction = |get: Value, count: usize, put: Value| {
-        let operations = Vec::from_iter(std::iter::repeat_n(get, count).chain([put]));
-        json!({ "success": operations }).to_string()
-    };
+    cluster.put(0, "/kv/a", &[0xfe; SMALL_VALUE_BYTES]);
+    let lines = (0..7000).map(|it| format!("k{it}\t{}\n", "x".repeat(SMALL_VALUE_BYTES)));
+    kv_ok(cluster.ports()[0], "import -", &String::from_iter(lines));
+    // Each answer has that value so often that it takes about 7 MiB, in base64.
+    let gets = std::iter::repeat_n(json!({ "get": { "key": "a" } }), 5000);
     let put = json!({ "put": { "key": "n", "value": "" } });
-    let gets_and_put = transaction(json!({ "get": { "key": "a" } }), 10_000, put);
+    let gets_and_put = json!({ "success": Vec::from_iter(gets.chain([put])) }).to_string();
     let write = || Request::post("/txn?timeout=1m", gets_and_put.as_bytes());
     let (mut unread, mut answers) =
         (Vec::new(), (0..60).map(|_| begin(cluster.ports()[0], write())));
@@ -121,18 +120,12 @@ fn unread_answers_of_writes_stay_within_the_memory_limit() {
     };
     let refusal: Value = serde_json::from_slice(&refused.read_body(&headers).unwrap()).unwrap();
     assert_eq!((&*status, &refusal["outcome"]), ("503", &json!("unknown")));
-    assert!((4..40).contains(&unread.len()), "{} answers of 11 MiB", unread.len());
+    assert!((4..40).contains(&unread.len()), "{} answers of 7 MiB", unread.len());
     // Clients of gRPC repeat a call after the code `Unavailable`.
-    let put = json!({ "request_put": { "key": base64("n") } });
-    let ranges_and_put = transaction(json!({ "request_range": { "key": base64("a") } }), 8000, put);
-    let write = || Request::post("/v3/kv/txn", ranges_and_put.as_bytes());
-    let mut answers = (0..60).map(|_| begin(cluster.ports()[0], write()));
-    let (_, headers, mut refused) = loop {
-        match answers.next().expect("an answer is refused") {
-            answer if answer.0 == "200" => unread.push(answer),
-            refusal => break refusal,
-        }
-    };
+    let delete =
+        json!({ "key": base64("k"), "range_end": base64("l"), "prev_kv": true }).to_string();
+    let (_, headers, mut refused) =
+        begin(cluster.ports()[0], Request::post("/v3/kv/deleterange", delete.as_bytes()));
     let refusal: Value = serde_json::from_slice(&refused.read_body(&headers).unwrap()).unwrap();
     assert!(
         refusal["code"] == 2 && refusal["message"].as_str().unwrap().contains("was executed"),
