@@ -207,10 +207,13 @@ impl Pager {
             }
             result => result?,
         };
-        if page.cluster.is_some() {
+        let has_missed_map = !is_sharded
+            && self.client.settings().use_shard_map
+            && self.client.inner.routes.knows_map_exists();
+        if page.cluster.is_some() || has_missed_map {
             // A server names its cluster only if the keys are sharded and the page has just that
-            // cluster's keys. The client did not know of the sharding, so it asks again, this time for
-            // the keys of all clusters.
+            // cluster's keys. Any answer also carries the epoch of the map. The client did not know of
+            // the sharding, so it asks again, this time for the keys of all clusters.
             is_sharded = true;
             page = self.fetch_page(limit, is_sharded).await?;
         }

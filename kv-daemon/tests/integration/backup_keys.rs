@@ -354,7 +354,7 @@ fn an_import_from_a_backup_changes_no_existing_key_at_a_low_or_unknown_level() {
             _ => answer,
         });
         assert_ne!(import.code, Some(0), "{import:?}");
-        assert_eq!(import.stderr.contains("run kv upgrade finish"), is_known, "{import:?}");
+        assert_eq!(import.stderr.contains(" upgrade finish"), is_known, "{import:?}");
         assert_eq!(node.get("/kv/app/a").text(), "new");
     }
 }

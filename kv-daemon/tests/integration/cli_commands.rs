@@ -496,7 +496,11 @@ fn carp_draft_matches_the_published_example() {
 #[test]
 fn a_recovery_is_advised_only_if_no_node_knows_a_leader() {
     let node = |health: Health| {
-        let body = serde_json::to_string(&health).unwrap();
+        let problem =
+            serde_json::json!({ "code": "no-leader", "message": health.status, "advice": "" });
+        let mut body = serde_json::json!(health);
+        body["problems"] = (health.status != "ok").then_some(problem).into_iter().collect();
+        let body = body.to_string();
         FakeServer::start(move |request, _| match request.path() {
             "/health" => answer(if health.is_ok() { 200 } else { 503 }, &body),
             _ => answer(404, ""),
