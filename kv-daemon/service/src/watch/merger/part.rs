@@ -181,7 +181,10 @@ impl<T, E> Part<T, E> {
     pub fn is_drained(&self) -> bool {
         match self.membership {
             Membership::ListedAt(_) => false,
-            Membership::Left(Some(revision)) => self.has_received_below(revision),
+            // A cluster that was forgotten has changes after its last move.
+            Membership::Left(Some(revision)) => {
+                self.has_received_below(revision) && !self.is_end_of_revision_unknown()
+            }
             Membership::Left(None) => self.was_closed,
         }
     }

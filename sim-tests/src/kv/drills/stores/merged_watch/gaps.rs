@@ -145,3 +145,30 @@ fn a_merged_watch_takes_no_old_changes_of_a_cluster_that_has_not_heard_of_its_re
         assert_eq!(merger.on_notice(part, notice), expected, "{position}");
     }
 }
+
+/// Regression: the cluster counted as drained, so the events of another one cut into its revision.
+#[test]
+fn a_merged_watch_finishes_the_revision_of_a_cluster_that_is_forgotten() {
+    use carp::{ClusterName, Epoch};
+    use kv_service::internal::merger::{Members, Merger, ShardNotice, Start};
+    use kv_service::request::Event;
+
+    let name = |text: &str| ClusterName::new(text).unwrap();
+    let map = |epoch, names: &[&'static str]| Members {
+        epoch: Epoch(epoch),
+        urls: names.iter().map(|it| (name(it), Vec::new())).collect(),
+    };
+    let start = Start::After("a=90,x=70".parse().unwrap());
+    let mut merger = Merger::<&str, ()>::new(start, Some(Some(map(9, &["a", "x"])))).unwrap();
+    let [x, a] = [(); 2].map(|()| merger.take_new_part().unwrap());
+    let (map, former_members) = (Some((name("x"), map(10, &["a"]))), Default::default());
+    merger.on_notice(x, ShardNotice { moved_at: 60, map, former_members }).unwrap();
+    let mut receive = |part, cluster, (revision, number), more| {
+        let (id, key) = (EventId { revision, number }, "key".into());
+        merger.on_event(part, Event { id, key, record: None, previous: None }, cluster, Some(more));
+        Vec::from_iter(std::iter::from_fn(|| merger.deliver()).map(|it| it.unwrap().extra))
+    };
+    assert_eq!(receive(x, "x", (71, 0), true), ["x"]);
+    assert_eq!(receive(a, "a", (91, 0), false), [""; 0]);
+    assert_eq!(receive(x, "x", (71, 1), false), ["x", "a"]);
+}
