@@ -55,7 +55,10 @@ pub(super) fn add_space_limits(script: &mut Script) {
     plan.settings.snapshot_entries *= 100;
     add_large_values(plan, &mut rng);
 
-    let (common_bytes, are_equal) = (rng.log_uniform(1200 << 10, 4 << 20), rng.coin());
+    // Old data waits for a lost member until its replacement has caught up, and nobody here removes one.
+    let has_old_data = script.levels.has_floor && !script.levels.programs.is_empty();
+    let (common_bytes, are_equal) =
+        (rng.log_uniform(1200 << 10, 4 << 20), rng.coin() || has_old_data);
     let disk_bytes = plan.machines().map(|_| match rng.below(3) {
         _ if are_equal => common_bytes,
         0 => 32 << 20,

@@ -105,14 +105,17 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[copy];
         (host.is_astray, host.is_disk_damaged) = (true, true);
         host.disk.wipe();
-        for path in old.image.paths() {
+        // A copy from before level 5 has no table.
+        let keeps_table = others.len() < 2 || !self.plan.seed.is_multiple_of(4);
+        for path in old.image.paths().into_iter().filter(|it| keeps_table || it != ACKED_FILE) {
             host.disk.put_file(&path, &old.image.contents(&path).expect("the file is listed"));
         }
         self.restart(copy)?;
         let log = self.raft_on(copy)?.log();
         let (membership, id) = (log.membership(), self.hosts[copy].id);
         let is_lone = !membership.is_joint() && membership.voters().iter().eq([&id]);
-        let has_table = old.image.contents(ACKED_FILE).is_some() && !membership.is_empty();
+        let has_table =
+            keeps_table && old.image.contents(ACKED_FILE).is_some() && !membership.is_empty();
         let cast = Cast { copy, others, witnesses, unaware, is_lone };
         if !is_lone && true_end <= log.last().index {
             // Its uncommitted entries hide what it lacks, and Raft replaces them.
