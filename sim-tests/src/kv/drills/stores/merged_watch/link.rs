@@ -22,6 +22,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Link {
     part: PartId,
+    /// The one that has answered first. The client library knows it by its id.
+    cluster: Option<Rc<Cluster>>,
     stream: Option<Stream>,
     is_silent_until: Time,
     /// The answer to a question, and when it arrives.
@@ -48,7 +50,7 @@ enum Message {
 
 impl Link {
     pub fn new(part: PartId) -> Link {
-        Link { part, stream: None, is_silent_until: Time(0), answer: None }
+        Link { part, cluster: None, stream: None, is_silent_until: Time(0), answer: None }
     }
 
     pub fn disconnect(&mut self) {
@@ -73,6 +75,10 @@ impl Link {
             merger.on_failed(part, "a cluster has left with changes that were not read".to_owned());
             return false;
         };
+        if !Rc::ptr_eq(self.cluster.get_or_insert_with(|| Rc::clone(&cluster)), &cluster) {
+            merger.on_failed(part, "another cluster answers".to_owned());
+            return false;
+        }
         if merger.has_question(part) && cluster.elects_until.get() <= world.now() {
             merger.on_asking(part);
             let arrives_at = world.now() + Duration::from_millis(world.below(60));
