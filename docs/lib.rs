@@ -133,6 +133,8 @@ pub mod decisions {
     pub mod room_for_the_next_snapshot {}
     #[doc = include_str!("decisions/shard-map-in-each-log.md")]
     pub mod shard_map_in_each_log {}
+    #[doc = include_str!("decisions/a-member-is-known-by-its-id.md")]
+    pub mod a_member_is_known_by_its_id {}
     #[doc = include_str!("decisions/slots-instead-of-the-carp-draft.md")]
     pub mod slots_instead_of_the_carp_draft {}
     #[doc = include_str!("decisions/submitted-commands-are-answered-locally.md")]

@@ -1,6 +1,7 @@
 //! For the other crates of this workspace. Nothing here is offered to programs, and any release may
 //! change or remove it.
 
+pub use crate::terms::*;
 use crate::{Epoch, ShardMap};
 
 /// Makes several changes of the map of epoch `base` count as one. A cluster accepts any higher epoch, so a map that

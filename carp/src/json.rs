@@ -20,7 +20,8 @@
 //! While slots are planned to move, `slot_targets` has the target (the planned owner) of each slot,
 //! in the same form as `slot_owners`, and `slots_planned` says how many slots the plan moves in
 //! total. `pace` (how fast slots move) is left out if it is the default ([`Pace`]), and
-//! `pinned_slots` if no slot is [pinned](ShardMap::pin).
+//! `pinned_slots` if no slot is [pinned](ShardMap::pin). Servers add `term`, and a `cluster_id` for each
+//! member, by which they tell a member from a copy of it. Clients do not need these.
 //!
 //! Unknown fields are ignored, so that newer servers can add fields. A text with another format
 //! version (`carp`) or `scheme` is refused, because it places keys by other rules. The input is
@@ -40,6 +41,7 @@ use crate::shard_map::{
     ShardMap, excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
+use crate::terms::without_ids;
 
 /// The version of the JSON format, stored in the field `carp`.
 pub const VERSION: u32 = 2;
@@ -245,6 +247,9 @@ struct MapJson {
     /// The name of the shard map, which never changes.
     name: String,
     epoch: Option<Epoch>,
+    /// The epoch that the last `kv carp attach` has chosen. It is ignored in a file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    term: Option<Epoch>,
     /// The rules that place keys. Only `xxh64-log-quota-1` is accepted.
     scheme: Option<String>,
     /// The seed of the hash function; 0 by default. It cannot change later.
@@ -315,6 +320,9 @@ struct MemberJson {
     urls: Vec<String>,
     /// The number of slots that the member owns.
     slots: Option<usize>,
+    /// The id of the Raft cluster that is this member, as 16 hex digits. It is ignored in a file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
 }
 
 impl ShardMap {
@@ -327,12 +335,14 @@ impl ShardMap {
                 state: member.state,
                 urls: member.urls.clone(),
                 slots: Some(slots),
+                cluster_id: self.cluster_ids.get(&member.id).map(|it| format!("{it:016x}")),
             });
         let any_slot_has_moved = self.slot_epochs.iter().any(|epoch| *epoch != 1);
         let json = MapJson {
             carp: VERSION,
             name: self.name.clone(),
             epoch: Some(self.epoch),
+            term: (self.term != Epoch(0)).then_some(self.term),
             scheme: Some(SCHEME.to_owned()),
             seed: Some(self.seed),
             slot_bits: Some(self.slot_bits.bits()),
@@ -369,7 +379,13 @@ impl ShardMap {
         };
         let listed_slot_counts: Vec<Option<usize>> =
             parsed.members.iter().map(|member| member.slots).collect();
+        let with_id = |it: &MemberJson| {
+            let id = u64::from_str_radix(it.cluster_id.as_ref()?, 16).ok()?;
+            Some((ClusterName::new(&it.id)?, id))
+        };
         let mut map = ShardMap {
+            term: parsed.term.unwrap_or_default(),
+            cluster_ids: parsed.members.iter().filter_map(with_id).collect(),
             name: parsed.name,
             epoch,
             slot_bits,
@@ -398,8 +414,8 @@ impl ShardMap {
     /// Creates a shard map from hand-written JSON: `carp`, `name` and `members` are enough, and a
     /// member needs only its `id`. Computes the slot owners, which takes one hash for each pair of
     /// slot and member (see [`crate::slots`]). The default epoch is 1. A text that lists slot
-    /// owners describes an existing map, and is passed to [`ShardMap::from_json`]. Maps with the
-    /// field names of the release ac9c422 are accepted too.
+    /// owners describes an existing map, and is read like [`ShardMap::from_json`], but without its term
+    /// and its cluster ids. Maps with the field names of the release ac9c422 are accepted too.
     ///
     /// ```
     /// let text = br#"{"carp":2,"name":"kv","members":[{"id":"one"},{"id":"two","weight":3}]}"#;
@@ -411,7 +427,7 @@ impl ShardMap {
         let bytes = &*with_current_fields(bytes);
         let parsed = parse_map_json(bytes)?;
         if parsed.slot_owners.is_some() {
-            return ShardMap::from_json(bytes);
+            return ShardMap::from_json(bytes).map(without_ids);
         }
         let bits = parsed.slot_bits.unwrap_or(SlotBits::DEFAULT.bits());
         let slot_bits = SlotBits::new(bits).ok_or(ShardMapError::InvalidSlotBits(bits))?;
@@ -450,9 +466,6 @@ impl ShardMap {
             });
         }
         let epoch = parsed.epoch.unwrap_or(Epoch(1));
-        if epoch < self.epoch {
-            return Err(ShardMapError::OlderEpoch { ours: self.epoch, theirs: epoch });
-        }
         let mut updated = self.clone();
         updated.ttl_s = parsed.ttl_s.unwrap_or(self.ttl_s);
         updated.pace = parsed.pace.unwrap_or(self.pace);
@@ -461,6 +474,14 @@ impl ShardMap {
         // Choosing them again could give other targets. `replace` would then refuse the result as a
         // different map with the same epoch.
         let has_same_targets = targets.as_ref().is_none_or(|it| *it == self.slot_targets);
+        if epoch < self.epoch {
+            // A first map gets a term at once, and may be sent again after that.
+            let is_unchanged = members == self.members && has_same_targets && updated == *self;
+            return match is_unchanged && self.epoch == self.term {
+                true => Ok(updated),
+                false => Err(ShardMapError::OlderEpoch { ours: self.epoch, theirs: epoch }),
+            };
+        }
         if epoch != self.epoch || members != self.members || !has_same_targets {
             updated.set_members_and_targets(members, targets)?;
         }
@@ -530,7 +551,7 @@ fn parse_map_json(bytes: &[u8]) -> Result<MapJson, ShardMapError> {
 
 fn parse_members(members: Vec<MemberJson>) -> Result<Vec<Member>, ShardMapError> {
     let parse_member = |json: MemberJson| {
-        let MemberJson { id, weight, state, urls, slots: _ } = json;
+        let MemberJson { id, weight, state, urls, .. } = json;
         Ok(Member { id: parse_cluster_name(id)?, weight, urls, state })
     };
     members.into_iter().map(parse_member).collect()

@@ -71,6 +71,7 @@ pub mod router;
 pub mod shard_map;
 pub mod slots;
 pub mod spread;
+mod terms;
 
 pub use json::ShardMapError;
 pub use ownership::{MapRefused, Ownership, SlotState};

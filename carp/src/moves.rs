@@ -164,7 +164,9 @@ impl Ownership {
     /// A move that keeps failing must not block other moves. So the sources take turns, and each
     /// time a source has its turn, the next batch of its slots is chosen.
     pub fn next_import(&self, slots_max: usize) -> Option<(MoveId, Vec<Slot>)> {
-        let number = self.moves.last_import.checked_add(1).filter(|_| self.import().is_none())?;
+        // A cluster that this one has replaced may still send the steps of its own moves.
+        let last = self.moves.last_import.max(self.map.term.0);
+        let number = last.checked_add(1).filter(|_| self.import().is_none())?;
         let mut moves = self.map.moves();
         moves.retain_mut(|it| {
             it.slots.retain(|slot| self.can_import(*slot, &it.from));
@@ -252,7 +254,7 @@ impl Ownership {
     /// remembers only the last move to each destination. This method reports every earlier move as
     /// cancelled, even if that move succeeded.
     pub fn export_state(&self, id: &MoveId) -> Option<ExportState> {
-        let last_export = self.moves.exports.get(&id.to).filter(|_| id.from == self.cluster)?;
+        let last_export = self.moves.exports.get(&id.to).filter(|_| self.may_export(id))?;
         // The destination has begun a later move, so it no longer cares about the earlier ones.
         let superseded_state = ExportState::Cancelled(CancelReason::NotPlanned);
         (id.number <= last_export.number).then_some(if id.number == last_export.number {
@@ -359,10 +361,16 @@ impl Ownership {
     /// Records an export in place of the previous export to the same destination. Does nothing
     /// unless the move is from this cluster to another member of the shard map.
     fn record_export(&mut self, id: &MoveId, slots: Vec<Slot>, state: ExportState) {
-        if id.from == self.cluster && self.other_clusters().any(|other| other.id == id.to) {
+        if self.may_export(id) && self.other_clusters().any(|other| other.id == id.to) {
             self.moves.exports.insert(id.to.clone(), Export { number: id.number, slots, state });
             self.recompute_slot_states();
         }
+    }
+
+    /// Nothing is known of the moves of an earlier term. A destination that was told of a cancellation would drop what
+    /// may be the only copy.
+    fn may_export(&self, id: &MoveId) -> bool {
+        id.from == self.cluster && (self.map.term == Epoch(0) || self.map.term.0 < id.number)
     }
 
     fn open_export_mut(&mut self, id: &MoveId) -> Option<&mut Export> {

@@ -14,7 +14,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash64;
 
 use crate::json::ShardMapError;
 use crate::moves::{CancelReason, Export, ExportState, Import};
@@ -189,6 +188,9 @@ impl Ownership {
 
     /// The ownership under a newer map.
     fn with_map(&self, map: ShardMap) -> Ownership {
+        if map.term != self.map.term {
+            return self.in_new_term(map);
+        }
         let mut next = Ownership { map: Arc::new(map), ..self.clone() };
         let (me, map, is_member) = (&self.cluster, Arc::clone(&next.map), next.is_member());
         let MoveRecords { unpublished, leftovers, .. } = &mut next.moves;
@@ -240,30 +242,6 @@ impl Ownership {
         }
         next.recompute_slot_states();
         next
-    }
-
-    /// The same ownership for a copy of all clusters at other URLs. Its map has a name that is
-    /// derived from those URLs and the number of the backup set, so the copies work only with each
-    /// other.
-    ///
-    /// # Errors
-    /// Returns a sentence if a member has no URLs in `urls`, or invalid ones.
-    #[doc(hidden)]
-    pub fn relocated(
-        &self,
-        urls: &BTreeMap<ClusterName, Vec<String>>,
-        set: Option<u64>,
-    ) -> Result<Ownership, String> {
-        let mut map = ShardMap::clone(&self.map);
-        for member in &mut map.members {
-            let no_url = || format!("cluster {} has no URL", member.id);
-            member.urls = urls.get(&member.id).ok_or_else(no_url)?.clone();
-        }
-        let digest =
-            XxHash64::oneshot(0, serde_json::json!([map.name, urls, set]).to_string().as_bytes());
-        map.name = format!("{:.100}-{:08x}", map.name, digest >> 32);
-        map.validate().map_err(|error| error.to_string())?;
-        Ok(Ownership { map: Arc::new(map), ..self.clone() })
     }
 
     /// The name of this cluster.
@@ -411,7 +389,7 @@ impl Ownership {
         Ok(Ownership::new(cluster, map, moves))
     }
 
-    fn new(cluster: ClusterName, map: ShardMap, moves: MoveRecords) -> Ownership {
+    pub(crate) fn new(cluster: ClusterName, map: ShardMap, moves: MoveRecords) -> Ownership {
         let (map, slot_states, state_counts) = (Arc::new(map), Vec::new(), Default::default());
         let mut ownership =
             Ownership { cluster, map, moves, slot_states, state_counts, slots_digest: 0 };
@@ -419,7 +397,7 @@ impl Ownership {
         ownership
     }
 
-    fn owns(&self, slot: Slot) -> bool {
+    pub(crate) fn owns(&self, slot: Slot) -> bool {
         self.owner(slot).0.id == self.cluster
     }
 

@@ -1,7 +1,6 @@
 //! The stages of a server from its start to its stop, and the work that a stop waits for.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
@@ -25,7 +24,6 @@ pub enum Stage {
 pub struct Lifecycle {
     stage: watch::Sender<Stage>,
     work: Arc<Work>,
-    connection_count: Arc<AtomicU64>,
 }
 
 /// Held by each connection of a client, and by what a node does for a client without one.
@@ -44,16 +42,6 @@ impl Lifecycle {
     /// A server never goes back to an earlier stage.
     pub fn advance(&self, stage: Stage) {
         self.stage.send_modify(|it| *it = stage.max(*it));
-    }
-
-    pub fn begin_connection(&self) -> Work {
-        self.connection_count.fetch_add(1, Ordering::Relaxed);
-        self.begin_work()
-    }
-
-    /// How many connections were ever accepted.
-    pub fn connection_count(&self) -> u64 {
-        self.connection_count.load(Ordering::Relaxed)
     }
 
     pub fn begin_work(&self) -> Work {

@@ -9,8 +9,7 @@ pub mod admin;
 mod apply_lag;
 pub mod client;
 mod clusters;
-mod copy;
-mod events;
+pub mod events;
 mod facts;
 mod integrity;
 pub mod leases;
@@ -280,7 +279,7 @@ impl KvNode {
 
     /// Refuses whatever involves other clusters, unless this cluster is the member that the shard map means.
     pub fn require_original(&self) -> Result<(), Reason> {
-        self.verdict().check_speaking(&self.require_raft()?.store)
+        self.verdict().check_speaking_with(&self.require_raft()?.store)
     }
 
     pub fn set_comes_from_ac9c422(&self, is_old: bool) {

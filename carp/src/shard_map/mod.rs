@@ -242,6 +242,10 @@ pub struct ShardMap {
     pub(crate) pace: Pace,
     /// The slots that plans leave alone, each with its target.
     pub(crate) pins: BTreeMap<Slot, ClusterName>,
+    /// The epoch at which the ids were last replaced, or 0. See [`crate::terms`].
+    pub(crate) term: Epoch,
+    /// Which Raft cluster each member is, as far as that is known.
+    pub(crate) cluster_ids: BTreeMap<ClusterName, u64>,
 }
 
 impl ShardMap {
@@ -278,6 +282,8 @@ impl ShardMap {
             planned_slot_count: 0,
             pace: Pace::default(),
             pins: BTreeMap::new(),
+            term: Epoch(0),
+            cluster_ids: BTreeMap::new(),
         };
         map.validate()?;
         Ok(map)

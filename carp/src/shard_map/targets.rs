@@ -220,13 +220,15 @@ impl ShardMap {
         Ok(())
     }
 
-    pub(super) fn set_targets(&mut self, targets: Vec<u16>) {
+    /// Every change of the members ends with this.
+    pub(crate) fn set_targets(&mut self, targets: Vec<u16>) {
         self.slot_targets = targets;
+        self.cluster_ids.retain(|name, _| self.members.iter().any(|it| it.id == *name));
         self.drop_outdated_pins();
         self.planned_slot_count = self.slots_to_move() as u32;
     }
 
-    pub(super) fn index_of(&self, id: &ClusterName) -> Option<u16> {
+    pub(crate) fn index_of(&self, id: &ClusterName) -> Option<u16> {
         self.members.iter().position(|member| member.id == *id).map(|index| index as u16)
     }
 

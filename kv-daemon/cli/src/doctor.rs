@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use kv_client::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
 use kv_client::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
-use kv_service::internal::sharding::silent_cluster;
 use serde_json::json;
 
 use self::usage::Usage;
@@ -51,8 +50,6 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
     for cluster in &clusters {
         surveys.push(cluster.survey(session).await);
     }
-    let answering = clusters.iter().zip(&surveys).filter(|(_, it)| it.status.is_ok());
-    let answering = Vec::from_iter(answering.filter_map(|(it, _)| it.name.clone()));
     for (cluster, survey) in clusters.into_iter().zip(surveys) {
         let name = cluster.name.clone().unwrap_or_else(|| "the cluster".to_owned());
         let mut status_error = None;
@@ -97,7 +94,6 @@ pub async fn run(session: &Session) -> Result<(), CliError> {
         let mut examinations = join_all(members.iter().map(|(_, it)| examine(session, it))).await;
         name_slow_nodes_once(&mut examinations);
         withhold_recovery(&mut examinations);
-        withhold_forgetting(&mut examinations, &answering);
         let is_explained = examinations.iter().any(|it| {
             it.problems.iter().any(|it| !NOTES.contains(&&*it.code))
                 || !it.other_findings.is_empty()
@@ -180,18 +176,6 @@ fn withhold_recovery(examinations: &mut [Examination]) {
     for Examination { problems, other_findings, .. } in examinations {
         for text in problems.iter_mut().map(|it| &mut it.message).chain(other_findings) {
             *text = without_recovery(text);
-        }
-    }
-}
-
-/// A node that cannot reach a cluster takes it for lost.
-fn withhold_forgetting(examinations: &mut [Examination], answering: &[String]) {
-    for NodeProblem { message, .. } in examinations.iter_mut().flat_map(|it| &mut it.problems) {
-        if let Some(name) = answering.iter().find(|it| *message == silent_cluster(it)) {
-            *message = format!(
-                "cluster {name} may have taken over slots of this one. It runs, but this node cannot reach it: \
-                 check the network between them"
-            );
         }
     }
 }

@@ -386,8 +386,8 @@ pub mod internal {
     pub use crate::retry::set_waiting_for_room;
     pub use crate::revision::{format_position, is_part_from_old_node, parse_position};
     pub use crate::shard_map::{
-        AdoptMapRequest, MapTaken, MoveTagRequest, blocking_leases, level_of, plan_with_map,
-        take_map,
+        AdoptMapRequest, AttachRequest, MapAttached, MapTaken, MoveTagRequest, attach,
+        blocking_leases, level_of, plan_with_map, take_map,
     };
     pub use crate::trust::Trust;
     pub use crate::url::push_param;

@@ -3,6 +3,8 @@
 //! the servers decide whether a change is possible.
 
 use bytes::Bytes;
+use std::collections::BTreeMap;
+
 use carp::{Change, ClusterName, Member, MemberState, ShardMap};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -85,16 +87,49 @@ pub struct MapTaken {
     pub dropped_keys: Option<u64>,
 }
 
-/// Lets the cluster of `server` adopt another map, or else attaches it.
+/// The body of `POST /carp/attach`. If it names no cluster at all, the one that is asked is attached.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct AttachRequest {
+    /// The URLs of the clusters that are to be the members with these names.
+    pub clusters: BTreeMap<ClusterName, Vec<String>>,
+    /// The members that are lost for good.
+    pub forget: Vec<ClusterName>,
+    /// Whether slots whose keys no cluster has may begin empty.
+    pub accept_data_loss: bool,
+    /// Whether the clusters become a store of their own, beside the one that they were restored from.
+    pub new_store: bool,
+}
+
+/// The answer to `POST /carp/attach`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MapAttached {
+    /// The resulting map.
+    #[serde(flatten)]
+    pub map: MapChanged,
+    /// How many slots begin empty.
+    pub lost_slots: usize,
+}
+
+/// Sends the request to `server`, whose cluster has to be a member afterwards.
+pub async fn attach(
+    client: &Client,
+    server: &ServerUrl,
+    body: &AttachRequest,
+) -> Result<MapAttached, Error> {
+    let request = json_request(Method::POST, "/carp/attach", body);
+    parse_json(&client.write_to_server(server, request).await?)
+}
+
+/// Lets the cluster of `server` adopt another map.
 pub async fn take_map(
     client: &Client,
     server: &ServerUrl,
-    adoption: Option<&AdoptMapRequest>,
+    adoption: &AdoptMapRequest,
 ) -> Result<MapTaken, Error> {
-    let request = match adoption {
-        Some(body) => json_request(Method::POST, "/carp/adopt", body),
-        None => HttpRequest::new(Method::POST, "/carp/attach"),
-    };
+    let request = json_request(Method::POST, "/carp/adopt", adoption);
     parse_json(&client.write_to_server(server, request).await?)
 }
 
@@ -152,8 +187,8 @@ impl Client {
         parse_json(&self.request(None, RequestKind::Write, request).await?)
     }
 
-    /// Removes clusters that are lost for good, together with their keys. If the coordinator does not answer,
-    /// `lost` has to name every cluster that does not.
+    /// Removes clusters that are lost for good, together with their keys. `lost` has to name every
+    /// cluster that does not answer.
     ///
     /// # Errors
     /// As [`Client::set_shard_map`].

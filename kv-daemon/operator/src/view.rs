@@ -68,8 +68,8 @@ pub struct Node {
     pub cluster_id: Option<String>,
     /// Whether it has caught up, and has just done a linearizable read.
     pub serves: bool,
-    /// Why it refuses requests for keys all the same, as a restored shard does until the other
-    /// clusters answer. It still votes, so no step depends on this.
+    /// Why it refuses requests for keys all the same, as a restored shard does until it is
+    /// attached. It still votes, so no step depends on this.
     pub refusal: Option<String>,
     /// Whether it refuses writes for lack of room, on its disk or in a quota.
     pub is_full: bool,

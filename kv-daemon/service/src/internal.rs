@@ -35,7 +35,7 @@ use crate::store::files::Layout;
 pub use crate::store::files::copies::replace_copies;
 pub use crate::store::moves::leases::leases_blocking;
 pub use crate::store::moves::preview::planned_loads;
-pub use crate::store::restored::{DataOrigin, keep_share_of};
+pub use crate::store::restored::DataOrigin;
 use crate::store::shared::SharedStore;
 pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
@@ -69,6 +69,11 @@ pub fn level_of_backup(info: &BackupInfo) -> u32 {
 /// Below this level, a key can begin or cease to expire without an event.
 pub const EXPIRY_EVENT_LEVEL: u32 = crate::store::level::EXPIRY_EVENT_LEVEL;
 
+/// Whether a cluster has ever had a key or a slot.
+pub fn has_history(store: &SharedStore) -> bool {
+    store.with_store(Store::has_history)
+}
+
 /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
 pub fn first_damaged_key(store: &Store) -> Option<Bytes> {
     store.first_damaged_key()
@@ -97,11 +102,15 @@ pub mod sharding {
     pub use crate::sharding::gate::*;
     pub use crate::sharding::lease_ids::*;
     pub use crate::sharding::map_sync::*;
-    pub use crate::sharding::place::*;
-    pub use crate::sharding::restored::*;
     pub use crate::sharding::steps::*;
-    pub use crate::store::lineage::SKIPPED_EPOCHS;
+    pub use crate::store::map_order::*;
+    pub use crate::store::place::{Place, Seat};
     pub use crate::store::store_id::StoreId;
+}
+
+/// `kv carp attach`.
+pub mod attach {
+    pub use crate::sharding::attach::*;
 }
 
 /// One watch of several clusters.

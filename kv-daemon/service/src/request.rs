@@ -611,7 +611,9 @@ impl ShardRequest {
         match self {
             ShardRequest::Report { .. } => ReadLevel::Stale { max_stale: Some(REPORT_AGE_MAX) },
             ShardRequest::Outcome(_) => ReadLevel::Stale { max_stale: None },
-            ShardRequest::Export(..) | ShardRequest::Piece { .. } => ReadLevel::Linearizable,
+            ShardRequest::Export(..) | ShardRequest::Piece { .. } | ShardRequest::Holdings => {
+                ReadLevel::Linearizable
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 //! `store::moves` act on them, and export them.
 
 use std::fmt;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use carp::moves::{CancelReason, ExportState, Import, MoveId};
@@ -34,6 +35,8 @@ pub enum ShardRequest {
     /// Asks the source how a move has ended. Even a node without a leader answers, because the
     /// outcome of an ended move never changes. The answer is [`ShardAnswer::Export`].
     Outcome(MoveId),
+    /// Asks any cluster, member or not, for its [`Holdings`].
+    Holdings,
 }
 
 /// The answer to a [`ShardRequest`].
@@ -45,6 +48,45 @@ pub enum ShardAnswer {
     Export(Option<ExportState>),
     /// A piece for [`MoveCommand::ImportPiece`](crate::store::moves::MoveCommand::ImportPiece).
     Piece(Bytes),
+    /// The answer to [`ShardRequest::Holdings`].
+    Holdings(Box<Holdings>),
+}
+
+/// Who a cluster is, and whose keys it has, after all that it has acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holdings {
+    /// The id of its Raft cluster.
+    pub cluster_id: u64,
+    /// That of its map, or else of `--cluster-name`.
+    pub name: Option<ClusterName>,
+    /// The level of its store.
+    pub level: u32,
+    /// The id of the store that its data is from.
+    pub store_id: Option<NonZeroU64>,
+    /// The latest term that it has promised.
+    pub promised: Epoch,
+    /// Whether it takes itself for the member.
+    pub is_member: bool,
+    /// What it holds.
+    pub contents: Contents,
+    /// The names and URLs of the clusters that have just asked it for a report; `None` if it has not run for long
+    /// enough to know.
+    pub callers: Option<Vec<(ClusterName, Vec<String>)>>,
+}
+
+/// The data of a cluster, as far as it concerns the slots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Contents {
+    /// A `carp::Ownership` as JSON.
+    Sharded(Bytes),
+    /// It has never had a key.
+    Empty,
+    /// A backup without a shard map.
+    Backup,
+    /// A backup whose shard map was dropped, and which may have only some of the slots.
+    BackupAlone,
+    /// Keys that it has taken as a store of its own.
+    OwnKeys,
 }
 
 /// What a cluster says about its slots.

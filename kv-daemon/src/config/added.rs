@@ -1,11 +1,8 @@
 //! The flags that are not in [`Flags`].
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use carp::ClusterName;
 use clap::{ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
-use kv_client::ServerUrl;
 use kv_service::retention::{HISTORY_AGE, Retention, SMALL_HISTORY_BYTES};
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use kv_service::text::parse_bool;
@@ -27,18 +24,13 @@ pub(crate) struct AddedFlags {
     /// Also serve /livez, /readyz, /health and /metrics on this port, without TLS and tokens
     #[arg(long, env = "KV_METRICS_PORT", value_name = "PORT")]
     pub metrics_port: Option<u16>,
-    /// With --restore: where each cluster of the set runs now. Give all of them the same list
-    #[arg(long, env = "KV_RESTORE_URLS", value_name = "CLUSTER=URL,...", requires = "restore")]
-    #[arg(value_delimiter = ',', value_parser = parse_cluster_url)]
-    pub restore_urls: Vec<(ClusterName, ServerUrl)>,
+    #[arg(long, env = "KV_RESTORE_URLS", hide = true, value_parser = refuse_for_attach)]
+    restore_urls: Option<String>,
     /// With --restore: drop the shard map, and serve this file's keys without the other clusters
-    #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore", conflicts_with = "restore_urls")]
+    #[arg(long, env = "KV_RESTORE_ALONE", requires = "restore")]
     pub restore_alone: bool,
-    /// With --restore and a backup from before the store was sharded: take this shard map, and only
-    /// the keys that it gives to --cluster-name
-    #[arg(long, env = "KV_RESTORE_MAP", value_name = "FILE", requires_all = ["restore", "cluster_name"])]
-    #[arg(conflicts_with_all = ["restore_urls", "restore_alone"])]
-    pub restore_map: Option<PathBuf>,
+    #[arg(long, env = "KV_RESTORE_MAP", hide = true, value_parser = refuse_for_attach)]
+    restore_map: Option<String>,
     /// With --restore and a snapshot of etcd: go on without what cannot be migrated
     #[arg(long, env = "KV_RESTORE_PARTIAL", requires = "restore")]
     pub restore_partial: bool,
@@ -89,10 +81,10 @@ fn parse_max_level(text: &str) -> Result<u32, String> {
     })
 }
 
-fn parse_cluster_url(text: &str) -> Result<(ClusterName, ServerUrl), String> {
-    let example = "expected a name and a URL, such as cluster-1=http://10.0.0.1:8001";
-    let (name, url) = text.split_once('=').ok_or(example)?;
-    Ok((name.trim().to_owned().try_into()?, url.trim().parse()?))
+/// Without an error, a variable in the environment would be ignored.
+fn refuse_for_attach(_: &str) -> Result<String, String> {
+    let step = "this flag is gone. Restore without it, and then run kv carp attach with NAME=URL for each restored cluster";
+    Err(step.to_owned())
 }
 
 fn parse_disk_quota(text: &str) -> Result<u64, String> {
@@ -129,11 +121,7 @@ impl AddedFlags {
         settings["max_level"] = json!(self.max_level);
         settings["leader_priority"] = json!(self.leader_priority);
         settings["metrics_port"] = json!(self.metrics_port);
-        let urls = self.restore_urls.iter().map(|(cluster, url)| format!("{cluster}={url}"));
-        settings["restore_urls"] = urls.collect();
         settings["restore_alone"] = json!(self.restore_alone);
-        settings["restore_map"] =
-            json!(self.restore_map.as_ref().map(|it| it.display().to_string()));
         settings["allow_no_tokens"] = json!(self.allow_no_tokens);
         settings["audit_writes"] = json!(self.audit_writes);
         settings["etcd_version"] = json!(self.etcd_version);

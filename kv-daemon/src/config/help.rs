@@ -13,10 +13,7 @@ const GROUPS: [(&str, &str); 10] = [
          audit_writes allow_no_tokens insecure",
     ),
     ("Limits", "quota disk_quota max_value_size history_bytes history_age"),
-    (
-        "Restoring a backup",
-        "restore restore_urls restore_alone restore_map restore_partial restore_revision_bump",
-    ),
+    ("Restoring a backup", "restore restore_alone restore_partial restore_revision_bump"),
     ("Several clusters", "cluster_name carp"),
     ("Monitoring", "metrics_port log_format no_ui"),
     ("Clients of etcd", "grpc_port etcd_version"),

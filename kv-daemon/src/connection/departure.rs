@@ -20,7 +20,7 @@ pub struct Departure {
 
 impl Departure {
     pub fn new(lifecycle: &Lifecycle) -> Departure {
-        Departure { lifecycle: lifecycle.clone(), work: Some(lifecycle.begin_connection()).into() }
+        Departure { lifecycle: lifecycle.clone(), work: Some(lifecycle.begin_work()).into() }
     }
 
     /// Waits until the server has started. Clients of gRPC are not greeted before, so that those who know other nodes

@@ -81,7 +81,6 @@ impl KvNode {
         sender: Sender<'_>,
         role: Role,
         exemption: Exemption,
-        may_write: bool,
     ) -> Result<Client, Denied> {
         let mut waits = Waits::default();
         loop {
@@ -95,10 +94,6 @@ impl KvNode {
                     return Err(Denied::TurnedAway(why));
                 }
                 EntryStep::Defer(why) => return Err(Denied::Unready(why)),
-                EntryStep::CheckWayIn => {
-                    self.check_way_in(sender.headers, may_write).await.map_err(Denied::Unready)?;
-                    waits.has_checked_way_in = true;
-                }
                 EntryStep::CatchUp { waits_for_leader } => {
                     waits.has_caught_up = Some(self.catch_up(waits_for_leader).await);
                 }
@@ -157,13 +152,8 @@ impl KvNode {
         waits: Waits,
     ) -> EntryStep {
         let readiness = self.readiness();
-        let entrance = Entrance {
-            is_copy: readiness.serving.serves_as_copy(),
-            readiness,
-            is_outside_map: self.is_outside_map(),
-            role,
-            exemption,
-        };
+        let entrance =
+            Entrance { readiness, is_outside_map: self.is_outside_map(), role, exemption };
         entrance.step(self.raft().map(|raft| &raft.store), &self.applicant(sender), waits)
     }
 

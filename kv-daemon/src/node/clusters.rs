@@ -3,18 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use carp::{ClusterName, Epoch, Member, Ownership, ShardMap};
+use carp::{ClusterName, Epoch, Member};
 use futures_util::future::join_all;
 use raft_core::state_machine::StateMachine;
-use raft_core::types::ClusterId;
 
 use crate::node::client::Client;
-use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RequestOrigin, RunningRaft};
+use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RequestOrigin};
 use crate::sharding::remote::{RemoteAnswer, RemoteClusters};
 use kv_service::call::ForwardResult;
 use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::{
-    Absence, COORDINATOR_TIMEOUT, Finding, MapSearch, REPORT_TIMEOUT, StoreId,
+    Absence, COORDINATOR_TIMEOUT, Finding, REPORT_TIMEOUT, StoreId,
 };
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
@@ -94,25 +93,26 @@ pub async fn survey(
 ) -> Finding {
     let (sharding, Member { id, urls, .. }) = (&node.sharding, member);
     let ownership = node.raft().and_then(|it| it.store.ownership());
-    let is_coordinator = ownership.is_some_and(|it| it.shard_map().coordinator().id == *id);
+    let is_coordinator =
+        ownership.as_ref().is_some_and(|it| it.shard_map().coordinator().id == *id);
     let remote =
         if is_coordinator { &sharding.remote_coordinator } else { &sharding.remote_clusters };
     let request: Request = ShardRequest::Report { known_epoch }.into();
     let no_answer = || format!("each of its nodes is unreachable or has no leader; tried {urls:?}");
     if let Some(raft) = node.raft().filter(|_| node.cluster_name().as_ref() == Some(id)) {
-        let has_unchecked_slots = node.verdict().has_unchecked_slots;
         let answer =
             node.serve_request(request, Instant::now() + timeout, RequestOrigin::of_node());
         let report = answer.await.ok().and_then(|it| report_of(id, it));
         return Finding {
             report: report.unwrap_or_else(|| Err(Absence::Slow(no_answer()))),
+            cluster_id: Some(raft.cluster.0),
             store_id: StoreId::of(&raft.store),
             level: raft.store.cluster_level().into(),
             access: Some(node.client_access()),
             encrypts: Some(node.encrypts()),
             has_rights: node.has_rights_on(),
             has_own_quotas: raft.has_own_quotas(),
-            has_unchecked_slots,
+            has_history: raft.has_history(),
             vouches_for: Duration::ZERO,
         };
     }
@@ -131,8 +131,10 @@ pub async fn survey(
             encrypts,
             has_rights,
             has_own_quotas,
-            has_unchecked_slots,
+            has_history,
             has_met_stranger,
+            has_met_non_member,
+            raft_cluster,
             vouches_for,
             is_from_follower,
             ..
@@ -150,16 +152,21 @@ pub async fn survey(
                     Some(report) => {
                         // A distant coordinator would miss every short wait.
                         let is_near = asked_at.elapsed() < COORDINATOR_TIMEOUT / 2;
-                        return Finding {
+                        let finding = Finding {
                             report,
+                            cluster_id: raft_cluster,
                             store_id,
                             level: level.unwrap_or(0),
                             access,
                             encrypts,
                             has_rights,
                             has_own_quotas,
-                            has_unchecked_slots,
+                            has_history,
                             vouches_for: if is_near { vouches_for } else { Duration::ZERO },
+                        };
+                        return match &ownership {
+                            Some(own) => finding.checked_by(own.shard_map(), id),
+                            None => finding,
                         };
                     }
                     None => {}
@@ -168,6 +175,9 @@ pub async fn survey(
             ForwardResult::NothingSent if has_met_stranger => {
                 let why = "its URL belongs to a cluster of another store";
                 return Finding::absent(Absence::Stranger(why.to_owned()));
+            }
+            ForwardResult::NothingSent if has_met_non_member => {
+                return Finding::absent(Absence::not_the_member());
             }
             // A closed port is an answer, but a connection attempt that times out is not.
             ForwardResult::NothingSent if asked_at.elapsed() < timeout.min(REPORT_TIMEOUT) => break,
@@ -193,42 +203,6 @@ fn report_of(id: &ClusterName, answer: Answer) -> Option<Result<Option<Report>, 
         }
         report => Ok(report.map(|report| *report)),
     })
-}
-
-/// Checks that the URLs of `own_member`, this cluster's entry in a shard map, lead to this cluster.
-/// If they do not, this cluster must not take over any keys, because requests for those keys would
-/// go elsewhere. The error is a human-readable reason.
-///
-/// For example, the check fails if this cluster was restored from a backup at other addresses. It
-/// also fails if this cluster was removed from the map and another cluster took its name.
-pub async fn check_own_urls(node: &KvNode, own_member: &Member) -> Result<(), String> {
-    let Member { id, urls, .. } = own_member;
-    match fetch_raft_cluster_id(node, own_member).await {
-        Some(answering_cluster) if Some(answering_cluster) == node.cluster() => Ok(()),
-        Some(_) => Err(format!(
-            "the URLs of {id} in the shard map point to a different Raft cluster; to replace that \
-             cluster, stop it and run kv carp attach here"
-        )),
-        None => Err(format!(
-            "it cannot reach itself at its URLs in the shard map, {urls:?}; if they have changed, \
-             run kv carp attach here"
-        )),
-    }
-}
-
-/// The id of the Raft cluster that answers at the URLs of a member; `None` if no node answers.
-pub async fn fetch_raft_cluster_id(node: &KvNode, member: &Member) -> Option<ClusterId> {
-    let (remote, Member { id, urls, .. }) = (&node.sharding.remote_clusters, member);
-    let request = ShardRequest::Report { known_epoch: Epoch(u64::MAX) }.into();
-    for _ in urls {
-        let deadline = Instant::now() + report_timeout(node, member, REQUEST_TIMEOUT_DEFAULT);
-        let answer =
-            remote.forward(id, urls, (&Principal::Trusted, &request), deadline, deadline, 1).await;
-        if let Some(cluster) = answer.raft_cluster {
-            return Some(ClusterId(cluster));
-        }
-    }
-    None
 }
 
 /// Asks several clusters at once; see [`survey`]. The error is a human-readable reason, also for a
@@ -262,13 +236,4 @@ pub async fn fetch_reports<'a>(
 pub async fn survey_maps(node: &KvNode, members: &[Member]) -> Vec<Finding> {
     let timeout = |member| report_timeout(node, member, REQUEST_TIMEOUT_DEFAULT);
     join_all(Vec::from_iter(members.iter().map(|it| survey(node, it, Epoch(0), timeout(it))))).await
-}
-
-pub async fn fetch_newest_map(node: &KvNode, raft: &RunningRaft, own: &Ownership) -> ShardMap {
-    let mut search = MapSearch::new(own.shard_map().clone());
-    while let Some(members) = search.next_to_ask(own.cluster()) {
-        let findings = survey_maps(node, &members).await;
-        search.record(&raft.store.view(), findings);
-    }
-    search.map
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use kv_service::internal::serving::Event;
 use raft_core::consensus::event::{RoleName, Status};
+use raft_core::membership::Membership;
 use raft_core::node::NodeEvent;
 use raft_core::types::{LogPosition, NodeId, Term};
 
@@ -48,8 +49,7 @@ pub(super) async fn handle_raft_events(
             }
             NodeEvent::MembershipChanged(membership) => {
                 node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
-                let addresses = membership.members().map(|(_, member)| member.address.clone());
-                node.sharding.serving.tell(Event::Members(addresses.collect()));
+                node.sharding.serving.tell(members_event(&node, &membership));
                 log::info!("members: {membership}");
             }
             NodeEvent::Restoring(at) => log::info!("restoring the snapshot at {at}"),
@@ -82,4 +82,8 @@ fn log_leadership(term: u64, role: RoleName, leader: Option<NodeId>, is_ready: b
         (RoleName::Follower, None) => log::info!("no known leader in term {term}"),
         (RoleName::Leader | RoleName::PreCandidate | RoleName::Candidate, _) => {}
     }
+}
+
+pub fn members_event(node: &KvNode, membership: &Membership) -> Event {
+    Event::Members(membership.members().map(|(_, it)| node.tls.url(&it.address)).collect())
 }

@@ -81,6 +81,10 @@ impl RunningRaft {
         self.store.map_epoch()
     }
 
+    pub fn has_history(&self) -> bool {
+        kv_service::internal::has_history(&self.store)
+    }
+
     pub fn has_own_quotas(&self) -> bool {
         has_own_quotas(&self.store)
     }

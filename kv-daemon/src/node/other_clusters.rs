@@ -5,7 +5,8 @@ use std::sync::Once;
 use std::time::Instant;
 
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::internal::sharding::{Sender, Verdict};
+use kv_service::internal::serving::State;
+use kv_service::internal::sharding::{Receiver, Sender, Verdict};
 use kv_service::request::{Failure, Reason, Request};
 
 use super::KvNode;
@@ -25,13 +26,23 @@ impl KvNode {
         if is_for_keys { sender.check_client(store) } else { Ok(()) }
     }
 
-    /// The sender knows only an address, at which a copy or an unrelated cluster may run by now.
-    pub async fn judge(&self, sender: Sender<'_>, request: &Request, deadline: Instant) -> Verdict {
+    /// A copy or an unrelated cluster may run at the address that the sender knows. Its map may have the id of the
+    /// cluster that it means.
+    pub async fn judge(
+        &self,
+        (sender, meant_id): (Sender<'_>, Option<u64>),
+        request: &Request,
+        deadline: Instant,
+    ) -> Verdict {
         // A survey tells a cluster that is starting or electing from one that is down.
         let not_ready = |reason| match matches!(request, Request::Shard(_)) && !request.is_write() {
             true => Verdict::Refuse(Failure::from_reason(reason)),
             false => Verdict::Misdirected,
         };
+        // The sender then goes on to the other nodes, which also have to learn that they are asked.
+        if self.raft().is_none() && self.verdict().state == State::NotTheMember {
+            return not_ready(Reason::Forming);
+        }
         let raft = match self.wait_for_raft(deadline).await {
             Ok(raft) => raft,
             Err(reason) => return not_ready(reason),
@@ -43,7 +54,8 @@ impl KvNode {
                 return not_ready(Reason::NoLeader);
             }
         }
-        let (name, is_original) = (self.cluster_name(), self.require_original().is_ok());
-        sender.judge(request, &raft.store, name.as_ref(), is_original)
+        let (name, speaks) = (self.cluster_name(), self.require_original().is_ok());
+        let is_mistaken = meant_id.is_some_and(|it| it != raft.cluster.0);
+        sender.judge(request, &raft.store, Receiver { name: name.as_ref(), speaks, is_mistaken })
     }
 }

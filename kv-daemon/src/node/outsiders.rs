@@ -13,7 +13,6 @@ use kv_service::internal::sharding::MapFile;
 use super::access::{Outsider, Sender};
 use super::{KvNode, RunningRaft};
 use crate::config::Config;
-use crate::config::added::AddedFlags;
 use crate::connection::origin::Host;
 use crate::connection::tls::ConnectionSecurity;
 
@@ -35,7 +34,6 @@ impl OwnNames {
     /// `None` for a node that has no outsiders.
     pub(crate) fn new(
         config: &Config,
-        added: &AddedFlags,
         map_file: Option<&MapFile>,
         security: &Arc<ConnectionSecurity>,
     ) -> Option<OwnNames> {
@@ -44,7 +42,6 @@ impl OwnNames {
             .into_iter()
             .chain(config.flags.advertise.clone())
             .chain(config.peers.iter().chain(&config.join).map(|it| it.address.clone()))
-            .chain(added.restore_urls.iter().map(|(_, url)| url.authority().to_owned()))
             .chain(map.iter().flat_map(addresses_in))
             .collect();
         let names = OwnNames { in_flags, security: Arc::clone(security) };

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::rights::{
-    Principal, Refusal, Rights, Secret, awaited_members, awaiting_after_restore, conclude_poll,
-    ends_poll, first_rights_for, must_ask_all, poll, with_rights,
+    Principal, Refusal, Rights, Secret, conclude_poll, ends_poll, first_rights_for, must_ask_all,
+    poll, with_rights,
 };
 use kv_service::internal::sharding::COORDINATOR_TIMEOUT;
 use kv_service::request::{Failure, Outcome, Reason};
@@ -153,13 +153,10 @@ impl KvNode {
     /// this node now has those of one of them.
     pub(super) async fn poll_rights(&self, clusters_max: usize, timeout: Duration) -> bool {
         let Some(raft) = self.raft() else { return false };
-        let Some((mut members, request)) = poll(&raft.store, self.has_certificates()) else {
-            return true;
-        };
-        if let Some(own) = awaiting_after_restore(&raft.store, self.has_certificates()) {
-            let newest = Box::pin(clusters::fetch_newest_map(self, raft, &own)).await;
-            members = awaited_members(&own, &newest);
-        }
+        // A cluster that is not the member gets the rights when it is attached.
+        let due =
+            poll(&raft.store, self.has_certificates()).filter(|_| self.require_original().is_ok());
+        let Some((members, request)) = due else { return true };
         let (asked, unasked) = members.split_at(members.len().min(clusters_max));
         let ask = async |members, timeout| {
             let deadline = Instant::now() + timeout;

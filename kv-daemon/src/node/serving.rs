@@ -15,8 +15,6 @@ use kv_service::call::{
 use kv_service::internal::rights::{
     Principal, probe_to_forward, request_to_forward, user_of, with_user,
 };
-use kv_service::internal::serving::State;
-use kv_service::internal::sharding::count_empty_slots;
 use kv_service::internal::{
     Admission, Fault, Readiness, failure_of_loading, gets_changes, needs_current_store,
     needs_upload, read_answer, replace_copies,
@@ -114,8 +112,6 @@ impl KvNode {
             .with_relay(!origin.is_barrier);
         let mut call = with_user(call, origin.client.principal().clone());
         let RequestOrigin { takes_references, written_in, .. } = origin;
-        // Only a client that has come to a copy was checked for its way in.
-        let has_come_to_copy = self.verdict().serves_as_copy();
         let serving = async move {
             let mut input = Input::Begin;
             // Read the clock only once per step, because reading it takes longer than a typical step.
@@ -127,10 +123,7 @@ impl KvNode {
                     if needs_current_store(call.request()) {
                         view.last_leader_contact = raft.lag().current_at;
                     }
-                    let mut admission = self.admission(raft, self.readiness_at(&status));
-                    if !has_come_to_copy && admission.readiness.serving.serves_as_copy() {
-                        admission.readiness.serving.state = State::Looking;
-                    }
+                    let admission = self.admission(raft, self.readiness_at(&status));
                     (admission.step(&mut call, now, &view, input), view.leader)
                 };
                 input = match step {
@@ -167,7 +160,6 @@ impl KvNode {
                     Step::Propose(command)
                         if needs_upload(&command, Some(&call), Layout::STANDARD) =>
                     {
-                        self.warn_of_new_map(raft, call.request());
                         Box::pin(self.wait_for_first_layout(raft, deadline)).await;
                         let outcome =
                             Box::pin(raft.propose_in_chunks(command, call.reads_files(), deadline))
@@ -176,12 +168,9 @@ impl KvNode {
                             outcome.map_err(|it| not_applied_failure(call.request(), it))?,
                         )
                     }
-                    Step::Propose(command) => {
-                        self.warn_of_new_map(raft, call.request());
-                        Input::Proposed(
-                            with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
-                        )
-                    }
+                    Step::Propose(command) => Input::Proposed(
+                        with_batched_wake(raft.handle.propose(command, Some(deadline))).await,
+                    ),
                     Step::ReadBarrier => Input::ReadBarrier(
                         with_batched_wake(raft.handle.read_barrier(Some(deadline))).await,
                     ),
@@ -244,15 +233,6 @@ impl KvNode {
             loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
         };
         serving.right_future()
-    }
-
-    fn warn_of_new_map(&self, raft: &RunningRaft, request: &Request) {
-        if let Request::SetMap { map_json, .. } = request
-            && let count @ 1.. = count_empty_slots(&raft.store.view(), map_json)
-        {
-            log::error!("this cluster takes over {count} slots without their keys");
-            self.sharding.has_new_empty_slots.store(true, Ordering::Relaxed);
-        }
     }
 
     /// Carries out [`Step::WaitToRetry`], with the call's probe if it has one.
@@ -400,6 +380,7 @@ impl KvNode {
     ) -> Admission<'a> {
         Admission {
             store: &raft.store,
+            cluster_id: raft.cluster.0,
             quota: &self.quota.meter,
             answer_bytes_max: self.shares.answers,
             is_out_of_memory: self.is_out_of_memory.load(Ordering::Relaxed),

@@ -6,6 +6,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use futures_util::FutureExt;
+use kv_service::internal::serving::State;
 use serde_json::{Value, json};
 
 use super::KvNode;
@@ -30,7 +31,6 @@ pub struct Surroundings {
     pub store_problems: Vec<String>,
     /// What this start has made of `--restore`, if it has that flag.
     pub use_of_restore: Option<&'static str>,
-    pub missing_keys: Option<String>,
     /// What to say first if another cluster expects a member here. Empty unless `--id` may have been forgotten.
     pub missing_id_advice: String,
     /// What `kv debug` needs to read the data directory, as words of a shell.
@@ -66,9 +66,16 @@ impl KvNode {
             "election_timeout_ms": settings["election_timeout_ms"], "quota": shares.store,
             "disk_quota": shares.disk.unwrap_or(0), "history_bytes": shares.history,
             "token_gate": self.token_gate(), "cluster": self.cluster().map(|it| it.to_string()),
-            "doubts_place": verdict.state.doubts_place(), "has_unchecked_slots": verdict.has_unchecked_slots,
+            "doubts_place": matches!(verdict.state, State::Restarted | State::NotTheMember),
+            "has_unchecked_slots": verdict.state == State::NotTheMember,
             "asked_as": self.sharding.serving.with(|it| it.lost_map_as().cloned()),
         });
+        if let Some(epoch) = self.sharding.serving.with(|it| it.replaced_at()) {
+            in_force["replaced_at"] = json!(epoch);
+        }
+        if let Some(raft) = self.raft().filter(|_| verdict.state == State::NotTheMember) {
+            in_force["callers"] = json!(self.sharding.serving.with(|it| it.callers(raft.now())));
+        }
         // Only with these settings does that flag decide whether other machines get in.
         if self.tls.is_used_by_clients && !self.tls.names_clients && self.tokens.is_none() {
             in_force["insecure"] = settings["insecure"].clone();

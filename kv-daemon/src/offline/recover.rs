@@ -9,7 +9,6 @@ use std::pin::Pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::node::rights::{random_secret, store_state};
-use crate::sharding::serving::mark_unchecked;
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
 use kv_service::internal::DataOrigin;
@@ -216,6 +215,7 @@ impl StoppedCluster for StoppedNodes {
         legacy::settle_map(&mut store, log.last_entry)?;
         store.renew_revisions(DataOrigin::Recovery, bump, UNIX_EPOCH.elapsed().unwrap_or_default());
         store.move_lease_ids(random_bits());
+        store.give_up_place();
         renew_rights(&mut store, random_secret());
         kv_cli::internal::remove_if_interrupted(&temp_dir);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
@@ -267,7 +267,6 @@ fn write_directory(
 ) -> Result<(), RecoverError> {
     let disk = dir_opener.open(dir)?;
     create_recovered_node(&disk, node, log, store, &StorageOptions::new(random_bits()))?;
-    mark_unchecked(&*disk)?;
     Ok(store_state(&*disk, store)?)
 }
 

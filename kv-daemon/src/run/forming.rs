@@ -149,8 +149,8 @@ impl NodeTask {
                 tokio::time::sleep(BACKUP_CHECK_INTERVAL).await;
             }
             log::info!("all peers are new: verifying {}", backup.display());
-            let (config, added) = (self.config.clone(), self.added.clone());
-            let digest = run_blocking(move || prepare(&mark, &backup, (&config, &added))).await??;
+            let added = self.added.clone();
+            let digest = run_blocking(move || prepare(&mark, &backup, &added)).await??;
             self.node.driver().set_backup(digest);
         }
         std::future::pending().await

@@ -24,8 +24,8 @@ use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::admin::join;
 use crate::node::tasks::rise::{self, Founder};
 use crate::node::tasks::{
-    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, missing_keys,
-    peer_settings, rights, serving, stuck_moves, upkeep,
+    compare, damaged_keys, disk_reports, import, joining, map_sync, membership, peer_settings,
+    rights, serving, stuck_moves, upkeep,
 };
 use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
 use crate::spawn;
@@ -144,7 +144,6 @@ impl NodeTask {
             ("watch moves of slots", stuck_moves::run(node()).boxed()),
             ("get the rights of other clusters", rights::spread(node()).boxed()),
             ("check its place in the shard map", serving::run(node(), Arc::clone(&disk)).boxed()),
-            ("report missing keys", missing_keys::run(node(), Arc::clone(&disk)).boxed()),
         ] {
             self.node.spawn_watched(task, rise::after_floor(node(), work));
         }
@@ -228,8 +227,10 @@ impl NodeTask {
             run_blocking(move || (legacy::record_origin(&opened, &*disk), opened)).await?;
         self.node.set_comes_from_ac9c422(is_old.map_err(|error| storage_error_exit(&error))?);
         let membership = opened.membership();
-        let addresses = membership.members().map(|(_, member)| member.address.clone());
-        self.node.sharding.serving.tell(Event::Members(addresses.collect()));
+        self.node
+            .sharding
+            .serving
+            .tell(crate::node::events::members_event(&self.node, &membership));
         let new_address = self.node.driver().check_restart(&membership);
         let Some(address) = new_address.filter(|_| membership.members().count() == 1) else {
             return Ok(opened);

@@ -3,18 +3,17 @@
 
 mod etcd;
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use carp::{ClusterName, Ownership, ShardMap};
-use kv_service::backup::{BackupInfo, VerifiedBackup, restore_into, verify};
+use carp::Ownership;
+use kv_service::backup::{BackupInfo, VerifiedBackup, read_ownership, restore_into, verify};
 use kv_service::internal::rights::{renew_rights, with_rights};
-use kv_service::internal::{DataOrigin, keep_share_of, level_of_backup};
+use kv_service::internal::{DataOrigin, level_of_backup};
 use kv_service::store::files::Layout;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
+use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, MEMBER_ID_LEVEL, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{Formation, Identity, cluster_formed_by};
 use raft_core::internal::{form_from_backup, packs_for_backup};
@@ -92,11 +91,7 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
 
 /// Verifies the backup of one of several founders, and prepares its directory for the level of that state. Returns
 /// the digest on which all have to agree.
-pub fn prepare(
-    mark: &LevelMark,
-    backup: &Path,
-    (config, flags): (&Config, &AddedFlags),
-) -> Result<u64, ExitCause> {
+pub fn prepare(mark: &LevelMark, backup: &Path, flags: &AddedFlags) -> Result<u64, ExitCause> {
     let read = || -> Result<_, String> {
         if !backup.metadata().map_err(|it| it.to_string())?.is_file() {
             return Err("with --peers it is read twice, so it has to be a regular file".to_owned());
@@ -107,12 +102,14 @@ pub fn prepare(
             (hash.map_err(|it| it.to_string())?.to_string(), flags.level_max())
         } else {
             let VerifiedBackup { info, digest } = verify(file).map_err(|it| it.to_string())?;
-            (digest.to_string(), level_of_backup(&info).max(LEVEL_FLOOR))
+            let head = File::open(backup).map(BufReader::new).map_err(|it| it.to_string())?;
+            let has_map = read_ownership(head).map_err(|it| it.to_string())?.is_some();
+            let lowest =
+                if has_map && !flags.restore_alone { MEMBER_ID_LEVEL } else { LEVEL_FLOOR };
+            (digest.to_string(), level_of_backup(&info).max(lowest))
         };
         let AddedFlags { restore_alone, restore_partial, restore_revision_bump, .. } = flags;
-        let map = read_map(flags)?.map(|it| (it.to_json(), &config.cluster_name));
-        let how =
-            (restore_alone, restore_partial, restore_revision_bump, new_urls(config, flags), map);
+        let how = (restore_alone, restore_partial, restore_revision_bump);
         Ok((serde_json::json!([content, level, how]).to_string(), level))
     };
     let (description, level) = read().map_err(|why| refuse(backup, why))?;
@@ -150,13 +147,12 @@ pub fn restore(
         }
         let restored =
             restore_into(&mut store, BufReader::new(file), Some(Layout::STANDARD), spill);
-        let (VerifiedBackup { info, digest }, set) = restored.map_err(|error| error.to_string())?;
+        let (VerifiedBackup { info, digest }, _) = restored.map_err(|error| error.to_string())?;
         if store.cluster_level() < LEVEL_FLOOR {
             store.apply(info.last_entry(), &encode_raise(LEVEL_FLOOR));
         }
-        adapt(&mut store, set, config, flags)?;
-        let BackupInfo { revision, cluster, .. } = &info;
-        let keys = if flags.restore_map.is_some() { store.view().key_count() } else { info.keys };
+        adapt(&mut store, config, flags)?;
+        let BackupInfo { revision, cluster, keys, .. } = &info;
         let origin = format!("revision {revision} of cluster {cluster}, digest {digest:016x}");
         Ok((info.last_entry(), format!("{keys} keys from {name}: {origin}")))
     };
@@ -193,28 +189,6 @@ fn check_certificates(store: &SharedStore, config: &Config) -> Result<(), String
     Ok(())
 }
 
-fn new_urls(config: &Config, flags: &AddedFlags) -> BTreeMap<ClusterName, Vec<String>> {
-    let mut urls: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for (cluster, url) in flags.restore_urls.iter().cloned() {
-        let uses_tls = url.uses_tls() || config.security.client_tls.is_some();
-        let url = format!("{}://{}", if uses_tls { "https" } else { "http" }, url.authority());
-        urls.entry(cluster).or_default().push(url);
-    }
-    urls
-}
-
-fn read_map(flags: &AddedFlags) -> Result<Option<ShardMap>, String> {
-    let Some(path) = &flags.restore_map else { return Ok(None) };
-    let text = File::open(path).and_then(kv_service::text::json::read).map_err(|it| it.to_string());
-    let map = text.and_then(|it| ShardMap::from_json(it.as_bytes()).map_err(|it| it.to_string()));
-    map.map(Some).map_err(|why| {
-        format!(
-            "--restore-map {}: {why}; save what kv carp show --format json prints at another cluster",
-            path.display()
-        )
-    })
-}
-
 fn refuse(backup: &Path, why: String) -> Exit {
     Exit::usage(format!("--restore {}: {why}", backup.display()))
 }
@@ -231,23 +205,18 @@ fn check_name(own: Option<&Ownership>, config: &Config, flags: &AddedFlags) -> R
 }
 
 /// Prepares the store for its new cluster.
-fn adapt(
-    store: &mut SharedStore,
-    set: Option<u64>,
-    config: &Config,
-    flags: &AddedFlags,
-) -> Result<(), String> {
+fn adapt(store: &mut SharedStore, config: &Config, flags: &AddedFlags) -> Result<(), String> {
     check_name(store.ownership().as_deref(), config, flags)?;
     renew_revisions(store, flags);
     store.move_lease_ids(random_bits());
     if flags.restore_alone {
         store.drop_shard_map();
-    } else if !flags.restore_urls.is_empty() {
-        store
-            .relocate(&new_urls(config, flags), set)
-            .map_err(|why| format!("--restore-urls: {why}"))?;
-    } else if let Some((map, cluster)) = read_map(flags)?.zip(config.cluster_name.as_ref()) {
-        keep_share_of(store, cluster, map).map_err(|why| format!("--restore-map: {why}"))?;
+    }
+    store.give_up_place();
+    if flags.level_max() < store.cluster_level() {
+        return Err(format!(
+            "a restored member of a sharded store begins at level {MEMBER_ID_LEVEL}: raise --max-level"
+        ));
     }
     renew_rights(store, random_secret());
     if with_rights(store, |it| it.is_enabled()) {

@@ -110,8 +110,7 @@ impl Server {
         );
         node.tokens = tokens;
         node.level_max = added.level_max();
-        node.own_names =
-            OwnNames::new(&config, added, node.sharding.initial_map.as_ref(), &security);
+        node.own_names = OwnNames::new(&config, node.sharding.initial_map.as_ref(), &security);
         node.surroundings().missing_id_advice = forgotten_id::advice(&config, &data_dir_opener);
         node.surroundings().arguments_for_data_dir = arguments_for_data_dir(&config);
         let node = Arc::new(node);

@@ -21,7 +21,7 @@ pub mod serving;
 pub mod written_in;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use carp::{ClusterName, Ownership, ShardMap};
@@ -47,8 +47,6 @@ pub struct ShardingState {
     pub cluster_name: Option<ClusterName>,
     pub initial_map: Option<MapFile>,
     pub serving: SharedServing,
-    /// Set when a map gives a restored cluster slots without their keys, until the data directory records it.
-    pub has_new_empty_slots: AtomicBool,
     /// The epoch that this cluster had when it last refused a map through this node; 0 if never.
     pub epoch_at_refusal: AtomicU64,
     pub remote_clusters: RemoteClusters,
@@ -90,10 +88,9 @@ impl ShardingState {
     ) -> ShardingState {
         let remote_clusters = RemoteClusters::new(tls, remote_requests_max);
         ShardingState {
-            serving: SharedServing::new(Serving::new(cluster_name.clone(), initial_map.clone())),
+            serving: SharedServing::new(Serving::new(cluster_name.clone(), initial_map.is_some())),
             cluster_name,
             initial_map,
-            has_new_empty_slots: AtomicBool::new(false),
             epoch_at_refusal: AtomicU64::new(0),
             remote_coordinator: remote_clusters.with_own_preferences(),
             remote_clusters,

@@ -7,7 +7,7 @@
 //! `KV-Time-Left-Ms` is the time that is left until the request's deadline. The response header
 //! `KV-Raft-Cluster` has the id of the Raft cluster that answered. Another cluster may have taken the
 //! address, so a request has the id of its store in `KV-Store-Id`. One to a member of the map also names
-//! that map in `KV-Shard-Map`, and the member in `Carp-Cluster`.
+//! that map in `KV-Shard-Map`, and the member in `Carp-Cluster` and `KV-Member-Id`.
 
 #[cfg(test)]
 #[path = "../../tests/wire/clusters.rs"]
@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use carp::internal::cluster_id_in;
 use carp::{ClusterName, Member};
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::BodyExt;
@@ -41,6 +42,7 @@ use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::{ClientAccess, Sender, StoreId};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::sharding::ShardRequest;
 use kv_service::store::shared::SharedStore;
 
 /// The HTTP path that receives requests from other clusters.
@@ -68,8 +70,17 @@ pub static RIGHTS_HEADER: HeaderName = HeaderName::from_static("kv-rights");
 /// In an answer: the cluster has quotas for prefixes, and no map yet.
 pub static QUOTAS_HEADER: HeaderName = HeaderName::from_static("kv-own-quotas");
 
-/// Present while the node that answers may have the map of a backup.
-pub static UNCHECKED_HEADER: HeaderName = HeaderName::from_static("kv-slots-unchecked");
+/// In an answer: the cluster has ever had a key or a slot.
+pub static HISTORY_HEADER: HeaderName = HeaderName::from_static("kv-has-history");
+
+/// In a refusal: the cluster is not the member whose name it has.
+pub static NOT_MEMBER_HEADER: HeaderName = HeaderName::from_static("kv-not-the-member");
+
+/// In a request: the id of the Raft cluster that the sender's map has for the member, in decimal.
+pub static MEMBER_ID_HEADER: HeaderName = HeaderName::from_static("kv-member-id");
+
+/// In a request for a report: the name of the sender, and then its URLs, separated by spaces.
+static CALLER_HEADER: HeaderName = HeaderName::from_static("kv-caller");
 
 /// In a report: for how many more milliseconds the node vouches for all clusters.
 pub static VOUCHES_HEADER: HeaderName = HeaderName::from_static("kv-vouches");
@@ -101,11 +112,13 @@ pub struct RemoteAnswer {
     pub encrypts: Option<bool>,
     pub has_rights: bool,
     pub has_own_quotas: bool,
-    pub has_unchecked_slots: bool,
+    pub has_history: bool,
     pub vouches_for: Duration,
     pub is_from_follower: bool,
     /// Whether a cluster of another store has answered at one of the URLs.
     pub has_met_stranger: bool,
+    /// Whether one that is not the member has.
+    pub has_met_non_member: bool,
     pub details: ReadDetails,
     /// See [`RemoteClusters::forward_with_ttls`].
     pub ttls: Option<Vec<Option<u64>>>,
@@ -124,10 +137,11 @@ impl RemoteAnswer {
             encrypts: None,
             has_rights: false,
             has_own_quotas: false,
-            has_unchecked_slots: false,
+            has_history: false,
             vouches_for: Duration::ZERO,
             is_from_follower: false,
             has_met_stranger: false,
+            has_met_non_member: false,
             details: ReadDetails::default(),
             ttls: None,
             written_in: None,
@@ -146,7 +160,8 @@ impl RemoteAnswer {
             encrypts: reply.numeric_header(&ENCRYPTS_HEADER).map(|it| it != 0),
             has_rights: reply.headers.contains_key(&RIGHTS_HEADER),
             has_own_quotas: reply.headers.contains_key(&QUOTAS_HEADER),
-            has_unchecked_slots: reply.headers.contains_key(&UNCHECKED_HEADER),
+            has_history: reply.headers.contains_key(&HISTORY_HEADER),
+            has_met_non_member: reply.headers.contains_key(&NOT_MEMBER_HEADER),
             vouches_for: Duration::from_millis(reply.numeric_header(&VOUCHES_HEADER).unwrap_or(0)),
             is_from_follower: reply.headers.contains_key(&FOLLOWS_HEADER),
             has_met_stranger: reply.status == StatusCode::SERVICE_UNAVAILABLE
@@ -178,6 +193,13 @@ pub fn add_store_id(headers: &mut HeaderMap, id: Option<StoreId>) {
 pub fn add_access(headers: &mut HeaderMap, access: ClientAccess) {
     let name = ACCESS_NAMES.iter().find(|(it, _)| *it == access);
     headers.extend(name.map(|(_, it)| (ACCESS_HEADER.clone(), HeaderValue::from_static(it))));
+}
+
+/// The member that asks for a report, by its own map.
+pub fn caller_in(headers: &HeaderMap) -> Option<Member> {
+    let mut words = headers.get(&CALLER_HEADER)?.to_str().ok()?.split(' ');
+    let caller = Member::new(ClusterName::new(words.next()?)?, words.map(str::to_owned).collect());
+    caller.validate().is_ok().then_some(caller)
 }
 
 pub struct RemoteClusters {
@@ -214,6 +236,11 @@ impl RemoteClusters {
         }
     }
 
+    /// The same connections and limits, for requests that come from no store, and name each of their users.
+    pub fn without_store(&self) -> RemoteClusters {
+        RemoteClusters { store: Arc::new(SharedStore::new().into()), ..self.with_own_preferences() }
+    }
+
     pub fn set_store(&self, store: SharedStore) {
         let _ = self.store.set(store);
     }
@@ -234,6 +261,15 @@ impl RemoteClusters {
                     .insert(header, HeaderValue::from_str(text).expect("names are visible ASCII"));
             }
         }
+        let id = map.and_then(|it| cluster_id_in(it, cluster));
+        headers.extend(id.map(|it| (MEMBER_ID_HEADER.clone(), it.into())));
+    }
+
+    /// Lets a cluster that has taken the address of a member find the rest of the store.
+    fn caller(&self) -> Option<HeaderValue> {
+        let own = self.store.get()?.ownership()?;
+        let Member { id, urls, .. } = own.shard_map().member(own.cluster())?;
+        HeaderValue::try_from(format!("{id} {}", urls.join(" "))).ok()
     }
 
     /// Forwards a request of `user` to a node of `cluster`. That node is told to answer by `deadline`, and
@@ -271,6 +307,9 @@ impl RemoteClusters {
         hops: u8,
     ) -> HttpRequest {
         let mut call = HttpRequest::new(Method::POST, ASK_PATH);
+        if matches!(request, Request::Shard(it) if matches!(**it, ShardRequest::Report { .. })) {
+            call.headers.extend(self.caller().map(|it| (CALLER_HEADER.clone(), it)));
+        }
         let request =
             self.store.get().map_or(Cow::Borrowed(request), |it| user.enclose(request, it));
         call.body = add_checksum(&encode_request(&request));
@@ -304,6 +343,7 @@ impl RemoteClusters {
             };
             unsent.raft_cluster = answer.raft_cluster.or(unsent.raft_cluster);
             unsent.has_met_stranger |= answer.has_met_stranger;
+            unsent.has_met_non_member |= answer.has_met_non_member;
             match answer.result {
                 // No time is left to try the other URLs, perhaps because this host drops packets.
                 // Let the next request start at the next URL, so that it does not get stuck here.

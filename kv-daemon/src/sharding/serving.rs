@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use carp::{ClusterName, Epoch};
-use kv_service::internal::serving::{COPY_ADVICE, Event, Record, Serving, Verdict};
+use kv_service::internal::serving::{Event, Record, Serving, Verdict};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 
 use crate::flag_files::{has_file, store_files};
 
+/// Only release 0.7.0 creates it.
 pub const UNCHECKED_FILE: &str = "SLOTS-UNCHECKED";
 /// The name of the member follows.
 const MEMBER_FILE: &str = "MAP-LOST-";
@@ -49,23 +50,14 @@ impl SharedServing {
 
     pub fn with<T>(&self, work: impl FnOnce(&mut Serving) -> T) -> T {
         let mut serving = self.serving.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_copy = serving.verdict().state.is_unattached();
-        let (result, verdict) = (work(&mut serving), serving.verdict());
-        self.is_plain.store(verdict.is_plain(), Ordering::Release);
-        if let Some(listed) =
-            serving.listed().filter(|_| !was_copy && verdict.state.is_unattached())
-        {
-            log::warn!("the shard map has {} at {:?}. {COPY_ADVICE}", listed.id, listed.urls);
-        }
+        let result = work(&mut serving);
+        self.is_plain.store(serving.verdict().is_plain(), Ordering::Release);
         result
     }
 
     /// `is_alone` says that the operator has taken the data out of its store.
     pub fn load(&self, dir: &DataDir, is_alone: bool) -> Result<(), StorageError> {
         let (disk, is_new) = (&**dir.disk(), dir.meta().cluster.is_none());
-        if is_new {
-            mark_unchecked(disk)?;
-        }
         let record = Record {
             has_unchecked_slots: has_file(disk, UNCHECKED_FILE)?,
             lost_map_as: suffixes(disk, MEMBER_FILE)?.iter().find_map(ClusterName::new),
@@ -78,11 +70,6 @@ impl SharedServing {
         self.tell(Event::Started { record, is_new, is_alone });
         Ok(())
     }
-}
-
-/// For a directory that is about to get its first data.
-pub fn mark_unchecked(disk: &dyn Disk) -> Result<(), StorageError> {
-    store_files(disk, [(UNCHECKED_FILE, true)])
 }
 
 /// Creates before it removes, so that a crash leaves no fewer doubts than either record has.

@@ -8,6 +8,7 @@
 //! | `budget` | a limit on the nodes of all tests together |
 //! | `members` | adding and removing the members of such a cluster |
 //! | `sharded_clusters` | clusters that share a shard map |
+//! | `restores` | restoring and attaching such clusters |
 //! | `settle` | waiting until a cluster, or a sharded store, has come to rest |
 //! | `kv`, `fake_server` | running the `kv` program, and a server that gives it scripted answers |
 //! | `etcd`, `range_streams` | a blocking gRPC client, and a real etcd process to compare against; calls of `RangeStream` |
@@ -45,6 +46,7 @@ pub mod problems;
 pub mod random;
 pub mod range_streams;
 pub mod releases;
+pub mod restores;
 pub mod rights;
 mod settle;
 pub mod sharded_clusters;

@@ -10,7 +10,8 @@ use tokio::runtime::Runtime;
 
 use super::budget;
 use super::http::{Connection, Request, Response, send_once};
-use super::wait_until;
+use super::sharded_clusters::{has_member_ids, shard_map_at};
+use super::{wait_for, wait_until};
 
 /// The exit code of a server whose data directory is locked by another server.
 const EXIT_CODE_DIR_IN_USE: u8 = 11;
@@ -70,6 +71,12 @@ impl OneNode {
 
     pub fn put(&self, target: &str, value: &[u8]) -> Response {
         self.request("PUT", target, &[], value)
+    }
+
+    /// Waits until the shard map has the ids of its members, which gives it a new epoch. Returns that epoch.
+    pub fn wait_for_member_ids(&self) -> u64 {
+        let map = || Some(shard_map_at(self.port())).filter(has_member_ids);
+        wait_for("the map has the ids of all members", map).epoch().0
     }
 
     fn start_server(&mut self) {

@@ -263,7 +263,10 @@ impl PageRunner {
     }
 
     fn run_block(&mut self, block: &Block, location: &str) {
-        self.wait_until_nodes_serve(location);
+        // A restored member serves only after that command.
+        if !block.body.contains("carp attach") {
+            self.wait_until_nodes_serve(location);
+        }
         let (commands, repeated) = (parse_commands(&block.body), repeated_commands(block));
         for beginning in &repeated {
             let count = commands.iter().filter(|it| it.0.starts_with(beginning)).count();

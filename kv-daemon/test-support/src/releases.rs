@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kv_service::internal::attach::SKIPPED_EPOCHS;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -286,7 +287,7 @@ impl Fixture {
             let body = expected["body"].as_str().unwrap_or_default().as_bytes();
             let request = Request { method, target, headers: &headers, body };
             let response = self.call(&self.nodes[0], &request);
-            let has_body = expected.get("json").is_none_or(|it| contains(&response.json(), it));
+            let has_body = expected.get("json").is_none_or(|it| self.fits(response.json(), it));
             assert!(expected["status"] == response.status && has_body, "{expected}: {response:?}");
             // Only the cluster that owns a key sends all headers.
             for name in list(&expected["has_headers"]).iter().map(|it| text(it).to_lowercase()) {
@@ -297,6 +298,15 @@ impl Fixture {
                 });
             }
         }
+    }
+
+    /// Like [`contains`]. At the highest level, a shard map gets the ids of its members, and with them a later epoch.
+    fn fits(&self, mut found: Value, expected: &Value) -> bool {
+        let epochs = found["epoch"].as_u64().zip(expected["epoch"].as_u64());
+        if self.level == LEVEL_MAX && epochs.is_some_and(|(new, old)| old + SKIPPED_EPOCHS <= new) {
+            found["epoch"] = expected["epoch"].clone();
+        }
+        contains(&found, expected)
     }
 
     /// Large values from before level 3 go to files after the rise.

@@ -3,12 +3,13 @@
 //! After a start, a fault or a change, a node may rightly answer late or refuse for a while. A test
 //! settles first, and then makes its call once. It cannot settle while another thread writes.
 
+use kv_service::store::level::MEMBER_ID_LEVEL;
 use serde_json::Value;
 
 use super::cluster::Cluster;
 use super::http::{Request, send_once};
 use super::poll;
-use super::sharded_clusters::ShardedClusters;
+use super::sharded_clusters::{ShardedClusters, has_member_ids};
 
 /// What the nodes of a cluster at rest agree on.
 #[derive(Debug, PartialEq)]
@@ -28,6 +29,8 @@ struct MapView {
     store_id: String,
     /// The URLs of all members.
     urls: Vec<String>,
+    /// Whether it has the id of each member.
+    has_ids: bool,
 }
 
 impl Cluster {
@@ -70,7 +73,8 @@ impl Cluster {
 
 impl ShardedClusters {
     /// Settles each running cluster, and waits until the running nodes of all members of the newest
-    /// map have that map and the id of the store. Slots that are to move have not necessarily moved.
+    /// map have that map and the id of the store. The map has the ids of the members, if it can get them.
+    /// Slots that are to move have not necessarily moved.
     pub fn settle(&mut self) {
         for cluster in self.clusters.iter_mut().filter(|cluster| !cluster.running().is_empty()) {
             cluster.settle();
@@ -85,7 +89,14 @@ impl ShardedClusters {
                 |port: u16| newest.urls.iter().any(|url| url.ends_with(&format!(":{port}")));
             let mut members = views.iter().filter(|(port, _)| is_member(*port));
             let is_agreed = members.all(|(_, map)| map.as_ref() == Some(newest));
-            (is_agreed && !newest.store_id.is_empty()).then_some(())
+            let can_take_ids = |url: &String| {
+                let port = ports.iter().find(|port| url.ends_with(&format!(":{port}")));
+                let status =
+                    port.and_then(|it| send_once(*it, &Request::get("/cluster/status")).ok());
+                status.is_some_and(|it| Some(MEMBER_ID_LEVEL.into()) <= it.json()["level"].as_u64())
+            };
+            let awaits_ids = !newest.has_ids && newest.urls.iter().all(can_take_ids);
+            (is_agreed && !newest.store_id.is_empty() && !awaits_ids).then_some(())
         });
         agreement.unwrap_or_else(|| panic!("timed out waiting until the maps agree: {views:#?}"));
     }
@@ -99,5 +110,6 @@ fn map_view(port: u16) -> Option<MapView> {
         epoch: map.epoch().0,
         store_id: response.header("kv-store-id").to_owned(),
         urls: map.members().iter().flat_map(|member| member.urls.clone()).collect(),
+        has_ids: has_member_ids(&map),
     })
 }

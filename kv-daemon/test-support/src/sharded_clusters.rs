@@ -236,6 +236,11 @@ pub fn shard_map_at(port: u16) -> ShardMap {
     ShardMap::from_json(&response.body).unwrap_or_else(|problem| panic!("{port}: {problem}"))
 }
 
+/// Whether the map has the id of each member's Raft cluster.
+pub fn has_member_ids(map: &ShardMap) -> bool {
+    map.members().iter().all(|it| carp::internal::cluster_id_in(map, &it.id).is_some())
+}
+
 pub fn to_cluster_name(name: &str) -> ClusterName {
     ClusterName::new(name).expect("a valid name")
 }

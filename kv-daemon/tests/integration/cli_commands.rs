@@ -269,6 +269,7 @@ fn a_closed_pipe_changes_neither_what_is_done_nor_the_exit_code() {
         .unwrap();
     assert_eq!(exit_code_with_closed_stdout(&["-s", &server, "carp", "apply", map_file]), Some(0));
     assert_eq!(node.get("/carp").status, 200, "the map must be installed");
+    let epoch = node.wait_for_member_ids() + 1;
 
     let dead_server = closed_address().to_string();
     let plan =
@@ -280,7 +281,7 @@ fn a_closed_pipe_changes_neither_what_is_done_nor_the_exit_code() {
     );
     let urls = [&server, &dead_server].map(|address| format!("http://{address}"));
     let members = json!([{ "id": "a", "urls": urls }]);
-    let map_with_dead_node = json!({ "carp": 2, "name": "kv", "epoch": 2, "members": members });
+    let map_with_dead_node = json!({ "carp": 2, "name": "kv", "epoch": epoch, "members": members });
     std::fs::write(map_file, map_with_dead_node.to_string()).unwrap();
     assert_eq!(exit_code_with_closed_stdout(&["-s", &server, "carp", "apply", map_file]), Some(0));
     assert_eq!(exit_code_with_closed_stdout(&["-s", &server, "carp", "check"]), Some(8));
@@ -412,8 +413,10 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     let installed = kv_at_a(&["carp", "apply", &first_file]);
     assert_eq!((installed.code, installed.text()), (Some(0), "a\t1\tactive\t0\t16384\t+16384\n"));
     assert!(installed.stderr.contains("epoch 1 is in force"), "{installed:?}");
-    let second_apply = kv_at_a(&["carp", "apply", &first_file, "--yes", "--format", "json"]).json();
-    assert_eq!((&second_apply["epoch"], &second_apply["changed"]), (&json!(1), &json!(false)));
+    let epoch = nodes[0].wait_for_member_ids();
+    std::fs::write(&second_file, nodes[0].get("/carp").body).unwrap();
+    let again = kv_at_a(&["carp", "apply", &second_file, "--yes", "--format", "json"]).json();
+    assert_eq!((&again["epoch"], &again["changed"]), (&json!(epoch), &json!(false)));
 
     assert_eq!(kv_at_a(&["put", "color", "blue"]).code, Some(0));
     let url = format!("http://{b}");
@@ -439,7 +442,8 @@ fn a_shard_map_is_installed_and_changed_by_files() {
     let other_file = path("other.json");
     std::fs::write(&other_file, r#"{"carp":2,"name":"other","members":[{"id":"a"}]}"#).unwrap();
     assert_refused(&other_file, "cannot replace");
-    std::fs::write(&other_file, r#"{"carp":2,"name":"kv","epoch":999,"members":[]}"#).unwrap();
+    let empty_map = json!({ "carp": 2, "name": "kv", "epoch": epoch + 999, "members": [] });
+    std::fs::write(&other_file, empty_map.to_string()).unwrap();
     assert_refused(&other_file, "no members");
     std::fs::write(&other_file, "junk").unwrap();
     assert_refused(&other_file, "not a shard map in JSON");

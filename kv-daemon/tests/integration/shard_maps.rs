@@ -44,6 +44,7 @@ fn a_refused_map_has_its_status_and_the_old_one_stays() {
     };
     let put = |map: &str| node.request("PUT", "/carp", &[], map.as_bytes());
     assert_eq!(put(&map("kv", r#"{"id":"a"}"#)).status, 200);
+    node.wait_for_member_ids();
     let original = node.get("/carp").body;
     for (map, status, why) in [
         (map("other", r#"{"id":"a"}"#), 409, "cannot replace"),

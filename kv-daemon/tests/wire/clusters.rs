@@ -40,14 +40,15 @@ fn the_headers_of_an_answer_keep_their_text() {
     let details =
         |ttl_ms, last_contact_ms| line_of(|it| ReadDetails { ttl_ms, last_contact_ms }.add_to(it));
     let store_id = line_of(|it| add_store_id(it, Some(StoreId::new(0x51))));
-    let facts: [Fact; 12] = [
+    let facts: [Fact; 13] = [
         ("epoch", format!("{EPOCH}: 7"), |it| it.epoch == Some(7)),
         ("raft-cluster", format!("{RAFT_CLUSTER_HEADER}: 193"), |it| it.raft_cluster == Some(193)),
         ("level", format!("{LEVEL_HEADER}: 10"), |it| it.level == Some(10)),
         ("store", store_id, |it| it.store_id == Some(StoreId::new(0x51))),
         ("rights", format!("{RIGHTS_HEADER}: 1"), |it| it.has_rights),
         ("quotas", format!("{QUOTAS_HEADER}: 1"), |it| it.has_own_quotas),
-        ("unchecked", format!("{UNCHECKED_HEADER}: 1"), |it| it.has_unchecked_slots),
+        ("history", format!("{HISTORY_HEADER}: 1"), |it| it.has_history),
+        ("not-the-member", format!("{NOT_MEMBER_HEADER}: 1"), |it| it.has_met_non_member),
         ("vouches", format!("{VOUCHES_HEADER}: 7"), |it| it.vouches_for.as_millis() == 7),
         ("follows", format!("{FOLLOWS_HEADER}: 1"), |it| it.is_from_follower),
         ("written-in", format!("{WRITTEN_IN}: b"), |it| it.written_in == ClusterName::new("b")),

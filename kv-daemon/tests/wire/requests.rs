@@ -24,15 +24,15 @@ use crate::rights::{self, Access, Change, Modes, Principal, Proof, Refusal, Role
 use crate::rights::{Rights, RightsCommand, Token, TokenId};
 use crate::shard_messages::*;
 use crate::sharding::gate::Sender;
-use crate::sharding::restored::silent_cluster;
 use crate::store::answers::fingerprint;
 use crate::store::command::{Command, Compare, HAS_NO_TTL, KeyOrRange, Operation};
 use crate::store::command::{Predicate, RecordField, Relation};
 use crate::store::files::{FileCommand, Finish, Layout};
 use crate::store::fingerprint::Fingerprint;
 use crate::store::lineage::Claim;
+use crate::store::map_order::{self, MapOrder, Promise};
 use crate::store::query::{Query, SortBy};
-use crate::store::store_id::{StoreId, map_json};
+use crate::store::store_id::StoreId;
 
 /// Checks the requests that `wrap` makes of the samples.
 #[track_caller]
@@ -251,6 +251,7 @@ fn the_messages_of_moves_keep_their_bytes() {
         "export" => Export(move_id(), ExportStep::Freeze),
         "piece" => Piece { id: move_id(), from: Cursor::default(), bytes_max: 9 },
         "outcome" => Outcome(move_id()),
+        "holdings" => Holdings,
     );
     check_requests("shard-request", requests, Request::from);
     let steps = variants!(ExportStep:
@@ -283,7 +284,30 @@ fn the_messages_of_moves_keep_their_bytes() {
             imported: ImportTotals { completed: 8, failed: 9, keys: 10, bytes: 11, last_failure },
         }))
     };
+    let holdings = |contents| {
+        Box::new(Holdings {
+            cluster_id: 0xc1,
+            name: Some(name("b")),
+            level: 11,
+            store_id: 0x51.try_into().ok(),
+            promised: Epoch(7),
+            is_member: true,
+            contents,
+            callers: Some(vec![(name("a"), vec!["http://a:1".to_owned()])]),
+        })
+    };
+    let contents = variants!(Contents:
+        "sharded" => Sharded("{}".into()),
+        "empty" => Empty,
+        "backup" => Backup,
+        "backup-alone" => BackupAlone,
+        "own-keys" => OwnKeys,
+    );
+    check_results("holdings", contents, |it| {
+        Ok(Answer::Shard(ShardAnswer::Holdings(holdings(it))))
+    });
     let answers = variants!(ShardAnswer:
+        "holdings" => Holdings(holdings(Contents::Empty)),
         "no-map" => Report(None),
         "no-export" => Export(None),
         "piece" => Piece("piece".into()),
@@ -333,7 +357,24 @@ fn maps_and_their_senders_keep_their_text() {
         (ShardMap::from_json(json).unwrap(), store_id, claim)
     };
     let maps = maps.into_iter().chain([("plain", (map.clone(), None, None))]);
-    check("map", maps, |(map, id, claim)| map_json(map, *id, *claim), decode);
+    // Only release 0.7.0 sends a claim.
+    let encode = |(map, id, claim): &(ShardMap, _, Option<Claim>)| {
+        let mut json = String::from_utf8(MapOrder::follow(map, *id).encode().into()).unwrap();
+        let field = claim.map(|it| format!(r#","claim":"{it:?}""#).to_lowercase());
+        json.insert_str(json.len() - 1, &field.unwrap_or_default());
+        json
+    };
+    check("map", maps, encode, decode);
+
+    let mut with_id = map.clone();
+    carp::internal::set_cluster_id(&mut with_id, &name("a"), 0xc1);
+    let orders = variants!(MapOrder:
+        "candidate" => Take(map.into(), None, map_order::Role::Candidate),
+        "newcomer" => Take(with_id.into(), store_id, map_order::Role::Newcomer),
+        "promise" => Promise(Promise { term: Epoch(7), cluster_id: 0xc1, stays: true }),
+        "resign" => Resign(Epoch(7)),
+    );
+    check("map-order", orders, MapOrder::encode, |it| MapOrder::decode(it, 11).unwrap());
 
     let senders = [("member", (true, store_id)), ("stranger", (false, store_id))];
     let encode = |&(is_member, store_id): &(bool, _)| {
@@ -342,10 +383,6 @@ fn maps_and_their_senders_keep_their_text() {
     check("sender", senders, encode, |text| {
         let sender = Sender::parse(str::from_utf8(text).unwrap());
         (sender.map_name == map_name, sender.store_id)
-    });
-    // `kv doctor` recognizes this text.
-    check("problem", [("silent-cluster", silent_cluster("b"))], String::clone, |text| {
-        String::from_utf8(text.to_vec()).unwrap()
     });
 }
 

@@ -10,6 +10,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Time};
 
+use super::sharding::cluster_id_of;
 use crate::rng::Rng;
 
 /// The state of a node, as one call meets it.
@@ -39,6 +40,7 @@ impl NodeConditions {
     ) -> Step {
         let admission = Admission {
             store,
+            cluster_id: store.ownership().map_or(0, |it| cluster_id_of(&it)),
             // `KvLimiter` has the quota.
             quota: &Meter::new(u64::MAX),
             answer_bytes_max: if self.lacks_room_for_answers { 0 } else { u64::MAX },

@@ -36,6 +36,11 @@ pub(super) fn cluster_of(id: &ClusterName) -> Cluster {
     Cluster(number.expect("each member is a cluster of the plan") - 1)
 }
 
+/// The id under which a shard map may list this cluster.
+pub(super) fn cluster_id_of(own: &Ownership) -> u64 {
+    u64::from(cluster_of(own.cluster()).0) + 1
+}
+
 /// For each condition and each operation in a client's command, returns the key that determines its
 /// slot. `None` stands for a key range that may span several slots.
 pub(super) fn routing_keys(command: &LogCommand) -> Vec<Option<Bytes>> {

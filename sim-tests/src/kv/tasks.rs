@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use carp::internal::set_cluster_id;
 use carp::{Change, Epoch, Pace, PlanError, ShardMap};
 use kv_service::request::{Answer, Request};
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -13,7 +14,7 @@ use kv_service::store::shared::SharedStore;
 use raft_core::types::Time;
 
 use super::app::Kv;
-use super::sharding::{cluster_of, member, to_cluster_name};
+use super::sharding::{cluster_id_of, cluster_of, member, to_cluster_name};
 use crate::app::task::{Task, TaskInput, TaskStep};
 use crate::plan::{Cluster, MapChange, MoveSettings, Plan};
 
@@ -106,9 +107,13 @@ impl Task<Kv> for GossipTask {
             return ask_for_report(cluster, ownership.shard_map().epoch());
         }
         self.clusters_to_ask = None;
-        let Some(map) = Report::next_map(&ownership, &std::mem::take(&mut self.reports)) else {
+        let Some(mut map) = Report::next_map(&ownership, &std::mem::take(&mut self.reports)) else {
             return TaskStep::Wait(Duration::ZERO);
         };
+        // No slot moves to a cluster that was added without its id. The drill `stores` has the rules that give it one.
+        if !ownership.is_member() {
+            set_cluster_id(&mut map, ownership.cluster(), cluster_id_of(&ownership));
+        }
         let (cluster, map_json) = (ownership.cluster().clone(), map.to_json().into());
         TaskStep::Propose(SetMap { cluster, map_json }.encode())
     }
@@ -141,7 +146,7 @@ enum Stage {
     FetchingMap,
     /// Waits for the report of the cluster that is being removed, to check that the cluster is
     /// empty. The fields are the new map and the epoch of the old map.
-    CheckingRemovedCluster(ShardMap, Epoch),
+    CheckingRemovedCluster(Box<ShardMap>, Epoch),
     /// Waits for the coordinator's answer to the new map.
     SendingMap,
 }
@@ -203,7 +208,7 @@ impl OperatorTask {
         match &self.intent {
             _ if map.epoch() == old_epoch => TaskStep::End,
             Intent::ChangeMembers(Change::Remove(id)) => {
-                self.stage = Stage::CheckingRemovedCluster(map, old_epoch);
+                self.stage = Stage::CheckingRemovedCluster(map.into(), old_epoch);
                 ask_for_report(cluster_of(id), old_epoch)
             }
             _ => self.send_map(&map),

@@ -538,8 +538,8 @@ described_enum! {
     OutdatedVolumeMounted,
     /// a cluster was not forgotten while another one was cut off
     ForgetRefusedInDoubt,
-    /// a cluster was restored after a drain had begun, and served once all others had reported
-    RestoredClusterCheckedSlots,
+    /// a cluster was restored after a drain had begun, and was attached
+    RestoredClusterAttached,
     /// a call for a lock gave up while an earlier one with its lease was waiting
     GaveUpBesideWaiter,
     /// a key's new owner allowed an undo of what its former owner had done
@@ -594,8 +594,12 @@ described_enum! {
     FalseStartStayedOut,
     /// a forgotten coordinator without slots returned, and took the map of its heir
     ForgottenCoordinatorYielded,
-    /// a coordinator was restored from a backup whose map listed no other cluster
-    LoneBackupLostNoWrite,
+    /// an attach died while it sent promises or maps
+    AttachDied,
+    /// an attach took effect although it had found no present member
+    AttachFoundNoMember,
+    /// a term began while a member had a ready import
+    AttachMetReadyImport,
     /// a node that had formed a cluster alone was given peers, and reported that they were another cluster
     PeersWereAnotherCluster,
 

@@ -60,7 +60,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("carp limit", "kv carp limit 64MiB"),
     ("carp pause", "kv carp pause"),
     ("carp resume", "kv carp resume"),
-    ("carp attach", "kv -p 8041 carp attach"),
+    ("carp attach", "kv -p 8041 carp attach cluster-2=127.0.0.1:8041"),
     ("carp adopt", "kv -p 8011 carp adopt a"),
     ("carp cancel", "kv carp cancel"),
     ("carp plan", "kv carp plan drain c --out carp.json"),

@@ -80,8 +80,8 @@ pub enum CarpCommand {
     Pause,
     /// Continue the moves after `pause`
     Resume,
-    /// Put the nodes of the given server's cluster into the map, in place of a lost cluster
-    Attach,
+    /// Put restored clusters in the place of lost ones: kv carp attach a=URL,URL b=URL
+    Attach(AttachArgs),
     /// End a conflict between two maps: the given server's cluster takes the map of another
     Adopt {
         /// The cluster whose map is right
@@ -166,10 +166,27 @@ pub struct ApplyArgs {
     pub options: ChangeOptions,
 }
 
+/// `kv carp attach`.
+#[derive(Debug, Parser)]
+pub struct AttachArgs {
+    /// Each cluster that was restored or has moved, with its URLs [default: that of the given server]
+    #[arg(value_name = "NAME=URL,...", value_parser = parse_member_spec)]
+    pub clusters: Vec<MemberSpec>,
+    /// Also remove these clusters, which are lost for good
+    #[arg(long, value_name = "NAME", num_args = 1..)]
+    pub forget: Vec<String>,
+    /// Go on although no cluster has the keys of some slots
+    #[arg(long)]
+    pub accept_data_loss: bool,
+    /// Make a separate store of the clusters, while the one that they were restored from runs on
+    #[arg(long)]
+    pub new_store: bool,
+}
+
 /// `kv carp forget`.
 #[derive(Debug, Parser)]
 pub struct ForgetArgs {
-    /// The names of the clusters; without the coordinator, all that do not answer
+    /// The names of all clusters that do not answer
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
     /// Confirm that all keys of these clusters are given up

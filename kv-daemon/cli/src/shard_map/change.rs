@@ -86,10 +86,10 @@ pub async fn forget(session: &Session, args: &ForgetArgs) -> Result<(), CliError
         "the keys in the {lost_slots} of {names} will be lost. Make sure that {names} cannot start again with the old data, and take writes"
     );
     let plan = PlannedChange::between(Some(&before), &after);
-    let make_change = async || Ok(session.client.forget_clusters(&lost).await?);
-    let Some(epoch) =
-        confirm(session, &args.options, Preview::new(plan, vec![warning]), make_change).await?
-    else {
+    let preview = Preview { begins_term: true, ..Preview::new(plan, vec![warning]) };
+    let make_change =
+        async || session.client.forget_clusters(&lost).await.map_err(with_rerun_advice);
+    let Some(epoch) = confirm(session, &args.options, preview, make_change).await? else {
         return Ok(());
     };
     // Other clusters may be lost too.
@@ -254,4 +254,13 @@ async fn send_initial_map(
         let id = &member.id;
         CliError::new(UNHEALTHY, format!("{id} does not have the shard map yet: {why}"))
     })
+}
+
+/// For the commands that begin a term, which take several steps.
+pub(super) fn with_rerun_advice(error: Error) -> CliError {
+    let Error::OutcomeUnknown(why) = error else { return error.into() };
+    let advice = format!(
+        "the command was interrupted ({why}); run it again, unless kv carp check shows that it has ended"
+    );
+    CliError::new(crate::exit::OUTCOME_UNKNOWN, advice)
 }

@@ -55,7 +55,7 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
         CarpCommand::Limit { bytes_per_s } => change::set_speed_limit(session, bytes_per_s).await,
         CarpCommand::Pause => change::pause(session).await,
         CarpCommand::Resume => change::resume(session).await,
-        CarpCommand::Attach => take::attach(session).await,
+        CarpCommand::Attach(args) => take::attach(session, &args).await,
         CarpCommand::Adopt { cluster, accept_data_loss } => {
             take::adopt(session, &cluster, accept_data_loss).await
         }

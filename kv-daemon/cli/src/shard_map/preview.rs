@@ -25,11 +25,13 @@ pub struct Preview {
     /// `None` unless all clusters have counted their keys.
     pub moving: Option<Vec<MovingKeys>>,
     pub warnings: Vec<String>,
+    /// Whether the servers choose the next epoch.
+    pub begins_term: bool,
 }
 
 impl Preview {
     pub fn new(plan: PlannedChange, warnings: Vec<String>) -> Preview {
-        Preview { plan, moving: None, warnings }
+        Preview { plan, moving: None, warnings, begins_term: false }
     }
 
     /// Also finds what the change takes from clients, which leases would hold it up, and how much it moves.
@@ -65,7 +67,7 @@ impl Preview {
         warnings.extend(
             found.unchecked.iter().map(|it| format!("the leases of {it} were not checked")),
         );
-        Preview { plan, moving: found.moving, warnings }
+        Preview { plan, moving: found.moving, warnings, begins_term: false }
     }
 
     /// Prints the members before and after a change. The table format also lists the moves.
@@ -77,13 +79,16 @@ impl Preview {
             move_table(&plan.moves, moving).write_as(session.format, &mut out)?;
         }
         out.flush()?;
+        let epoch = plan.epoch.map_or("none".to_owned(), |epoch| epoch.to_string());
+        let epochs = match self.begins_term {
+            true => "a new term would begin".to_owned(),
+            false => format!("epoch {epoch} would become {}", plan.epoch_after),
+        };
         session.print_note(format!(
-            "{} of {} slots move ({:.2}%); epoch {} would become {}",
+            "{} of {} slots move ({:.2}%); {epochs}",
             plan.moved,
             plan.slots,
             100.0 * plan.moved as f64 / plan.slots as f64,
-            plan.epoch.map_or("none".to_owned(), |epoch| epoch.to_string()),
-            plan.epoch_after,
         ));
         if let Some((keys, bytes)) = moving.map(|it| totals(it.iter())) {
             session.print_note(format!(

@@ -306,8 +306,9 @@ pub const CANCEL_MOVES: Operation =
         .returns(&[(200, json::<MapChanged>())]);
 
 pub const ATTACH_CLUSTER: Operation =
-    Operation::new("POST", "attach_cluster", "Put a restored cluster in place of the lost one")
-        .returns(&[(200, json::<crate::shard_map::MapTaken>())]);
+    Operation::new("POST", "attach_cluster", "Put restored clusters in place of lost ones")
+        .takes(json::<crate::shard_map::AttachRequest>())
+        .returns(&[(200, json::<crate::shard_map::MapAttached>())]);
 
 pub const ADOPT_MAP: Operation =
     Operation::new("POST", "adopt_map", "Give up this cluster's map for one that contradicts it")

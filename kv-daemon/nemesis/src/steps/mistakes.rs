@@ -181,7 +181,7 @@ pub fn forget_in_doubt(step: &mut Step<'_>) -> Result {
     others.retain(|it| it.cluster != step.node.cluster);
     site.stop("TERM", &others)?;
     let forget = "kv carp forget cluster-1 --accept-data-loss --no-wait";
-    site.kv(&step.cluster, &format!("[[ $({forget} 2>&1) == *'name them all'* ]]"))?;
+    site.kv(&step.cluster, &format!("[[ $({forget} 2>&1) == *'member has to answer'* ]]"))?;
     site.restart(&others)
 }
 

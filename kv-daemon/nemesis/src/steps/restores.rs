@@ -1,6 +1,6 @@
 //! Restores and recoveries, with the mistakes around them. Only these steps may lose writes.
 
-use std::{fs, slice, thread};
+use std::{fs, thread};
 
 use kv_client::HttpRequest;
 use kv_client::http::Method;
@@ -31,13 +31,13 @@ impl Procedure {
         self == Procedure::Peers || site.state().cluster_of(node)[0].machine == node.machine
     }
 
-    /// Starts whole clusters on empty disks. All nodes get `flags`, and those with the file also `restore_flags`.
-    fn start(self, site: &Site, nodes: &[Node], flags: &str, restore_flags: &str) -> Result {
+    /// Starts whole clusters on empty disks. All nodes get `flags`.
+    fn start(self, site: &Site, nodes: &[Node], flags: &str) -> Result {
         site.run(&join(nodes, " && ", |it| format!("wipe {}", it.machine)))?;
         for node in nodes {
             let part = format!("{BACKUP}.cluster-{}", node.cluster);
             let restore = match fs::exists(&part)? {
-                true => format!(" --restore={part} {restore_flags}"),
+                true => format!(" --restore={part}"),
                 false => format!(" --restore={BACKUP}"),
             };
             let own = match self {
@@ -66,13 +66,13 @@ impl Procedure {
 pub fn restore(step: &mut Step<'_>) -> Result {
     let (site, procedure, since) = (step.site, Procedure::choose(step), take_backup(step.site)?);
     step.linger();
+    let has_map = step.shard_map()?.is_some();
     let nodes = site.state().in_service();
-    let founders = Vec::from_iter(nodes.iter().filter(|it| procedure.gives_file(site, it)));
-    let urls = join(&founders, ",", |it| {
-        format!("cluster-{}={}", it.cluster, site.urls(slice::from_ref(*it)))
-    });
     step.lose("the store was restored from a backup", since, &nodes, || {
-        procedure.start(site, &nodes, "", &format!("--restore-urls={urls}"))?;
+        procedure.start(site, &nodes, "")?;
+        if has_map {
+            attach(site, &nodes, "")?;
+        }
         procedure.finish(site, &nodes)
     })
 }
@@ -94,15 +94,16 @@ fn restore_drained(step: &mut Step<'_>, flags: &str) -> Result {
     drain(step)?;
     site.kv(&step.cluster, "kv carp show --format json >map.json")?;
     step.lose("a cluster was restored from a backup", since, &step.cluster, || {
-        procedure.start(site, &step.cluster, flags, "")?;
+        procedure.start(site, &step.cluster, flags)?;
+        attach(site, &step.cluster, "")?;
         procedure.finish(site, &step.cluster)?;
         (1..=LEASES).try_for_each(|id| revoke_moved_lease(site, &step.node, id))
     })?;
     refill(step)
 }
 
-/// A cluster has gained all its slots since its backup. It has to say that their keys are missing, until the
-/// operator accepts that.
+/// A cluster has gained all its slots since its backup. It is attached only if the operator accepts the
+/// loss of their keys.
 pub fn restore_old_backup(step: &mut Step<'_>) -> Result {
     let (site, procedure) = (step.site, Procedure::choose(step));
     let nodes = &step.cluster;
@@ -111,14 +112,13 @@ pub fn restore_old_backup(step: &mut Step<'_>) -> Result {
     take_backup(site)?;
     refill(step)?;
     step.lose("a cluster has gained its slots after its backup", 0, nodes, || {
-        procedure.start(site, nodes, "", "")?;
-        site.await_problem(nodes, "shard-map", "KEYS-MISSING")?;
+        procedure.start(site, nodes, "")?;
+        let refused = attach_command(site, nodes);
+        site.kv(nodes, &format!("[[ $({refused} 2>&1) == *'has the keys of'* ]]"))?;
+        attach(site, nodes, "--accept-data-loss")?;
         procedure.finish(site, nodes)?;
         (1..=LEASES).try_for_each(|id| revoke_moved_lease(site, &step.node, id))
-    })?;
-    let nodes = site.state().cluster_of(&step.node);
-    site.await_problem(&nodes, "shard-map", "KEYS-MISSING")?;
-    site.run(&join(&nodes, " && ", |it| format!("rm -f {}/KEYS-MISSING", it.dir())))
+    })
 }
 
 /// A cluster is taken for lost, restored on other machines and attached. Then its own machines boot again.
@@ -161,12 +161,30 @@ fn replace(step: &Step<'_>, procedure: Procedure) -> Result {
     let site = step.site;
     site.state().nodes.retain(|it| !it.is_beside(&step.node));
     let new = step.cluster.iter().map(|it| site.new_node(it)).collect::<Result<Vec<_>>>()?;
-    procedure.start(site, &new, "", "")?;
-    new.chunks(1).try_for_each(|it| site.await_problem(it, "copy", "kv carp attach"))?;
-    site.kv(&new, "kv carp attach")?;
+    procedure.start(site, &new, "")?;
+    attach(site, &new, "")?;
     procedure.finish(site, &new)?;
     site.put_in_service(&new, true);
     await_in_map(site, &new)
+}
+
+/// Waits until these clusters say that they are not the members, and attaches them with one command.
+fn attach(site: &Site, nodes: &[Node], flags: &str) -> Result {
+    for cluster in clusters_in(nodes) {
+        site.await_problem(&cluster, "shard-map", "kv carp attach")?;
+    }
+    site.kv(nodes, &format!("{} {flags}", attach_command(site, nodes))).map(drop)
+}
+
+fn attach_command(site: &Site, nodes: &[Node]) -> String {
+    let spec = |it: &Vec<Node>| format!("cluster-{}={}", it[0].cluster, site.urls(it));
+    format!("kv carp attach {}", join(&clusters_in(nodes), " ", spec))
+}
+
+fn clusters_in(nodes: &[Node]) -> Vec<Vec<Node>> {
+    let mut nodes = nodes.to_vec();
+    nodes.sort_by_key(|it| it.cluster);
+    nodes.chunk_by(Node::is_beside).map(<[Node]>::to_vec).collect()
 }
 
 /// Writes and reads at each node, until it answers 503 to both and says how to get its keys out.
@@ -225,6 +243,7 @@ pub fn recover(step: &mut Step<'_>) -> Result {
     // From here on, the survivor has all that was acknowledged before `since`.
     site.await_ready(&step.alone())?;
     thread::sleep(CLIENT_TIMEOUT);
+    let has_map = step.shard_map()?.is_some();
     step.lose("kv recover made a cluster of the last disk", since, &step.cluster, || {
         let (machine, dir, others) = (&node.machine, node.dir(), step.others());
         site.run(&join(&others, " && ", |it| format!("wipe {}", it.machine)))?;
@@ -233,6 +252,9 @@ pub fn recover(step: &mut Step<'_>) -> Result {
         ))?;
         site.start_with(node, &site.flags_without(node, "--join"))?;
         site.start(&others)?;
+        if has_map {
+            attach(site, &step.cluster, "")?;
+        }
         complete_cluster(site, node)
     })
 }

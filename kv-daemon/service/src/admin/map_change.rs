@@ -7,15 +7,12 @@ use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap, ShardMapError};
 use super::{AdminError, Refusal, to_sentence};
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
-use crate::sharding::own_urls::Target;
 
 /// What an operator wants to change.
 #[derive(Clone, Debug)]
 pub enum MapChange {
     /// Add, drain or remove a member, or set its weight.
     Members(Change),
-    /// Remove a member that is lost for good, together with its keys.
-    Forget(ClusterName),
     /// Cancel the planned slot moves.
     CancelMoves,
     /// Pause slot moves (`true`) or resume them (`false`).
@@ -24,10 +21,6 @@ pub enum MapChange {
     LimitCopyRate(u64),
     /// Replace the map with this JSON, which lists the members and the planned owner of each slot.
     Replace(Bytes),
-    /// Give this cluster the URLs of its present nodes.
-    FollowNodes,
-    /// The same, also for a copy, and drop the URLs that lead nowhere.
-    Attach,
 }
 
 impl MapChange {
@@ -39,9 +32,6 @@ impl MapChange {
                     .and_then(|plan| map.start_plan(&plan))
                     .map_err(|it| it.to_string())?;
             }
-            MapChange::Forget(id) => map.forget_member(&id).map_err(|it| it.to_string())?,
-            // The caller has set the URLs, because it takes requests to find them.
-            MapChange::FollowNodes | MapChange::Attach => {}
             MapChange::CancelMoves => map.cancel_moves(),
             MapChange::SetPaused(paused) => map.set_pace(Pace { paused, ..map.pace() }),
             MapChange::LimitCopyRate(limit_bytes_per_s) => {
@@ -77,22 +67,6 @@ pub fn newest_map_of<'a>(
     known_map
 }
 
-/// Fails if another Raft cluster answers at a URL of `own`.
-pub fn refuse_rival(own: &Member, targets: &[Target]) -> Result<(), Failure> {
-    match own
-        .urls
-        .iter()
-        .zip(targets)
-        .find(|(_, target)| matches!(target, Target::Rival | Target::Stranger))
-    {
-        Some((url, _)) => Err(map_refused_failure(format!(
-            "a different Raft cluster serves as {} at {url}; to replace it, stop it first",
-            own.id
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// Refuses `http://` URLs if clients use TLS. Clients use a URL unchanged, so they could not reach
 /// the cluster. Nodes would not notice the mistake, because they use TLS whatever the URL says.
 pub fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String> {
@@ -104,48 +78,21 @@ pub fn check_scheme(member: &Member, clients_use_tls: bool) -> Result<(), String
     }
 }
 
-/// Records in `map` the moves that the other clusters have completed, before `lost_id` is forgotten.
-pub fn record_reported_moves<'a>(
-    map: &mut ShardMap,
-    lost_id: &ClusterName,
-    reports: impl Iterator<Item = &'a Report>,
-) -> Result<(), Failure> {
-    let epoch = map.epoch();
-    for report in reports {
-        // Normally only the coordinator records moves. Recording one here raises the epoch of
-        // `map`, and the higher epoch could overwrite a change that the coordinator has just
-        // accepted. So keep a recorded move only if the coordinator itself is the lost cluster.
-        // Otherwise fail: the operator can try again when the coordinator has recorded the move.
-        let has_recorded_moves = map.record_gained_slots(&report.cluster, &report.gained_slots);
-        if epoch < report.epoch || (has_recorded_moves && map.coordinator().id != *lost_id) {
-            return Err(map_refused_failure("slots have just moved; try again".to_owned()));
-        }
-    }
-    Ok(())
-}
-
-/// Decides by its report whether a member may be removed, or forgotten with its keys.
+/// Decides by its report whether a member may be removed.
 pub fn judge_removal(
     id: &ClusterName,
     report: Result<Option<Report>, String>,
     current_epoch: Epoch,
-    is_forgotten: bool,
 ) -> Result<(), Failure> {
-    let why = match (report, is_forgotten) {
-        (Ok(None) | Err(_), true) => return Ok(()),
-        (Ok(Some(_)), true) => {
-            format!("cluster {id} still answers; drain and remove it instead, which keeps its keys")
-        }
-        (Ok(Some(Report { epoch, slots_serving: 0, import: None, .. })), false)
+    let why = match report {
+        Ok(Some(Report { epoch, slots_serving: 0, import: None, .. }))
             if epoch == current_epoch =>
         {
             return Ok(());
         }
-        (Ok(Some(_)), false) => {
-            format!("slots are still moving to or from {id}; see kv carp moves")
-        }
-        (Ok(None), false) => format!("cluster {id} has lost its data; see kv carp forget"),
-        (Err(why), false) => format!(
+        Ok(Some(_)) => format!("slots are still moving to or from {id}; see kv carp moves"),
+        Ok(None) => format!("cluster {id} has lost its data; see kv carp forget"),
+        Err(why) => format!(
             "cluster {id} has to confirm that it has no slots, but {why}; if it is lost for good, \
              see kv carp forget"
         ),

@@ -5,38 +5,32 @@
 //! `MapChanger::advance` has these steps in order. It runs from its beginning after each input, and
 //! returns early at the first answer that the present attempt does not have yet.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{Change, ClusterName, Epoch, Member, MemberState, ShardMap};
+use carp::internal::{cluster_id_in, set_cluster_id, without_ids};
+use carp::{ClusterName, Epoch, Member, MemberState, ShardMap};
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
-use super::map_change::{
-    MapChange, check_scheme, judge_removal, map_refused_failure, record_reported_moves,
-    refuse_rival,
-};
-use crate::call::LEADER_WAIT_MAX;
+use super::map_change::{MapChange, check_scheme, judge_removal, map_refused_failure};
+use crate::call::readiness::Unready;
 use crate::request::{Failure, Outcome, Reason};
 use crate::rights::{Principal, Refusal};
 use crate::sharding::Report;
-use crate::sharding::fork::{Fork, adopted_map};
+use crate::sharding::fork::{Fork, adopted_map, count_dropped_keys};
 use crate::sharding::gate::{check_access, check_new_map, check_quotas, check_rights};
-use crate::sharding::own_urls::{Target, after_change};
-use crate::sharding::place::{has_new_place, is_forgotten, is_occupied, other_place};
-use crate::sharding::restored::count_dropped_keys;
-use crate::sharding::steps::{
-    Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
-};
-use crate::sharding::verdict::COPY_ADVICE;
+use crate::sharding::membership::has_other_urls;
+use crate::sharding::steps::{Absence, ClientAccess, Finding, Input, REPORT_TIMEOUT, Step};
 use crate::store::Store;
-use crate::store::level::WATCH_GAP_LEVEL;
-use crate::store::lineage::{Claim, skipped};
-use crate::store::store_id::{StoreId, map_json};
+use crate::store::level::MEMBER_ID_LEVEL;
+use crate::store::map_order::{MapOrder, Role};
+use crate::store::order_check::{HAS_HISTORY, excludes};
+use crate::store::store_id::StoreId;
 
 /// The pause before a cluster is asked for a report again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -51,8 +45,13 @@ pub enum Intent {
     Change(MapChange),
     /// Move the slot of this key or tag to that cluster, and leave it there.
     Pin(Bytes, ClusterName),
-    /// Remove these members, which are lost for good, together with their keys.
-    Forget(Vec<ClusterName>),
+    /// Give this cluster the URLs of its present nodes.
+    FollowNodes {
+        /// Those that the map has to have now.
+        listed: Vec<String>,
+        /// The new ones.
+        urls: Vec<String>,
+    },
     /// Give up this cluster's map for one that contradicts it.
     Adopt {
         /// The member that has the other map.
@@ -69,8 +68,8 @@ pub struct Requester {
     pub cluster: ClusterName,
     /// For whom it acts. The cluster that orders the change checks that user again.
     pub user: Principal,
-    /// Whether that is only a copy of the member with this name.
-    pub is_copy: bool,
+    /// The id of its Raft cluster.
+    pub cluster_id: u64,
     /// Whom it serves.
     pub access: ClientAccess,
     /// Whether it encrypts its data.
@@ -88,7 +87,7 @@ pub struct Changed {
     pub map: ShardMap,
     /// Whether it differs from the old one.
     pub is_new: bool,
-    /// For an attachment or an adoption: how many keys this cluster drops, because others own their slots.
+    /// For an adoption: how many keys this cluster drops, because others own their slots.
     pub dropped_keys: u64,
 }
 
@@ -97,7 +96,6 @@ pub struct Changed {
 pub struct MapChanger {
     intent: Intent,
     requester: Requester,
-    started_at: Time,
     deadline: Time,
     /// The newest map that is known.
     current: Arc<ShardMap>,
@@ -120,13 +118,8 @@ struct Attempt {
     findings: BTreeMap<ClusterName, Finding>,
     /// Until when slow clusters are asked again, once there is one.
     slow_wait_ends_at: Option<Time>,
-    locations: BTreeMap<Vec<String>, Location>,
     sent: BTreeMap<(ClusterName, Epoch), Result<(), Failure>>,
     next: Option<Arc<ShardMap>>,
-    /// What `next` does to its coordinator.
-    claim: Option<Claim>,
-    /// Whether all members have taken the skip that follows.
-    has_spread_skip: bool,
     dropped_keys: u64,
     /// The members of the step that is under way, and the epoch of the map that it sends.
     awaited: (Vec<Member>, Epoch),
@@ -162,15 +155,17 @@ impl MapChanger {
     pub fn new(
         intent: Intent,
         requester: Requester,
-        (store, map): (&Store, ShardMap),
-        (now, deadline): (Time, Time),
+        (store, mut map): (&Store, ShardMap),
+        deadline: Time,
         random_bits: u64,
     ) -> MapChanger {
         let is_first = store.ownership().is_none();
+        if is_first {
+            set_cluster_id(&mut map, &requester.cluster, requester.cluster_id);
+        }
         MapChanger {
             intent,
             requester,
-            started_at: now,
             deadline,
             current: Arc::new(map),
             is_first,
@@ -212,10 +207,8 @@ impl MapChanger {
             }
             self.check_forks()?;
             self.check_place(store)?;
-            self.check_coordinator(store)?;
-            self.attempt.claim = self.claim(store);
-            let next = self.changed_map(store)?;
-            if let Intent::Adopt { .. } | Intent::Change(MapChange::Attach) = self.intent {
+            let next = self.changed_map()?;
+            if let Intent::Adopt { .. } = self.intent {
                 self.attempt.dropped_keys = count_dropped_keys(store, &next);
             }
             self.attempt.next = Some(Arc::new(next));
@@ -226,12 +219,18 @@ impl MapChanger {
             return self.spread_adopted(now, store, &from, &next);
         }
         let (joining, leaving) = (only_in(&next, &current), only_in(&current, &next));
-        if self.requester.is_copy {
-            self.check_replacement(now, &next)?;
-        }
         joining.iter().try_for_each(|member| self.check_new_member(now, member))?;
+        if !joining.is_empty() {
+            self.require_all_members(now)?;
+        }
         if !joining.is_empty() || !leaving.is_empty() {
             self.check_levels(store)?;
+        }
+        self.check_urls(&next)?;
+        let mut next = ShardMap::clone(&next);
+        for Member { id, .. } in &joining {
+            let cluster_id = self.attempt.findings[id].cluster_id;
+            cluster_id.inspect(|it| set_cluster_id(&mut next, id, *it));
         }
         // A cluster that has never answered may still run a program that drops pins.
         if !store.carries_users() && current.pinned_slots().len() < next.pinned_slots().len() {
@@ -251,94 +250,22 @@ impl MapChanger {
         }
         joining.iter().try_for_each(|member| self.admit(now, store, member, &next))?;
         leaving.iter().try_for_each(|member| self.check_removal(now, store, member))?;
-        // The log of a lost coordinator's successor decides in its place.
-        let coordinator = if self.lost().is_empty() { &current } else { &next }.coordinator();
-        self.order(now, store, coordinator, &next)?.map_err(refused)?;
-        // A member that has lost its data would serve its slots without their keys.
-        let has_lost_map = |it: &Member| {
-            matches!(self.attempt.findings.get(&it.id), Some(Finding { report: Ok(None), .. }))
-                && current.member(&it.id).is_some()
-        };
-        let others = next.members().iter().chain(&leaving).filter(|it| !has_lost_map(it));
-        // A cluster that is slower to take the map fetches it later.
-        let (others, timeout) = (Vec::from_iter(others.cloned()), self.deadlines(now).brief);
-        self.send(store, others, (&next, Principal::Trusted), timeout)?;
-        let last = self.skip_epochs(now, store, &next)?;
-        Ok(self.changed(last.as_ref().unwrap_or(&next)))
+        self.order(now, store, current.coordinator(), &next)?.map_err(refused)?;
+        // A cluster that is slower to take the map fetches it later. A new one gets it last, so that it gains no
+        // slots while a member does not know that it exists.
+        let timeout = self.deadlines(now).brief;
+        let others =
+            Vec::from_iter(current.members().iter().filter(|it| !self.has_lost_map(it)).cloned());
+        self.send(store, others.clone(), (&next, Principal::Trusted, Role::Unchanged), timeout)?;
+        if others.iter().all(|it| self.attempt.sent[&(it.id.clone(), next.epoch())].is_ok()) {
+            self.send(store, joining, (&next, Principal::Trusted, Role::Newcomer), timeout)?;
+        }
+        Ok(self.changed(&next))
     }
 
-    fn claim(&self, store: &Store) -> Option<Claim> {
-        let (coordinator, own) = (&self.current.coordinator().id, store.ownership()?);
-        let is_elsewhere = self.requester.is_copy
-            || has_new_place(own, &self.current)
-            || other_place(store, &self.current, self.attempt.findings.values()).is_some();
-        match self.intent {
-            Intent::Change(MapChange::Attach) if coordinator == own.cluster() && is_elsewhere => {
-                Some(Claim::Replaces)
-            }
-            _ => self.lost().contains(coordinator).then_some(Claim::Inherits),
-        }
-    }
-
-    /// Lets a successor skip at once if all members have taken `next`, so that the operator learns the final epoch.
-    /// Otherwise its leader does that later.
-    fn skip_epochs(
-        &mut self,
-        now: Time,
-        store: &Store,
-        next: &ShardMap,
-    ) -> Progress<Option<ShardMap>> {
-        let own = self.requester.cluster.clone();
-        let has_taken = |attempt: &Attempt, member: &Member, map: &ShardMap| {
-            attempt.findings.get(&member.id).is_some_and(|it| it.report.is_ok() || member.id == own)
-                && matches!(attempt.sent.get(&(member.id.clone(), map.epoch())), Some(Ok(())))
-        };
-        if self.attempt.claim.is_none()
-            || !next.members().iter().all(|it| has_taken(&self.attempt, it, next))
-        {
-            return Ok(None);
-        }
-        let (map, timeout) = (skipped(next), self.deadlines(now).brief);
-        for members in [&next.members()[..1], next.members()] {
-            self.send(store, members.to_vec(), (&map, Principal::Trusted), timeout)?;
-            if !self.attempt.has_spread_skip && !has_taken(&self.attempt, next.coordinator(), &map)
-            {
-                return Ok(None);
-            }
-        }
-        if next.members().iter().all(|it| has_taken(&self.attempt, it, &map))
-            && !std::mem::replace(&mut self.attempt.has_spread_skip, true)
-        {
-            self.attempt.sent.remove(&(next.coordinator().id.clone(), map.epoch()));
-            self.send(
-                store,
-                vec![next.coordinator().clone()],
-                (&map, Principal::Trusted),
-                timeout,
-            )?;
-        }
-        Ok(Some(map))
-    }
-
-    /// A restored coordinator may lack maps that a silent member has, and that member may lack the skip of a successor.
-    /// Until all have answered, such a coordinator orders only the changes that bring members back, or give them up.
-    fn check_coordinator(&self, store: &Store) -> Result<(), String> {
-        use MapChange::{Attach, FollowNodes, Forget, Replace};
-        let coordinator = &self.current.coordinator().id;
-        let waits = match self.intent {
-            Intent::Forget(_) | Intent::Adopt { .. } | Intent::Change(Forget(_) | Attach) => false,
-            _ if store.due_claim() == Some(Claim::Confirms) => true,
-            // Until the skip, these may give other restored members their URLs.
-            Intent::Change(FollowNodes | Replace(_)) => false,
-            _ => self.attempt.findings.get(coordinator).is_some_and(|it| it.has_unchecked_slots),
-        };
-        match self.current.members().iter().find(|it| waits && !self.has_map(it)) {
-            Some(Member { id, .. }) => Err(format!(
-                "the coordinator {coordinator} has taken the place of another, and waits for cluster {id}, which \
-                 gives no report. Start or restore that cluster first"
-            )),
-            None => Ok(()),
-        }
+    /// A member that has lost its data would serve its slots without their keys.
+    fn has_lost_map(&self, member: &Member) -> bool {
+        matches!(self.attempt.findings.get(&member.id), Some(Finding { report: Ok(None), .. }))
     }
 
     fn changed(&self, next: &ShardMap) -> Changed {
@@ -346,9 +273,9 @@ impl MapChanger {
         Changed { is_new: *next != *self.current, map: next.clone(), dropped_keys }
     }
 
-    /// A change of either map would choose it. A copy has to be attached before it can adopt one.
+    /// A change of either map would choose it.
     fn check_forks(&self) -> Result<(), String> {
-        if self.requester.is_copy || matches!(self.intent, Intent::Adopt { .. }) {
+        if matches!(self.intent, Intent::Adopt { .. }) {
             return Ok(());
         }
         let mut forks =
@@ -356,30 +283,46 @@ impl MapChanger {
         forks.find(|it| it.has_other_owners).map_or(Ok(()), |it| Err(it.message))
     }
 
-    /// A cluster that may have been replaced would store the newer map, and then take it for its own. Or
-    /// its own map would oust the replacement.
-    fn check_place(&mut self, store: &Store) -> Progress {
-        if self.attempt.findings.values().any(|it| is_forgotten(store, it)) {
-            let why = "the store has forgotten this cluster; get its keys out with kv debug keys";
-            return Err(why.to_owned().into());
-        }
-        if let Some(own) = other_place(store, &self.current, self.attempt.findings.values()) {
-            let targets = self.locate(&own)?.targets;
-            if is_occupied(&targets) {
-                refuse_rival(&own, &targets)?;
+    /// This cluster may not have noticed yet that it was replaced.
+    fn check_place(&self, store: &Store) -> Result<(), String> {
+        let (map, cluster_id) = (&self.current, self.requester.cluster_id);
+        match store.ownership() {
+            Some(own) if excludes(map, own, cluster_id) || has_other_urls(map, own, &[]) => {
+                Err(Unready::NotTheMember(own.cluster().clone()).to_string())
             }
+            _ => Ok(()),
         }
-        let sets_urls = matches!(
-            self.intent,
-            Intent::Change(MapChange::Attach | MapChange::Replace(_) | MapChange::FollowNodes)
-        );
-        match store.ownership().filter(|it| it.is_member() && !sets_urls) {
-            Some(own) if has_new_place(own, &self.current) => Err(format!(
-                "the newest map has {} at other URLs; ask another cluster",
-                own.cluster()
+    }
+
+    /// A member without an id would take itself for replaced.
+    fn check_urls(&self, next: &ShardMap) -> Result<(), String> {
+        let loses_all_urls = |old: &&Member| {
+            let is_kept = |new: &Member| new.urls.iter().any(|it| old.urls.contains(it));
+            cluster_id_in(next, &old.id).is_none()
+                && next.member(&old.id).is_some_and(|it| !it.urls.is_empty() && !is_kept(it))
+        };
+        match self.current.members().iter().find(loses_all_urls) {
+            Some(Member { id, .. }) if !matches!(self.intent, Intent::FollowNodes { .. }) => {
+                Err(format!(
+                    "the map knows {id} only by its URLs, so one of those has to stay; to replace them all, run kv carp \
+                 attach {id}=URL"
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A member that does not learn of a new cluster could later attach or forget others without it.
+    fn require_all_members(&mut self, now: Time) -> Progress {
+        let others = self.other_members();
+        self.patient_survey(now, &others)?;
+        match others.iter().find(|it| !self.has_map(it)) {
+            Some(Member { id, .. }) => Err(format!(
+                "a cluster is added only while all members answer, and {id} does not. Start it, attach its \
+                 replacement, or give up its keys with kv carp forget"
             )
             .into()),
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -398,7 +341,7 @@ impl MapChanger {
         }
         let others = Vec::from_iter(next.members().iter().filter(|it| self.has_map(it)).cloned());
         let timeout = self.deadlines(now).brief;
-        self.send(store, others, (next, Principal::Trusted), timeout)?;
+        self.send(store, others, (next, Principal::Trusted, Role::Unchanged), timeout)?;
         Ok(self.changed(next))
     }
 
@@ -420,141 +363,37 @@ impl MapChanger {
         }
         match self.failure.clone() {
             Some((failure, until)) if until.min(self.deadline) <= now + RETRY_PAUSE => {
-                return Err(Stop::GaveUp(failure));
+                Err(Stop::GaveUp(failure))
             }
-            Some(_) => return Err(self.ask_again(|_, _| true)),
-            None => {}
+            Some(_) => Err(self.ask_again(|_, _| true)),
+            None => Ok(()),
         }
-        if !self.lost().is_empty() {
-            self.patient_survey(now, known.members())?;
-        }
-        // The others tell which slots have left a lost cluster. One that does not answer may be electing a
-        // leader, or may be lost too.
-        let lost = self.lost().to_vec();
-        let wait = self.requester.deadlines.work.min(self.deadline.since(self.started_at) / 2);
-        if !lost.is_empty() && now < self.started_at + wait {
-            let is_missed =
-                |id: &ClusterName, it: &Finding| !lost.contains(id) && it.report.is_err();
-            if self.attempt.findings.iter().any(|(id, it)| is_missed(id, it)) {
-                return Err(self.ask_again(is_missed));
-            }
-        }
-        Ok(())
     }
 
-    fn changed_map(&mut self, store: &Store) -> Progress<ShardMap> {
-        let mut map = ShardMap::clone(&self.current);
-        let change = match self.intent.clone() {
-            Intent::Forget(_) | Intent::Change(MapChange::Forget(_)) => return self.without_lost(),
+    fn changed_map(&self) -> Result<ShardMap, String> {
+        let (mut map, own) = (ShardMap::clone(&self.current), &self.requester.cluster);
+        match self.intent.clone() {
+            Intent::Change(change) => return change.apply(map),
             Intent::Adopt { from, accepts_data_loss } => {
                 let reports =
                     Vec::from_iter(self.attempt.findings.values().filter_map(Finding::with_map));
-                return Ok(adopted_map(&map, &from, &reports, accepts_data_loss)?);
+                return adopted_map(&map, &from, &reports, accepts_data_loss);
             }
-            Intent::Change(change) => change,
             Intent::Pin(_, to)
                 if map.member(&to).is_some_and(|it| it.state == MemberState::Draining) =>
             {
-                return Err(format!("cluster {to} is draining; give it a weight first").into());
+                return Err(format!("cluster {to} is draining; give it a weight first"));
             }
-            Intent::Pin(key, to) => {
-                map.pin(&key, &to).map_err(|it| it.to_string())?;
-                return Ok(map);
+            Intent::Pin(key, to) => map.pin(&key, &to),
+            Intent::FollowNodes { listed, .. }
+                if map.member(own).is_none_or(|it| it.urls != listed) =>
+            {
+                return Err("this cluster's URLs have just changed".to_owned());
             }
-        };
-        if let MapChange::FollowNodes | MapChange::Attach = change {
-            let own = self.own_member(&map)?;
-            let is_attach = matches!(change, MapChange::Attach);
-            let local = store.ownership().and_then(|it| it.shard_map().member(&own.id));
-            if !is_attach && local.is_none_or(|it| it.urls != own.urls) {
-                return Err("this cluster's URLs have just changed".to_owned().into());
-            }
-            let location = self.locate(&own)?;
-            if !location.leads_here() {
-                refuse_rival(&own, &location.targets)?;
-            }
-            let targets = location.targets.iter().map(|it| match is_attach && !it.leads_here() {
-                true => Target::FormerNode,
-                false => *it,
-            });
-            let listed = Vec::from_iter(own.urls.iter().cloned().zip(targets));
-            let urls = after_change(&listed, location.unlisted_nodes);
-            map.set_urls(&own.id, urls).map_err(|it| it.to_string())?;
-            // Only a later map gives a place back, even if this one has the right URLs.
-            if is_attach && other_place(store, &map, self.attempt.findings.values()).is_some() {
-                carp::internal::count_as_one_change(&mut map, self.current.epoch());
-            }
+            Intent::FollowNodes { urls, .. } => map.set_urls(own, urls),
         }
-        Ok(change.apply(map)?)
-    }
-
-    /// Only the coordinator is sure to have the newest map. Without it, a silent cluster may have a newer one,
-    /// and would share out the lost slots in another way.
-    fn without_lost(&self) -> Progress<ShardMap> {
-        let (mut map, lost) = (ShardMap::clone(&self.current), self.lost());
-        let coordinator = self.current.coordinator();
-        let others =
-            Vec::from_iter(self.current.members().iter().filter(|it| !lost.contains(&it.id)));
-        let silent =
-            Vec::from_iter(others.iter().filter(|it| !self.has_map(it)).map(|it| it.id.as_str()));
-        let is_restored =
-            self.attempt.findings.get(&coordinator.id).is_some_and(|it| it.has_unchecked_slots);
-        if (is_restored || !self.has_map(coordinator)) && !silent.is_empty() {
-            let all =
-                Vec::from_iter(lost.iter().map(ClusterName::as_str).chain(silent.iter().copied()));
-            return Err(format!(
-                "the coordinator {} is away or restored, so all clusters have to report their maps, and these do not: \
-                 {}. Start them. If they are lost too, name them all, which gives up their keys for good: kv carp \
-                 forget {} --accept-data-loss",
-                coordinator.id, silent.join(", "), all.join(" ")
-            ).into());
-        }
-        let first_lost = lost
-            .iter()
-            .min_by_key(|it| **it != coordinator.id)
-            .ok_or_else(|| "no cluster is named".to_owned())?;
-        record_reported_moves(
-            &mut map,
-            first_lost,
-            self.reports().filter(|it| !lost.contains(&it.cluster)),
-        )?;
-        // Without a coordinator, the operator cannot end a drain to make room for the lost slots.
-        if !self.has_map(coordinator)
-            && others.iter().all(|it| it.state == MemberState::Draining)
-            && let Some(heir) = others.first()
-        {
-            map = MapChange::Members(Change::Weight(heir.id.clone(), heir.weight)).apply(map)?;
-        }
-        for id in BTreeSet::from_iter(lost) {
-            map = MapChange::Forget(id.clone()).apply(map)?;
-        }
-        carp::internal::count_as_one_change(&mut map, self.current.epoch());
+        .map_err(|it| it.to_string())?;
         Ok(map)
-    }
-
-    /// The only change that a copy may make is to take the place of an original that is gone.
-    fn check_replacement(&mut self, now: Time, next: &ShardMap) -> Progress {
-        let own = self.own_member(&self.current)?;
-        refuse_rival(&own, &self.locate(&own)?.targets)?;
-        self.await_access(now, Some(self.requester.access))?;
-        let others = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
-        check_access(
-            others
-                .filter(|(_, access)| *access == Some(ClientAccess::Tokens))
-                .chain([(&self.requester.cluster, Some(self.requester.access))]),
-        )?;
-        match self.locate(&self.own_member(next)?)?.leads_here() {
-            true => Ok(()),
-            false => Err(COPY_ADVICE.to_owned().into()),
-        }
-    }
-
-    /// Before a cluster without tokens comes in, slow members get the time to say that they have some.
-    fn await_access(&mut self, now: Time, incoming: Option<ClientAccess>) -> Progress {
-        match incoming {
-            Some(ClientAccess::Open) => self.patient_survey(now, &self.other_members()),
-            _ => Ok(()),
-        }
     }
 
     fn other_members(&self) -> Vec<Member> {
@@ -572,7 +411,7 @@ impl MapChanger {
             "if it is running, note that all clusters need --peer-cert if any uses tokens or TLS";
         let report = finding.report.map_err(|absence| match absence {
             Absence::Stranger(why) => {
-                refuse(format!("{why}; start it with empty data directories"))
+                refuse(format!("{why}; check the URL, which has to lead to a new, empty cluster"))
             }
             absence => refuse(format!("{}; {hint}", absence.why())),
         })?;
@@ -580,6 +419,9 @@ impl MapChanger {
             let why = "it owns slots of another shard map; start it with empty data directories and \
                        without --carp";
             return Err(refuse(why.to_owned()));
+        }
+        if finding.has_history {
+            return Err(refuse(HAS_HISTORY.to_owned()));
         }
         rights_check.map_err(refuse)?;
         check_quotas(&self.current, &member.id, finding.has_own_quotas).map_err(refuse)?;
@@ -592,23 +434,24 @@ impl MapChanger {
                 return Err(refuse(why.to_owned()));
             }
         }
-        self.await_access(now, finding.access)?;
+        // Slow members get the time to say that they have tokens.
+        self.patient_survey(now, &self.other_members())?;
         let members = self.attempt.findings.iter().map(|(id, it)| (id, it.access));
         let members = members.chain([(&self.requester.cluster, Some(self.requester.access))]);
         let with_tokens = members.filter(|(_, access)| *access == Some(ClientAccess::Tokens));
         check_access(with_tokens.chain([(&member.id, finding.access)])).map_err(refuse)
     }
 
-    /// Below that level, a cluster does not record who has left. A watch could then miss changes, or get old ones again.
+    /// Below that level, a cluster records neither the id of a new member, nor who has left.
     fn check_levels(&self, store: &Store) -> Result<(), String> {
         let answered = self.attempt.findings.iter().filter(|(_, it)| it.report.is_ok());
         let mut levels = [(&self.requester.cluster, store.level().into())]
             .into_iter()
             .chain(answered.map(|(id, it)| (id, it.level)));
-        match levels.find(|(_, level)| *level < u64::from(WATCH_GAP_LEVEL)) {
+        match levels.find(|(_, level)| *level < u64::from(MEMBER_ID_LEVEL)) {
             Some((id, level)) => Err(format!(
-                "clusters join and leave only at level {WATCH_GAP_LEVEL}, but {id} is at level {level}: run kv \
-                 upgrade finish. If a cluster is lost, send POST /cluster/upgrade/finish to each of the others"
+                "clusters join and leave only at level {MEMBER_ID_LEVEL}, but {id} is at level {level}: run kv \
+                 upgrade finish"
             )),
             None => Ok(()),
         }
@@ -618,11 +461,11 @@ impl MapChanger {
     /// to accept that map, and then stores no keys until it gets slots.
     fn admit(&mut self, now: Time, store: &Store, member: &Member, next: &ShardMap) -> Progress {
         let finding = &self.attempt.findings[&member.id];
-        // It was started with the new map, or follows ours since it was last a member.
+        // It was started with the new map, or follows ours since an earlier attempt.
         let has_map = finding.with_map().is_some_and(|report| {
             let is_ours = finding.store_id.is_some() && finding.store_id == store.store_id;
             is_ours && self.current.epoch() <= report.epoch
-                || report.shard_map().as_ref() == Some(next)
+                || report.shard_map() == Some(without_ids(next.clone()))
         });
         if !has_map && !self.admitted.contains(&member.id) {
             let current = Arc::clone(&self.current);
@@ -643,40 +486,23 @@ impl MapChanger {
     }
 
     /// A member that is removed has to confirm that it has no slots and imports none, because the map
-    /// records a move only afterwards. One that is forgotten has to be unreachable, or without a map.
+    /// records a move only afterwards.
     fn check_removal(&mut self, now: Time, store: &Store, member: &Member) -> Progress {
         let current = Arc::clone(&self.current);
-        let is_lost = self.lost().contains(&member.id);
         self.patient_survey(now, std::slice::from_ref(member))?;
         let report = self.attempt.findings[&member.id].report.clone();
-        if is_lost
-            && matches!(report, Err(Absence::Slow(_)))
-            && now < self.started_at + LEADER_WAIT_MAX
-        {
-            let why =
-                format!("cluster {} may only be slow; try again with a longer timeout", member.id);
-            return Err(Stop::GaveUp(map_refused_failure(why)));
-        }
         // With an older map, it might still begin an import.
         let is_behind = matches!(&report, Ok(Some(it)) if it.epoch < current.epoch());
-        if is_behind && !is_lost && now < self.deadline {
-            let map = (&*current, Principal::Trusted);
+        if is_behind && now < self.deadline {
+            let map = (&*current, Principal::Trusted, Role::Unchanged);
             self.send(store, vec![member.clone()], map, self.deadline.since(now))?;
             return Err(self.ask_again(|id, _| *id == member.id));
         }
-        Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch(), is_lost)?)
+        Ok(judge_removal(&member.id, report.map_err(|it| it.why()), current.epoch())?)
     }
 
     fn deadlines(&self, now: Time) -> Deadlines {
         self.requester.deadlines.within(self.deadline.since(now))
-    }
-
-    fn lost(&self) -> &[ClusterName] {
-        match &self.intent {
-            Intent::Forget(ids) => ids,
-            Intent::Change(MapChange::Forget(id)) => std::slice::from_ref(id),
-            _ => &[],
-        }
     }
 
     fn has_map(&self, member: &Member) -> bool {
@@ -687,11 +513,6 @@ impl MapChanger {
     fn reports(&self) -> impl Iterator<Item = &Report> {
         let reports = self.attempt.findings.values().filter_map(Finding::with_map);
         reports.filter(|it| it.epoch <= self.current.epoch())
-    }
-
-    fn own_member(&self, map: &ShardMap) -> Result<Member, String> {
-        let own = map.member(&self.requester.cluster).cloned();
-        own.ok_or_else(|| "this cluster is not in the shard map".to_owned())
     }
 
     /// Returns once there is a finding for each of `members`.
@@ -732,17 +553,12 @@ impl MapChanger {
         Stop::Needs(Step::Wait(RETRY_PAUSE))
     }
 
-    fn locate(&mut self, own: &Member) -> Progress<Location> {
-        self.attempt.awaited.0 = vec![own.clone()];
-        self.attempt.locations.get(&own.urls).cloned().ok_or(Stop::Needs(Step::Locate(own.clone())))
-    }
-
     /// Returns once each of `members` has been sent the map.
     fn send(
         &mut self,
         store: &Store,
         mut members: Vec<Member>,
-        (map, user): (&ShardMap, Principal),
+        (map, user, role): (&ShardMap, Principal, Role),
         timeout: Duration,
     ) -> Progress {
         members.retain(|it| !self.attempt.sent.contains_key(&(it.id.clone(), map.epoch())));
@@ -750,13 +566,8 @@ impl MapChanger {
             return Ok(());
         }
         self.attempt.awaited = (members.clone(), map.epoch());
-        let claim = match self.attempt.next.as_ref().map(|next| map.epoch().cmp(&next.epoch())) {
-            Some(Ordering::Equal) => self.attempt.claim,
-            Some(Ordering::Greater) if self.attempt.has_spread_skip => Some(Claim::Confirms),
-            Some(Ordering::Greater) => Some(Claim::Skips),
-            _ => None,
-        };
-        let map_json = map_json(map, store.id_to_send_with(map).or(self.first_id), claim);
+        let store_id = store.id_to_send_with(map).or(self.first_id);
+        let map_json = MapOrder::Take(map.clone().into(), store_id, role).encode();
         Err(Stop::Needs(Step::Send { members, map_json, user, timeout }))
     }
 
@@ -792,7 +603,7 @@ impl MapChanger {
                 outcome: Some(Outcome::NotApplied),
             }));
         }
-        self.send(store, vec![member.clone()], (map, user), timeout)?;
+        self.send(store, vec![member.clone()], (map, user, Role::Unchanged), timeout)?;
         Ok(self.attempt.sent[&key].clone())
     }
 }
@@ -800,16 +611,13 @@ impl MapChanger {
 impl Attempt {
     fn record(&mut self, input: Input) {
         let (members, epoch) = std::mem::take(&mut self.awaited);
-        let mut members = members.into_iter();
+        let members = members.into_iter();
         match input {
             Input::Done => {}
             Input::Surveyed(findings) => {
                 self.findings.extend(members.map(|it| it.id).zip(findings))
             }
             Input::Sent(results) => self.sent.extend(members.map(|it| (it.id, epoch)).zip(results)),
-            Input::Located(location) => {
-                self.locations.extend(members.next().map(|it| (it.urls, location)))
-            }
         }
     }
 }

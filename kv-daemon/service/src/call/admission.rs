@@ -18,8 +18,11 @@ use crate::quota::holds::HeldRoom;
 use crate::quota::{Meter, Reservation, Shortage, needs_more_memory};
 use crate::request::{LeaseAction, Outcome, Reason, Request};
 use crate::rights::Principal;
+use crate::sharding::verdict::State;
 use crate::store::Store;
 use crate::store::command::Command;
+use crate::store::map_order::MapOrder;
+use crate::store::order_check::check_order;
 use crate::store::shared::SharedStore;
 
 /// How often a call looks at a state that lasts for a few commits.
@@ -32,6 +35,8 @@ const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Admission<'a> {
     /// The node's store.
     pub store: &'a SharedStore,
+    /// The id of its Raft cluster.
+    pub cluster_id: u64,
     /// Its quota, to which an admitted write is added.
     pub quota: &'a Meter,
     /// The memory for the answers that are saved for retries.
@@ -93,7 +98,7 @@ impl Admission<'_> {
         match moved_leases::advance(call, (now, view, input), self.store) {
             Intent::Forward(step) => {
                 self.check_floor(view)?;
-                self.check_slots(call, now)?;
+                self.check_member(call, now)?;
                 self.check_administration(call)?;
                 Ok(step)
             }
@@ -159,7 +164,7 @@ impl Admission<'_> {
     /// Nor does a map that a later one in the log has replaced.
     fn check_loaded(&self, now: Time, view: &LocalView<'_>) -> Checked {
         let serving = &self.readiness.serving;
-        let may_doubt = serving.awaits_slots() || serving.state.doubts_place();
+        let may_doubt = matches!(serving.state, State::Restarted | State::NotTheMember);
         poll_if(
             may_doubt && view.phase == Phase::Restoring || serving.asked_at.is_some(),
             now,
@@ -177,15 +182,11 @@ impl Admission<'_> {
         verdict.map_err(|it| Halt::Wait(it.into()))
     }
 
-    /// The leader may not know yet that the shard map leads to its cluster, and serve as a copy.
-    fn check_slots(&self, call: &Call, now: Time) -> Checked {
-        let is_in_doubt = self.readiness.serving.awaits_slots()
-            && call.target_cluster.is_none()
-            && self.store.with_store(|it| it.doubtful_ownership().is_some());
-        if is_in_doubt || self.readiness.serving.state.replaced_at().is_some() {
-            self.check_readiness(call, now)
-        } else {
-            Ok(())
+    /// What only the directory of this node records, the leader may not know.
+    fn check_member(&self, call: &Call, now: Time) -> Checked {
+        match self.readiness.serving.state {
+            State::NotTheMember => self.check_readiness(call, now),
+            _ => Ok(()),
         }
     }
 
@@ -249,8 +250,14 @@ impl Admission<'_> {
     }
 
     fn check_map(&self, request: &Request) -> Checked {
-        let Request::SetMap { map_json, .. } = request else { return Ok(()) };
-        self.map_refusal(map_json)
+        let Request::SetMap { cluster, map_json } = request else { return Ok(()) };
+        let store = self.store.view();
+        // The log says what is wrong with an order that cannot be read.
+        let order = MapOrder::decode(map_json, store.level()).ok();
+        let refusal =
+            order.and_then(|it| check_order(&store, (cluster, self.cluster_id), &it).err());
+        refusal
+            .or_else(|| self.map_refusal(map_json))
             .map_or(Ok(()), |why| Err(Halt::Refuse(Reason::MapRefused { why })))
     }
 

@@ -19,8 +19,6 @@ use crate::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
 pub struct Entrance {
     /// What the node knows.
     pub readiness: Readiness,
-    /// Whether its cluster is a copy of a member of a shard map.
-    pub is_copy: bool,
     /// Whether its cluster is no member of its shard map, so that nobody tells it of new rights.
     pub is_outside_map: bool,
     /// What the route needs.
@@ -36,8 +34,8 @@ pub enum Exemption {
     None,
     /// It shows the nodes, which an operator needs to know while a cluster waits for the others.
     ShowsLayout,
-    /// The same for the clusters. Unlike the status, that is not shown to an [`Outsider`].
-    ShowsMap,
+    /// It shows or attaches the clusters. Unlike the status, that is not for an [`Outsider`].
+    ConcernsMap,
     /// It tells what the node waits for.
     TellsWhy,
 }
@@ -81,8 +79,6 @@ pub struct ShownToken {
 /// The waits that a client has behind it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Waits {
-    /// After [`EntryStep::CheckWayIn`].
-    pub has_checked_way_in: bool,
     /// After [`EntryStep::CatchUp`] or [`EntryStep::AskLeader`]: whether that has worked.
     pub has_caught_up: Option<bool>,
     /// After [`EntryStep::AwaitRights`].
@@ -100,8 +96,6 @@ pub enum EntryStep {
     TurnAway(Outsider),
     /// Tell it to wait, or to ask another node.
     Defer(Unready),
-    /// Turn it away if it may have come through a URL of the shard map.
-    CheckWayIn,
     /// Try to get all acknowledged rights.
     CatchUp {
         /// Whether to wait for an election.
@@ -121,11 +115,6 @@ impl Entrance {
         who: &Applicant<'_>,
         waits: Waits,
     ) -> EntryStep {
-        // An operator has to be able to attach a copy.
-        let is_ordinary = self.exemption == Exemption::None && self.role != Role::Admin;
-        if self.is_copy && is_ordinary && !waits.has_checked_way_in {
-            return EntryStep::CheckWayIn;
-        }
         // A forwarded request has passed the gate of its first node.
         let readiness = match who.known_as {
             Some(_) => &Readiness { token_gate: TokenGate::Open, ..self.readiness.clone() },
@@ -183,8 +172,8 @@ impl Entrance {
                 return EntryStep::AwaitRights;
             }
             (Err(why), Exemption::None) => return EntryStep::Defer(why),
-            (Err(why @ Unready::RightsOfStore), _) => why,
-            (Err(why), Exemption::ShowsLayout | Exemption::ShowsMap) if !is_on => {
+            (Err(why @ (Unready::RightsOfStore | Unready::NotTheMember(_))), _) => why,
+            (Err(why), Exemption::ShowsLayout | Exemption::ConcernsMap) if !is_on => {
                 return EntryStep::Defer(why);
             }
             _ if is_current => return by_copy,

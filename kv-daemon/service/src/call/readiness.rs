@@ -66,14 +66,12 @@ pub enum Unready {
     RightsOfStore,
     /// The shard map in which its cluster has this name.
     Map(ClusterName),
-    /// The reports of the other clusters, to which slots of this one may have moved.
-    Slots(ClusterName),
-    /// The place of this member in the shard map: it is a copy, but a client takes it for the member.
-    Attachment(ClusterName),
+    /// The map that gives its id to this member, which has its own from a file.
+    MemberIds(ClusterName),
     /// The newest map, which may show that this member was replaced while it was down.
     NewestMap(ClusterName),
-    /// The place of this member, which another cluster has taken.
-    Place(ClusterName),
+    /// The place of this member: it is restored, emptied, replaced or forgotten.
+    NotTheMember(ClusterName),
 }
 
 impl Readiness {
@@ -108,10 +106,15 @@ impl Readiness {
             store.map_or(Ok(()), |it| self.check_floor(it.level()))?;
         }
         let Some(store) = store.filter(|_| purpose != Cluster) else { return Ok(()) };
+        let awaits_rights = store.awaits_rights(self.has_certificates);
+        // Such a cluster gets no rights, so the wait for those would hide the cause.
+        if purpose != Purpose::Entry || awaits_rights {
+            self.serving.check_member(store)?;
+        }
         // One key of another cluster would make this one refuse its map. One that has keys may be a store of its own.
         if let (Keys | All, Some(name)) = (purpose, &self.serving.awaits_map_as)
             && store.ownership().is_none()
-            && (store.key_count() == 0 || self.serving.is_known_member)
+            && store.key_count() == 0
         {
             return Err(Unready::Map(name.clone()));
         }
@@ -119,7 +122,7 @@ impl Readiness {
         if purpose == Keys && self.has_empty_log {
             return Err(Unready::Store(Box::new(Reason::Restoring)));
         }
-        if store.awaits_rights(self.has_certificates) {
+        if awaits_rights {
             return Err(Unready::RightsOfStore);
         }
         if lacks_rights {
@@ -141,10 +144,9 @@ impl From<Unready> for Reason {
             // The last release has to decode it.
             Unready::Floor => Reason::Restoring,
             Unready::Map(cluster)
-            | Unready::Slots(cluster)
-            | Unready::Attachment(cluster)
+            | Unready::MemberIds(cluster)
             | Unready::NewestMap(cluster)
-            | Unready::Place(cluster) => Reason::MapMissing { cluster },
+            | Unready::NotTheMember(cluster) => Reason::MapMissing { cluster },
             Unready::RightsOfStore => Refusal::Awaited.into(),
             Unready::Tokens | Unready::TokensOfVoters | Unready::RightsOfCluster => {
                 Reason::NoLeader
@@ -169,14 +171,14 @@ impl fmt::Display for Unready {
             }
             Unready::RightsOfStore => f.write_str(Refusal::Awaited.to_string().trim_end_matches('.')),
             Unready::Map(name) => write!(f, "this cluster waits for its shard map as {name}"),
-            Unready::Attachment(name) => write!(f, "this is a copy of {name}, but may have been asked at that cluster's URL. If it replaces {name}, run kv carp attach here"),
-            Unready::NewestMap(name) => write!(f, "this node asks the other clusters whether it still belongs to {name}. If that lasts, their map has {name} at URLs that do not answer: start the cluster there, or run kv carp attach here if that is lost"),
-            Unready::Place(name) => write!(
+            Unready::MemberIds(name) => write!(f, "{name} has its shard map from a file, and waits until all clusters in that have it too; kv carp check names them"),
+            Unready::NewestMap(name) => write!(f, "this node asks the other clusters whether it still belongs to {name}"),
+            Unready::NotTheMember(name) => write!(
                 f,
-                "another cluster has replaced this one as {name}, or the store has forgotten it, so it serves no keys. \
-                 To get its keys out, stop this node and run kv debug keys with its data directory; kv import reads that output"
+                "this cluster is not the member {name} of its store, so it serves no keys. If it is to take that place, \
+                 run kv carp attach {name}=URL at any cluster that will be a member, and name every other restored cluster in the same command. Otherwise \
+                 stop it; kv debug keys gets the keys out of a data directory"
             ),
-            Unready::Slots(name) => write!(f, "{name} has restored data, and waits until the other clusters have reported their slots; kv doctor names them"),
         }
     }
 }

@@ -31,8 +31,8 @@ pub(crate) use self::principal::GUARD_TAG;
 pub use self::principal::{Principal, Proof};
 pub use self::refusal::Refusal;
 pub use self::spread::{
-    Announcement, PollTimer, RightsCommand, awaited_members, awaiting_after_restore, conclude_poll,
-    ends_poll, first_rights_for, must_ask_all, poll,
+    Announcement, PollTimer, RightsCommand, conclude_poll, ends_poll, first_rights_for,
+    must_ask_all, poll,
 };
 use crate::key_range::KeyRange;
 

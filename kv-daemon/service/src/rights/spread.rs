@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::{ClusterName, Member, Ownership, ShardMap};
+use carp::{ClusterName, Member, Ownership};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Time;
 use serde::{Deserialize, Serialize};
@@ -220,24 +220,6 @@ pub fn first_rights_for(
         must_ask_all(store, has_certificates) && Report::of(result.as_ref().ok()?)?.version == 0;
     lacks_quotas
         .then(|| RightsCommand::Adopt { rights: Some(rights), ends_wait: false }.into_request())
-}
-
-/// The slots of a restored cluster that awaits the rights. Its map may list clusters that have left since the backup,
-/// and lack others. So it looks for the newest map, and polls the [`awaited_members`].
-pub fn awaiting_after_restore(
-    store: &SharedStore,
-    has_certificates: bool,
-) -> Option<Arc<Ownership>> {
-    store.ownership().filter(|_| {
-        awaits_rights(store, has_certificates) && store.with_store(|it| it.is_restored())
-    })
-}
-
-/// The other members of the newest map. If all have left, only they can have newer rights than the backup.
-pub fn awaited_members(own: &Ownership, newest: &ShardMap) -> Vec<Member> {
-    let others =
-        Vec::from_iter(newest.members().iter().filter(|it| it.id != *own.cluster()).cloned());
-    if others.is_empty() { own.other_clusters().cloned().collect() } else { others }
 }
 
 /// What a leader asks of its own cluster after a poll that has a result for each cluster, or that [`ends_poll`].

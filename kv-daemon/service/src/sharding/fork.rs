@@ -1,10 +1,11 @@
-//! Two shard maps of one store, of which neither follows from the other. Different files of `--carp` lead to that, and
-//! so do two coordinators. The next map of either would win, and drop keys, so an operator has to choose.
+//! Two shard maps of one store, of which neither follows from the other. Different files of `--carp` lead to that.
+//! The next map of either would win, and drop keys, so an operator has to choose.
 
 use carp::internal::{count_as_one_change, overrule};
 use carp::{ClusterName, ShardMap, ShardMapError};
 
 use super::Report;
+use crate::store::Store;
 
 pub(crate) struct Fork {
     /// Whether the maps differ in an owner.
@@ -93,4 +94,12 @@ pub(crate) fn adopted_map(
     count_as_one_change(&mut map, ours.epoch().max(chosen.epoch()));
     ours.clone().replace(map.clone()).map_err(|it| it.to_string())?;
     Ok(map)
+}
+
+/// How many of the keys that this cluster serves it drops when it takes `map`. Visits all keys.
+pub(crate) fn count_dropped_keys(store: &Store, map: &ShardMap) -> u64 {
+    let next = store.ownership().and_then(|it| store.check_map(it.cluster(), map.clone()).ok()?);
+    let Some(next) = next else { return 0 };
+    let loads = map.slot_bits().all_slots().zip(store.slot_loads());
+    loads.filter(|(slot, _)| !next.slot_state(*slot).serves_reads()).map(|(_, it)| it.keys).sum()
 }

@@ -2,13 +2,15 @@
 //! got both. So a request says which store it comes from, and a map must not take slots away unless it
 //! is known to come from this store.
 
-use carp::{ClusterName, MapRefused, Ownership, ShardMap, Slot};
+use carp::internal::term_of;
+use carp::{ClusterName, Epoch, MapRefused, Ownership, ShardMap, Slot};
 
-use super::place::is_forgotten_in;
 use super::steps::{ClientAccess, Finding};
 use crate::admin::map_change::map_refused_failure;
 use crate::request::{Failure, Request};
+use crate::shard_messages::ShardRequest;
 use crate::store::Store;
+use crate::store::map_order::{MapOrder, Role};
 pub use crate::store::rights::REVISION_BUMP;
 use crate::store::shared::SharedStore;
 use crate::store::store_id::StoreId;
@@ -20,6 +22,17 @@ pub struct Sender<'a> {
     pub map_name: Option<&'a str>,
     /// `None` from a store that has no id yet.
     pub store_id: Option<StoreId>,
+}
+
+/// What a node knows of its own cluster when another one asks.
+#[derive(Clone, Copy, Debug)]
+pub struct Receiver<'a> {
+    /// Its name, if it has one.
+    pub name: Option<&'a ClusterName>,
+    /// See [`check_speaking`](super::verdict::Verdict::check_speaking).
+    pub speaks: bool,
+    /// Whether the map of the sender has another id for the member that it means.
+    pub is_mistaken: bool,
 }
 
 /// What becomes of the request of another cluster.
@@ -52,8 +65,7 @@ impl<'a> Sender<'a> {
         let ours = ownership.shard_map().name();
         if let Some(theirs) = self.map_name.filter(|it| *it != ours) {
             return Err(format!(
-                "A request is meant for the shard map {theirs:?}, but this cluster has {ours:?}. Restored \
-                 clusters work together only with files of one set, and the same --restore-urls."
+                "A request is meant for the shard map {theirs:?}, but this cluster has {ours:?}."
             ));
         }
         match self.store_id.zip(StoreId::of(store)) {
@@ -81,74 +93,59 @@ impl<'a> Sender<'a> {
         matches!(request, Request::SetMap { .. }) || store.ownership().is_none()
     }
 
-    /// Judges the request of another cluster. `own_name` is that of this cluster, if it has one.
-    pub fn judge(
-        self,
-        request: &Request,
-        store: &SharedStore,
-        own_name: Option<&ClusterName>,
-        is_original: bool,
-    ) -> Verdict {
+    /// Judges the request of another cluster.
+    pub fn judge(self, request: &Request, store: &SharedStore, receiver: Receiver<'_>) -> Verdict {
         if self.check(store).is_err() {
             return Verdict::Misdirected;
         }
         let ownership = store.ownership();
         let Request::SetMap { cluster, map_json } = request else {
-            // The senders of reports and lists notice by themselves that this cluster has no map.
-            let is_harmless = matches!(request, Request::Shard(_) | Request::List { .. });
-            let is_served =
-                ownership.map_or(self.map_name.is_none() || is_harmless, |_| is_original);
+            let shard_request = if let Request::Shard(it) = request { Some(&**it) } else { None };
+            let is_served = match (shard_request, ownership) {
+                (Some(ShardRequest::Holdings), _) => true,
+                // The senders of reports and lists notice by themselves that this cluster has no map.
+                (Some(_), None) => true,
+                (None, None) => self.map_name.is_none() || matches!(request, Request::List { .. }),
+                // A cluster that was replaced learns it from the map of a member that it does not know.
+                (Some(ShardRequest::Report { .. }), Some(_)) => receiver.speaks,
+                (_, Some(_)) => receiver.speaks && !receiver.is_mistaken,
+            };
             return if is_served { Verdict::Serve } else { Verdict::Misdirected };
         };
         let refuse = |why| Verdict::Refuse(map_refused_failure(why));
-        let map = match ShardMap::from_json(map_json) {
-            Ok(map) => map,
-            Err(error) => return refuse(error.to_string()),
-        };
-        // A copy takes only the map by which an operator puts it in the place of the original.
-        if let Some(ownership) = ownership.filter(|_| !is_original) {
-            let urls_in = |map: &ShardMap| Some(map.member(ownership.cluster())?.urls.clone());
-            if urls_in(&map).is_none_or(|urls| Some(urls) == urls_in(ownership.shard_map())) {
-                return Verdict::Misdirected;
-            }
-        }
-        if let Some(ours) = own_name.filter(|it| *it != cluster) {
+        if let Some(ours) = receiver.name.filter(|it| *it != cluster) {
             let (ours, theirs) = (ours.clone(), cluster.clone());
             return refuse(MapRefused::WrongClusterName { ours, theirs }.to_string());
         }
         let store = store.view();
-        let checked = match store.ownership() {
-            Some(_) => check_new_map(&store, &map, self.store_id),
-            None if owns_slots(&map, cluster) => Err(lost_data(cluster)),
-            None => Ok(()),
+        let checked = match MapOrder::decode(map_json, store.level()) {
+            Err(error) => Err(error.to_string()),
+            Ok(MapOrder::Promise(_) | MapOrder::Take(_, _, Role::Newcomer)) => Ok(()),
+            Ok(MapOrder::Resign(_)) => return Verdict::Misdirected,
+            Ok(MapOrder::Take(map, ..)) => match store.ownership() {
+                Some(_) if !receiver.speaks => return Verdict::Misdirected,
+                Some(_) => check_new_map(&store, &map, self.store_id),
+                None if owns_slots(&map, cluster) => Err(lost_data(cluster)),
+                None => Ok(()),
+            },
         };
         checked.map_or_else(refuse, |()| Verdict::Serve)
     }
 }
 
 /// Refuses a map that takes slots which this cluster has not released, or gives it slots that it has not
-/// imported. Only a restore and `forget` do that. `source` is the id of the store that the map comes from.
+/// imported. Only a new term does that. `source` is the id of the store that the map comes from.
 pub(crate) fn check_new_map(
     store: &Store,
     map: &ShardMap,
     source: Option<StoreId>,
 ) -> Result<(), String> {
-    if store
-        .ownership()
-        .is_some_and(|it| it.shard_map().epoch() < map.epoch() && is_forgotten_in(it, map))
-    {
-        return Err(
-            "it leaves out this cluster, and does not follow from the map that this one has"
-                .to_owned(),
-        );
-    }
     let is_trusted = match (source, store.store_id) {
         (Some(theirs), Some(ours)) if theirs != ours => {
             return Err(format!("it is that of the store {theirs}, and this is the store {ours}"));
         }
-        (_, Some(_)) => source.is_some(),
-        // A restored cluster has missed moves, and has no other way to learn of them.
-        (_, None) => store.is_restored(),
+        (Some(_), Some(_)) => true,
+        _ => term_of(map) != Epoch(0) && term_of(map) == store.place.promised,
     };
     let Some(old) = store.ownership().filter(|_| !is_trusted) else { return Ok(()) };
     let Ok(Some(new)) = store.check_map(old.cluster(), map.clone()) else { return Ok(()) };
@@ -235,14 +232,13 @@ pub fn check_quotas(
 /// What to do about a member that has no map.
 pub fn lost_data(cluster: &ClusterName) -> String {
     format!(
-        "cluster {cluster} is in the shard map, but has no map itself. If it has lost its data, restore \
-         its backup, or give up its keys with kv carp forget {cluster} --accept-data-loss. If that backup is from before \
-         the store was sharded, run kv carp show --format json on another cluster, save that as map.json, and restore \
-         into a new directory with --cluster-name {cluster} --restore-map map.json. If it is new, give \
-         it the map with kv carp apply"
+        "cluster {cluster} is in the shard map, but has no map itself. If it has lost its data, restore its backup, and \
+         run kv carp attach {cluster}=URL. That also takes a backup from before the store was sharded. Or give up its keys \
+         with kv carp forget {cluster} --accept-data-loss. If the store is new, give it the map with kv carp apply"
     )
 }
 
-pub(super) fn owns_slots(map: &ShardMap, cluster: &ClusterName) -> bool {
+/// Whether the map gives that member a slot.
+pub fn owns_slots(map: &ShardMap, cluster: &ClusterName) -> bool {
     map.members().iter().zip(map.slot_counts()).any(|(it, count)| it.id == *cluster && 0 < count)
 }

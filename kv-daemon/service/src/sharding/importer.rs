@@ -185,7 +185,9 @@ impl Importer {
         if let (Some((_, LastStep::ImportPiece)), Input::Done) = (&last_step, &input) {
             self.last_piece_committed_at = Some(now);
         }
-        let Some(ownership) = store.ownership() else { return Step::Wait(IDLE_PAUSE) };
+        let Some(ownership) = store.ownership().filter(|_| store.may_move_slots()) else {
+            return Step::Wait(IDLE_PAUSE);
+        };
         let Some(import) = ownership.import() else {
             return self.begin_next_move(ownership, store, input);
         };
@@ -225,7 +227,9 @@ impl Importer {
             {
                 discard(error)
             }
-            Input::Failed | Input::Refused(_) | Input::Answered(ShardAnswer::Report(_)) => {
+            Input::Failed
+            | Input::Refused(_)
+            | Input::Answered(ShardAnswer::Report(_) | ShardAnswer::Holdings(_)) => {
                 Step::Wait(IDLE_PAUSE)
             }
         }

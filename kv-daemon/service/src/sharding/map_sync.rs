@@ -3,11 +3,10 @@
 //!
 //! 1. It takes the id of the store from a cluster with the same map. The coordinator makes the id, once
 //!    all members have its map and level, and none has an id.
-//! 2. It adopts a newer map. Only if there is none, the coordinator makes one: from its file, or with the slots
-//!    that have moved. After a restore, it needs the answers of all others for that. A successor skips epochs
-//!    first (`store::lineage`).
-//! 3. It sends its map to the members that have an older one, because all URLs in that may be outdated. But
-//!    first it checks that they have not replaced or forgotten this cluster.
+//! 2. It adopts a newer map, unless that ousts this cluster (`membership`).
+//! 3. The coordinator has the missing ids of members filled in, once all are at level 11 with the same map.
+//! 4. The coordinator makes a map: from its file, or with the slots that have moved.
+//! 5. It sends its map to the members that have an older one, because all URLs in that may be outdated.
 //!
 //! `polls` decides whom a round asks.
 //!
@@ -21,25 +20,23 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
+use carp::internal::{cluster_id_in, term_of};
 use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
 use raft_core::types::Time;
 
 use super::Report;
 use super::fork::Fork;
 use super::gate::{check_access, check_new_map, check_quotas, check_rights, lost_data, owns_slots};
-use super::own_urls::Target;
-use super::place::{
-    Clearance, clearance, has_new_place, is_displacing_fork, is_forgotten, is_occupied,
-};
+use super::membership::ousting_map;
 use super::serving::Verdict;
-use super::steps::{
-    ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, Location, REPORT_TIMEOUT, Step,
-};
+use super::steps::{ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, REPORT_TIMEOUT, Step};
 use crate::request::{Failure, Reason};
 use crate::rights::Principal;
 use crate::store::Store;
-use crate::store::lineage::{Claim, skipped};
-use crate::store::store_id::{StoreId, map_json};
+use crate::store::level::MEMBER_ID_LEVEL;
+use crate::store::map_order::{MapOrder, Role};
+use crate::store::order_check::{HAS_HISTORY, unfinished_attach};
+use crate::store::store_id::StoreId;
 
 /// How long the coordinator records no moves after an operator's change has lost the race for an epoch.
 const YIELD_TIME: Duration = Duration::from_secs(2);
@@ -58,24 +55,6 @@ pub struct MapFile {
     pub text: Bytes,
 }
 
-impl MapFile {
-    /// The other clusters in this file, if a restored cluster has a map that lists none. They may have joined after
-    /// the backup, and have its slots by now. The epoch of the file says nothing about that.
-    pub fn unknown_members(&self, store: &Store) -> Vec<Member> {
-        let Some(own) = store.doubtful_ownership().filter(|it| !it.has_other_clusters()) else {
-            return Vec::new();
-        };
-        let map = ShardMap::create_from_json(&self.text)
-            .ok()
-            .filter(|it| it.name() == own.shard_map().name());
-        map.iter()
-            .flat_map(ShardMap::members)
-            .filter(|it| it.id != *own.cluster())
-            .cloned()
-            .collect()
-    }
-}
-
 /// Something for the log of the node.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Notice {
@@ -90,6 +69,7 @@ pub enum Notice {
 pub struct MapSync {
     /// Until it has had its effect.
     file: Option<MapFile>,
+    cluster_id: u64,
     access: ClientAccess,
     verdict: Verdict,
     new_id: StoreId,
@@ -100,13 +80,11 @@ pub struct MapSync {
     vouched_until: Option<Time>,
     is_coordinator: bool,
     lacks_id_since: Option<Time>,
-    /// Since when a skip or its confirmation is due, and all members answer.
-    skipping_since: Option<Time>,
     /// Whether another cluster has an id, so that its map has to be compared with ours.
     has_seen_id: bool,
     /// How the map of each cluster that has reported our epoch relates to ours, with that epoch.
     comparisons: BTreeMap<ClusterName, (Epoch, Comparison)>,
-    is_displaced: bool,
+    ousting_map: Option<ShardMap>,
     /// The epoch for which an operator's change has lost the race, and when that was seen.
     contested: Option<(Epoch, Time)>,
     /// The revision at which the file was refused because of our keys, which are slow to count.
@@ -125,12 +103,8 @@ enum Stage {
     Idle,
     Joining(Box<ShardMap>, Vec<Member>),
     Polling(Vec<Member>),
-    Locating(Box<Proposal>),
     Proposing(Box<Proposal>),
-    /// The newest map of the others, and the maps of these members, before ours goes to them.
-    Fetching(Vec<Member>),
-    /// The URLs that this cluster has in that map.
-    Probing(Vec<Member>),
+    FillingIds,
     Announcing,
 }
 
@@ -148,15 +122,22 @@ struct Proposal {
     cluster: ClusterName,
     map: ShardMap,
     id: Option<StoreId>,
+    role: Role,
     /// Where the map comes from; `None` if it is the one in force.
     source: Option<String>,
 }
 
 impl MapSync {
     /// `random_bits` become the id of the store, if this leader has to make one.
-    pub fn new(file: Option<MapFile>, access: ClientAccess, random_bits: u64) -> MapSync {
+    pub fn new(
+        file: Option<MapFile>,
+        cluster_id: u64,
+        access: ClientAccess,
+        random_bits: u64,
+    ) -> MapSync {
         MapSync {
             file,
+            cluster_id,
             access,
             verdict: Verdict::default(),
             new_id: StoreId::new(random_bits),
@@ -166,10 +147,9 @@ impl MapSync {
             vouched_until: None,
             is_coordinator: false,
             lacks_id_since: None,
-            skipping_since: None,
             has_seen_id: false,
             comparisons: BTreeMap::new(),
-            is_displaced: false,
+            ousting_map: None,
             contested: None,
             refused_file: None,
             complaints: Vec::new(),
@@ -210,19 +190,15 @@ impl MapSync {
                     self.find_vouch(store, &found).filter(|until| is_calm && now < *until);
                 step
             }
-            (Stage::Locating(proposal), Input::Located(location)) => {
-                self.adopt_if_here(store, *proposal, &location)
-            }
             (Stage::Proposing(proposal), Input::Sent(mut results)) => {
                 self.on_proposed(store, *proposal, results.pop()?);
                 None
             }
-            (Stage::Fetching(members), Input::Surveyed(findings)) => {
-                self.check_place(store, members, &findings)
-            }
-            (Stage::Probing(members), Input::Located(location)) => {
-                self.is_displaced = is_occupied(&location.targets);
-                self.announce(store, members)
+            (Stage::FillingIds, Input::Sent(mut results)) => {
+                if let Err(Failure { reason: Reason::MapRefused { why }, .. }) = results.pop()? {
+                    self.complaints.push(format!("the members cannot get their ids: {why}"));
+                }
+                None
             }
             (Stage::Announcing, _) => None,
             _ => self.begin_round(now, store),
@@ -241,9 +217,9 @@ impl MapSync {
         lasting.map_or(&[], |(problems, _)| problems)
     }
 
-    /// Whether the last round has found that the map of the others does not lead to this member.
-    pub fn is_displaced(&self) -> bool {
-        self.is_displaced
+    /// A newer map that the last round has found, and that seems not to mean this cluster.
+    pub fn take_ousting_map(&mut self) -> Option<ShardMap> {
+        self.ousting_map.take()
     }
 
     /// What has happened since the last call.
@@ -272,7 +248,8 @@ impl MapSync {
         let cluster = ownership.cluster().clone();
         match map.and_then(|map| Ok(store.check_map(&cluster, map.clone())?.map(|_| map))) {
             Ok(map) => {
-                Some(self.propose(Proposal { cluster, map: map?, id: None, source: Some(source) }))
+                let (role, source) = (Role::Unchanged, Some(source));
+                Some(self.propose(Proposal { cluster, map: map?, id: None, role, source }))
             }
             Err(why) => {
                 self.note_refusal(&source, &why.to_string());
@@ -307,8 +284,14 @@ impl MapSync {
         }
         let (map, id, source) = match in_use {
             // A store gets its id only after every member has had the map.
-            Some((in_use, Some(_))) if owns_slots(&in_use, &cluster) => {
+            Some((in_use, Some(_)))
+                if owns_slots(&in_use, &cluster)
+                    || cluster_id_in(&in_use, &cluster).is_some_and(|it| it != self.cluster_id) =>
+            {
                 return self.complain_of(&file, lost_data(&cluster));
+            }
+            Some((_, Some(_))) if store.has_history() => {
+                return self.complain_of(&file, HAS_HISTORY.to_owned());
             }
             // A later epoch may be a plan that gives this cluster slots whose keys are still elsewhere.
             Some((in_use, id)) if id.is_some() || Epoch(1) < map.epoch() => {
@@ -343,8 +326,10 @@ impl MapSync {
             ));
             return None;
         }
-        let proposal = Proposal { cluster, map, id, source: Some(source) };
-        Some(if id.is_some() { self.locate(proposal) } else { self.propose(proposal) })
+        // No ids would come while a member is below that level.
+        let gets_id = found.iter().all(|(_, it)| it.report.is_err() || has_ids_level(it));
+        let role = if gets_id { Role::Candidate } else { Role::Unchanged };
+        Some(self.propose(Proposal { cluster, map, id, role, source: Some(source) }))
     }
 
     fn after_poll(
@@ -360,28 +345,28 @@ impl MapSync {
             self.complaints.extend(found.iter().filter_map(|(member, it)| match &it.report {
                 Ok(None) => map.member(&member.id).map(|it| lost_data(&it.id)),
                 Err(Absence::Stranger(why)) => Some(format!(
-                    "cluster {} is not at its address: {why}. Start it there, or run kv carp attach \
-                     where it is now",
+                    "cluster {0} is not at its address: {why}. Start it there. If it has moved, or was restored, run kv \
+                     carp attach {0}=URL",
                     member.id
                 )),
                 _ => None,
             }));
         }
+        self.complaints.extend(store.awaits_term().then(|| unfinished_attach(cluster)));
         let has_other_owners = self.compare_maps(ownership, found);
-        self.is_displaced = found
-            .iter()
-            .any(|(_, it)| is_displacing_fork(store, ownership, it) || is_forgotten(store, it));
+        self.ousting_map = ousting_map(store, self.cluster_id, found.iter().map(|(_, it)| *it));
+        if self.ousting_map.is_some() {
+            return None;
+        }
         if let Some(id) = self.find_id(store, ownership, found) {
-            let (cluster, map) = (cluster.clone(), map.clone());
-            return Some(self.propose(Proposal { cluster, map, id: Some(id), source: None }));
+            let (cluster, map, role) = (cluster.clone(), map.clone(), Role::Unchanged);
+            return Some(self.propose(Proposal { cluster, map, id: Some(id), role, source: None }));
         }
-        if let Some(step) = self.skip_epochs(now, store, ownership, found) {
-            return Some(step);
+        if self.can_fill_ids(store, ownership, found) {
+            self.stage = Stage::FillingIds;
+            return Some(Step::FillIds);
         }
-        let may_make_map = !has_other_owners
-            && !self.is_displaced
-            && self.skipping_since.is_none()
-            && self.has_newest_map(store, ownership, found);
+        let may_make_map = !has_other_owners && !store.awaits_term();
         if may_make_map
             && !is_behind_any(ownership, found)
             && let Some(file) = self.file.clone()
@@ -392,10 +377,13 @@ impl MapSync {
             }
         }
         if let Some(map) = self.next_map(now, store, ownership, found, may_make_map) {
-            let is_joining = has_new_place(ownership, &map);
-            let source = Some("the other clusters".to_owned());
-            let proposal = Proposal { cluster: cluster.clone(), map, id: None, source };
-            return Some(if is_joining { self.locate(proposal) } else { self.propose(proposal) });
+            let is_joining = !ownership.is_member() && map.member(cluster).is_some();
+            if is_joining && !self.is_added_by(ownership, &map, found) {
+                return None;
+            }
+            let role = if is_joining { Role::Newcomer } else { Role::Unchanged };
+            let (cluster, source) = (cluster.clone(), Some("the other clusters".to_owned()));
+            return Some(self.propose(Proposal { cluster, map, id: None, role, source }));
         }
         let is_behind =
             |(_, it): &&(_, &Finding)| it.with_map().is_some_and(|it| it.epoch < map.epoch());
@@ -404,74 +392,39 @@ impl MapSync {
         if members.is_empty() || self.polled_at != self.polled_all_at {
             return None;
         }
-        let (newest, _) = found.iter().max_by_key(|(_, it)| it.with_map().map(|it| it.epoch))?;
-        // The one with the newest map may have been forgotten together with this cluster.
-        let mut asked = vec![Member::clone(newest)];
-        asked.extend(members.iter().filter(|it| it.id != newest.id).cloned());
-        self.stage = Stage::Fetching(members);
-        Some(survey(asked, Epoch(0)))
-    }
-
-    /// Proposes the skip, and then its confirmation, each once all members hold the map of this cluster.
-    fn skip_epochs(
-        &mut self,
-        now: Time,
-        store: &Store,
-        ownership: &Ownership,
-        found: &[(&Member, &Finding)],
-    ) -> Option<Step> {
-        if self.polled_at != self.polled_all_at {
-            return None;
-        }
-        let (cluster, map) = (ownership.cluster().clone(), ownership.shard_map());
-        let claim = store.due_claim();
-        let report_of = |other: &Member| {
-            let (_, finding) = found.iter().find(|(asked, _)| asked.id == other.id)?;
-            finding.with_map()
-        };
-        let reports = Option::<Vec<_>>::from_iter(ownership.other_clusters().map(report_of));
-        let reports = reports.filter(|_| claim.is_some());
-        self.skipping_since = reports.as_ref().map(|_| self.skipping_since.unwrap_or(now));
-        if !reports?.iter().all(|it| it.shard_map().as_ref() == Some(map))
-            || self.verdict.state.doubts_place()
-        {
-            return None;
-        }
-        let (map, source) = match claim? {
-            Claim::Skips => {
-                (skipped(map), Some("this cluster, which succeeds another coordinator".to_owned()))
-            }
-            _ => (map.clone(), None),
-        };
-        Some(self.propose_with(Proposal { cluster, map, id: None, source }, claim))
-    }
-
-    fn check_place(
-        &mut self,
-        store: &Store,
-        mut behind: Vec<Member>,
-        findings: &[Finding],
-    ) -> Option<Step> {
-        let reports = || findings.iter().filter_map(Finding::with_map);
-        behind.retain(|member| reports().any(|it| it.cluster == member.id));
-        match clearance(store, store.ownership().filter(|_| !self.is_displaced)?, findings) {
-            Clearance::Granted => return self.announce(store, behind),
-            // A node in doubt looks at those URLs more closely: a replacement may have the address of one of its peers.
-            Clearance::IfVacant(own) if !self.verdict.state.doubts_place() => {
-                self.stage = Stage::Probing(behind);
-                return Some(Step::Locate(own));
-            }
-            Clearance::Forgotten => self.is_displaced = true,
-            Clearance::IfVacant(_) | Clearance::Withheld => {}
-        }
-        None
-    }
-
-    fn announce(&mut self, store: &Store, members: Vec<Member>) -> Option<Step> {
-        let map = store.ownership().filter(|_| !self.is_displaced)?.shard_map();
         self.stage = Stage::Announcing;
-        let map_json = map_json(map, store.id_to_send_with(map), None);
+        let map_json = MapOrder::follow(map, store.id_to_send_with(map)).encode();
         Some(Step::Send { members, map_json, user: Principal::Trusted, timeout: ANNOUNCE_TIMEOUT })
+    }
+
+    fn can_fill_ids(&self, store: &Store, own: &Ownership, found: &[(&Member, &Finding)]) -> bool {
+        let map = own.shard_map();
+        let is_ready = |other: &Member| {
+            let has_our_map =
+                self.comparisons.get(&other.id) == Some(&(map.epoch(), Comparison::Same));
+            has_our_map
+                && found.iter().any(|(asked, it)| {
+                    asked.id == other.id
+                        && has_ids_level(it)
+                        && it.with_map().is_some_and(|it| it.epoch == map.epoch())
+                })
+        };
+        map.coordinator().id == *own.cluster()
+            && map.members().iter().any(|it| cluster_id_in(map, &it.id).is_none())
+            && MEMBER_ID_LEVEL <= store.level()
+            && !lacks_id(store)
+            && own.other_clusters().all(is_ready)
+    }
+
+    /// Ends a `kv carp add` that was interrupted. A map that has only the name may mean another cluster.
+    fn is_added_by(&self, own: &Ownership, map: &ShardMap, found: &[(&Member, &Finding)]) -> bool {
+        let lists_us = |map: &ShardMap| cluster_id_in(map, own.cluster()) == Some(self.cluster_id);
+        let knows_us = |other: &Member| {
+            let reports = found.iter().filter(|(asked, _)| asked.id == other.id);
+            reports.filter_map(|(_, it)| it.with_map()?.shard_map()).any(|it| lists_us(&it))
+        };
+        lists_us(map)
+            && own.other_clusters().filter(|it| map.member(&it.id).is_some()).all(knows_us)
     }
 
     /// Complains of each [`Fork`]. Returns whether one that differs in an owner is known.
@@ -494,23 +447,6 @@ impl MapSync {
         self.comparisons.values().any(|(_, it)| *it == Comparison::OtherOwners)
     }
 
-    /// A coordinator has made the newest map itself, unless it is restored. If it then built on an old one, two maps
-    /// would have the same epoch.
-    fn has_newest_map(
-        &self,
-        store: &Store,
-        ownership: &Ownership,
-        found: &[(&Member, &Finding)],
-    ) -> bool {
-        let has_answered = |other: &Member| {
-            found.iter().any(|(asked, it)| asked.id == other.id && it.report.is_ok())
-        };
-        let mut others = ownership.other_clusters().chain(found.iter().map(|(asked, _)| *asked));
-        store.doubtful_ownership().is_none()
-            || !is_behind_any(ownership, found)
-                && (!self.verdict.has_unchecked_slots || others.all(has_answered))
-    }
-
     /// The id is proposed with the present map, so it has no effect once the members have changed.
     fn find_id(
         &mut self,
@@ -530,8 +466,7 @@ impl MapSync {
             reports.any(|it| it.cluster == member.id && it.epoch == map.epoch())
         };
         let is_first = map.coordinator().id == *ownership.cluster()
-            && ownership.other_clusters().all(has_our_epoch)
-            && self.has_newest_map(store, ownership, found);
+            && ownership.other_clusters().all(has_our_epoch);
         is_first.then_some(self.new_id)
     }
 
@@ -547,15 +482,16 @@ impl MapSync {
         let epoch = ownership.shard_map().epoch();
         let may_record = may_make_map
             && self.contested.is_none_or(|(it, at)| it != epoch || at + YIELD_TIME <= now);
-        let has_news = |it: &&Report| epoch < it.epoch || may_record && !it.gained_slots.is_empty();
+        let term = term_of(ownership.shard_map());
+        let has_gains = |it: &Report| term <= it.epoch && !it.gained_slots.is_empty();
+        let has_news = |it: &&Report| epoch < it.epoch || may_record && has_gains(it);
         let mut news = Vec::from_iter(
             found.iter().filter_map(|(_, it)| Some((it.with_map().filter(has_news)?, it.store_id))),
         );
         news.sort_by_key(|(report, _)| Reverse(report.epoch));
         for (report, source) in news {
-            let Some(map) = Report::next_map(ownership, std::slice::from_ref(report)) else {
-                continue;
-            };
+            let map = Report::next_map(ownership, std::slice::from_ref(report));
+            let Some(map) = map.filter(|it| store.place.promised <= term_of(it)) else { continue };
             let checked =
                 store.check_map(ownership.cluster(), map.clone()).map_err(|it| it.to_string());
             match checked.and_then(|_| check_new_map(store, &map, source)) {
@@ -571,57 +507,10 @@ impl MapSync {
         check_access([(own, Some(self.access))].into_iter().chain(others))
     }
 
-    /// A map that adds a member with our name may mean another cluster, whose keys we must not take.
-    fn locate(&mut self, proposal: Proposal) -> Step {
-        let own =
-            proposal.map.member(&proposal.cluster).expect("the map lists this cluster").clone();
-        self.stage = Stage::Locating(Box::new(proposal));
-        Step::Locate(own)
-    }
-
-    fn adopt_if_here(
-        &mut self,
-        store: &Store,
-        proposal: Proposal,
-        location: &Location,
-    ) -> Option<Step> {
-        if location.leads_here() {
-            return Some(self.propose(proposal));
-        }
-        if let Some(own) = store.ownership().filter(|it| it.is_member()) {
-            // Another cluster has reached this one at the new URLs, and sent it the map.
-            if !has_new_place(own, &proposal.map) {
-                return None;
-            }
-            // With that map, it would drop the keys of slots that have left its replacement.
-            self.is_displaced = true;
-        }
-        let Proposal { cluster, map, source, .. } = proposal;
-        let why = match location
-            .targets
-            .iter()
-            .any(|it| matches!(it, Target::Rival | Target::Stranger))
-        {
-            true => format!(
-                "the URLs of {cluster} in the shard map point to a different Raft cluster; to replace \
-                 that cluster, stop it and run kv carp attach here"
-            ),
-            false => format!(
-                "it cannot reach itself at its URLs in the shard map, {:?}; if they have changed, run \
-                 kv carp attach here",
-                map.member(&cluster)?.urls
-            ),
-        };
-        self.complain_of(&source?, why)
-    }
-
     fn propose(&mut self, proposal: Proposal) -> Step {
-        self.propose_with(proposal, None)
-    }
-
-    fn propose_with(&mut self, proposal: Proposal, claim: Option<Claim>) -> Step {
         let members = vec![Member::new(proposal.cluster.clone(), Vec::new())];
-        let map_json = map_json(&proposal.map, proposal.id, claim);
+        let map_json =
+            MapOrder::Take(proposal.map.clone().into(), proposal.id, proposal.role).encode();
         self.stage = Stage::Proposing(Box::new(proposal));
         Step::Send { members, map_json, user: Principal::Trusted, timeout: PROPOSAL_TIMEOUT }
     }
@@ -673,6 +562,10 @@ fn is_behind_any(ownership: &Ownership, found: &[(&Member, &Finding)]) -> bool {
         .iter()
         .filter_map(|(_, it)| it.with_map())
         .any(|it| ownership.shard_map().epoch() < it.epoch)
+}
+
+fn has_ids_level(found: &Finding) -> bool {
+    u64::from(MEMBER_ID_LEVEL) <= found.level
 }
 
 fn lacks_id(store: &Store) -> bool {

@@ -4,6 +4,7 @@
 //! - The leader periodically asks the other clusters for a [`Report`], and adopts the newest map
 //!   (`map_sync`). One of the clusters is the coordinator, whose leader also records
 //!   completed moves in a new map.
+//! - `membership` says which Raft cluster a map means, and `attach` changes that.
 //! - `serving` decides on each node whether its cluster may serve as the member whose name it has.
 //! - `gate` decides which requests and maps are taken from another cluster.
 //! - The leader's [`importer::Importer`] fetches the slots (groups of keys) that must move to
@@ -12,15 +13,14 @@
 //! A cluster learns the state of another cluster only from that cluster itself. The source and the
 //! destination of a move talk directly, so the move completes even if the coordinator is down.
 
+pub(crate) mod attach;
 pub(crate) mod fork;
 pub(crate) mod gate;
 pub mod importer;
 pub(crate) mod lease_ids;
 pub(crate) mod map_sync;
-#[doc(hidden)]
-pub mod own_urls;
-pub(crate) mod place;
-pub(crate) mod restored;
+pub(crate) mod membership;
+pub(crate) mod own_urls;
 pub(crate) mod scatter;
 pub(crate) mod serving;
 pub(crate) mod steps;
@@ -29,7 +29,7 @@ pub(crate) mod verdict;
 use carp::{Epoch, Ownership, ShardMap};
 
 use crate::request::Reason;
-pub use crate::shard_messages::{Report, ShardAnswer, ShardRequest};
+pub use crate::shard_messages::{Holdings, Report, ShardAnswer, ShardRequest};
 use crate::store::Store;
 
 /// The size limit for a piece (one part of a move's data) that a destination asks for. A piece
@@ -52,6 +52,7 @@ impl ShardRequest {
                     .map_or_else(|| ShardAnswer::Export(store.export_state(id)), ShardAnswer::Piece)
             }
             ShardRequest::Outcome(id) => ShardAnswer::Export(store.export_state(id)),
+            ShardRequest::Holdings => return Err(Reason::invalid("only a node can answer this")),
             ShardRequest::Export(..) => return Err(Reason::invalid("this request is a write")),
         })
     }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use carp::{Epoch, Member};
 
 use super::Report;
-use super::own_urls::Target;
 use crate::request::Failure;
 use crate::rights::Principal;
 use crate::store::store_id::StoreId;
@@ -45,8 +44,9 @@ pub enum Step {
         /// For all of them together.
         timeout: Duration,
     },
-    /// Find out where these URLs of this cluster lead. Result: [`Input::Located`].
-    Locate(Member),
+    /// Run an [`Attach`](super::attach::Attach) that names nobody, and so gives all members their ids. Result:
+    /// [`Input::Sent`], with one entry.
+    FillIds,
     /// Result: [`Input::Done`].
     Wait(Duration),
 }
@@ -60,8 +60,6 @@ pub enum Input {
     Surveyed(Vec<Finding>),
     /// Whether each cluster has the map now.
     Sent(Vec<Result<(), Failure>>),
-    /// Where the URLs lead.
-    Located(Location),
 }
 
 /// What answers at the URLs of a cluster.
@@ -69,6 +67,8 @@ pub enum Input {
 pub struct Finding {
     /// `None` if the cluster has no shard map.
     pub report: Result<Option<Report>, Absence>,
+    /// The id of the Raft cluster that has answered.
+    pub cluster_id: Option<u64>,
     /// Read after the report.
     pub store_id: Option<StoreId>,
     /// That of the node that has answered, or 0.
@@ -81,8 +81,8 @@ pub struct Finding {
     pub has_rights: bool,
     /// Whether it has quotas for prefixes, and no map yet.
     pub has_own_quotas: bool,
-    /// Whether it has restored data, and so perhaps an old map, and still waits for the others. Read before the report.
-    pub has_unchecked_slots: bool,
+    /// Whether it has ever had a key or a slot.
+    pub has_history: bool,
     /// How much longer it vouches for all clusters. Zero unless it is the coordinator, and has just found that
     /// all agree with it.
     pub vouches_for: Duration,
@@ -110,27 +110,19 @@ pub enum ClientAccess {
     OpenByChoice,
 }
 
-/// Where the URLs of this cluster's entry in a map lead.
-#[derive(Clone, Debug)]
-pub struct Location {
-    /// One for each URL.
-    pub targets: Vec<Target>,
-    /// The URLs of the nodes that the entry does not name.
-    pub unlisted_nodes: Vec<String>,
-}
-
 impl Finding {
     /// The finding for a cluster that has not answered.
     pub fn absent(absence: Absence) -> Finding {
         Finding {
             report: Err(absence),
+            cluster_id: None,
             store_id: None,
             level: 0,
             access: None,
             encrypts: None,
             has_rights: false,
             has_own_quotas: false,
-            has_unchecked_slots: false,
+            has_history: false,
             vouches_for: Duration::ZERO,
         }
     }
@@ -142,15 +134,14 @@ impl Finding {
 }
 
 impl Absence {
+    /// For a cluster that answers in the place of a member, without being it.
+    pub fn not_the_member() -> Absence {
+        Absence::Stranger("the cluster that answers there is not the member".to_owned())
+    }
+
     /// The text.
     pub fn why(&self) -> String {
         let (Absence::Down(why) | Absence::Slow(why) | Absence::Stranger(why)) = self;
         why.clone()
-    }
-}
-
-impl Location {
-    pub(crate) fn leads_here(&self) -> bool {
-        self.targets.iter().any(|it| it.leads_here())
     }
 }

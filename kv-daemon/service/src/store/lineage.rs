@@ -1,20 +1,17 @@
 //! Whether a cluster has taken the place of one with another log. From level 10 on, the store knows that for a fact.
 //!
-//! The coordinator before it may have made maps that nobody has seen. So a successor skips [`SKIPPED_EPOCHS`], once
-//! all other members hold its map. No map of its predecessor is the newer one after that. It never skips without them,
-//! because a stale map would then win for good. Until all have the skip, it makes no maps that nobody might see,
-//! since those could outrank the skip of its own successor.
+//! In a log of level 10, the successor of a coordinator may skip epochs with a [`Claim`]. This program proposes none, but
+//! has to apply them as the release that wrote them did.
 
 use carp::internal::count_as_one_change;
 use carp::{Epoch, ShardMap, ShardMapError};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::Store;
 use super::level::LINEAGE_LEVEL;
 use super::rights::REVISION_BUMP;
 
-/// Far more than the maps that a coordinator makes while it reaches nobody.
-pub const SKIPPED_EPOCHS: u64 = 1_000_000;
+pub(crate) const SKIPPED_EPOCHS: u64 = 1_000_000;
 
 /// Below level 10 it has its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +35,7 @@ enum Skip {
 
 /// What a map does to its coordinator. It travels in the extra field `claim` of the map's JSON, which older programs
 /// and all other clusters ignore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Claim {
     /// It is attached in the place of a cluster with its name. Its data is as old as a backup's.
@@ -72,11 +69,6 @@ pub(crate) fn skipped(map: &ShardMap) -> ShardMap {
     map
 }
 
-/// Whether a skip lies between these epochs.
-pub(crate) fn is_skip_between(older: Epoch, newer: Epoch) -> bool {
-    older.0.saturating_add(SKIPPED_EPOCHS / 2) < newer.0
-}
-
 impl Store {
     /// Whether its data may be older than what the other clusters have seen of this member. Below level 10, only the
     /// revision hints at that.
@@ -89,11 +81,7 @@ impl Store {
 
     /// What a successor has to claim next, once all members hold its map.
     pub(crate) fn due_claim(&self) -> Option<Claim> {
-        self.due_claim_in(self.ownership.as_ref()?.shard_map())
-    }
-
-    /// The same once it has taken `map`.
-    pub(crate) fn due_claim_in(&self, map: &ShardMap) -> Option<Claim> {
+        let map = self.ownership.as_ref()?.shard_map();
         match self.lineage.skip {
             _ if !self.coordinates(map) => None,
             Skip::NotDue => None,

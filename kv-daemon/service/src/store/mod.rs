@@ -44,13 +44,16 @@ pub(crate) mod leases;
 pub mod legacy;
 pub mod level;
 pub(crate) mod lineage;
+pub(crate) mod map_order;
 pub mod moves;
+pub(crate) mod order_check;
 pub(crate) mod ordered_map;
 mod other_versions;
 pub(crate) mod owners;
 pub mod ownership;
 #[doc(hidden)]
 pub mod pins;
+pub(crate) mod place;
 pub(crate) mod prefix_usage;
 pub mod query;
 pub(crate) mod record;
@@ -126,6 +129,7 @@ pub struct Store {
     /// Which store of several clusters this one belongs to.
     pub(crate) store_id: Option<store_id::StoreId>,
     pub(crate) lineage: lineage::Lineage,
+    pub(crate) place: place::Place,
     /// What the store keeps about slots that move or have moved.
     pub(crate) moves: Moves,
     /// A shard map of release ac9c422, as long as `ownership` cannot express it.
@@ -154,6 +158,7 @@ impl Default for Store {
             ownership: None,
             store_id: None,
             lineage: lineage::Lineage::default(),
+            place: place::Place::default(),
             moves: Moves::default(),
             old_map: None,
             level: 0,

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | 1 | the kind of command: 2 |
 //! | 1, n | length of this cluster's name, name |
-//! | the rest | the `carp::ShardMap` as JSON, perhaps with the id of its store, and a claim (`super::lineage`) |
+//! | the rest | a `carp::ShardMap` or another order as JSON (`super::map_order`); at level 10, perhaps with a claim (`super::lineage`) |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use raft_core::state_machine::Malformed;
 
 use super::Store;
 use super::command::{Command, Reply, routing_key};
-use super::level::STORE_ID_LEVEL;
+use super::level::{MEMBER_ID_LEVEL, STORE_ID_LEVEL};
+use super::map_order::MapOrder;
 use super::record::{Key, StoredRecord};
 use super::store_id::StoreId;
 use crate::key_range::KeyRange;
@@ -97,11 +98,6 @@ impl Store {
         self.ownership.as_ref()
     }
 
-    /// The slots of a member whose data may come from a restore or a recovery.
-    pub(crate) fn doubtful_ownership(&self) -> Option<&Ownership> {
-        self.ownership.as_deref().filter(|it| self.is_restored() && it.is_member())
-    }
-
     /// Checks a new shard map without applying it. `cluster` is the name of this cluster. Returns
     /// the slots that this cluster would own under the map, or `None` if the cluster already uses
     /// the map. The error says why this cluster must not use the map.
@@ -116,6 +112,9 @@ impl Store {
     ) -> Result<Option<Ownership>, MapRefused> {
         if self.level < STORE_ID_LEVEL {
             carp::internal::drop_pins(&mut map);
+        }
+        if self.level < MEMBER_ID_LEVEL {
+            map = carp::internal::without_ids(map);
         }
         let (slots, seed) = (map.slot_bits(), map.seed());
         let count_lost_keys = |is_slot_lost: &[bool]| {
@@ -140,31 +139,35 @@ impl Store {
     }
 
     pub(super) fn set_map(&mut self, SetMap { cluster, map_json }: SetMap) -> Reply {
-        let id = StoreId::in_map_json(&map_json).filter(|_| STORE_ID_LEVEL <= self.level);
-        let map = ShardMap::from_json(&map_json).and_then(|map| match self.store_id.zip(id) {
-            Some((ours, theirs)) if ours != theirs => {
-                let [ours, theirs] =
-                    [ours, theirs].map(|it| format!("{} of store {it}", map.name()));
-                Err(ShardMapError::DifferentMap { ours, theirs })
-            }
-            _ => Ok((self.check_claim(&map, &map_json)?, map)),
-        });
-        let map = map.map_err(MapRefused::Invalid);
-        let checked_map =
-            map.and_then(|(claim, map)| Ok((claim, map.epoch(), self.check_map(&cluster, map)?)));
-        match checked_map {
-            Ok((claim, epoch, new_ownership)) => {
-                self.store_id = self.store_id.or(id);
-                let is_first = self.ownership.is_none();
-                let changed = new_ownership.map(|next| self.set_ownership(next, None)).is_some();
-                self.follow_claim(claim, is_first);
-                if is_first {
-                    self.await_rights_of_store();
-                }
-                Reply::MapSet { epoch, changed }
-            }
-            Err(refused) => Reply::MapRefused(Box::new(refused)),
+        let order = MapOrder::decode(&map_json, self.level).map_err(MapRefused::Invalid);
+        order
+            .and_then(|order| self.apply_order(&cluster, order, &map_json))
+            .unwrap_or_else(|refused| Reply::MapRefused(Box::new(refused)))
+    }
+
+    /// Takes a map that has to follow from the one in force.
+    pub(super) fn follow_map(
+        &mut self,
+        cluster: &ClusterName,
+        (map, id): (ShardMap, Option<StoreId>),
+        claim_json: &[u8],
+    ) -> Result<Reply, MapRefused> {
+        let id = id.filter(|_| STORE_ID_LEVEL <= self.level);
+        if let Some((ours, theirs)) = self.store_id.zip(id).filter(|(ours, theirs)| ours != theirs)
+        {
+            let [ours, theirs] = [ours, theirs].map(|it| format!("{} of store {it}", map.name()));
+            return Err(MapRefused::Invalid(ShardMapError::DifferentMap { ours, theirs }));
         }
+        let claim = self.check_claim(&map, claim_json).map_err(MapRefused::Invalid)?;
+        let (epoch, is_first) = (map.epoch(), self.ownership.is_none());
+        let next = self.check_map(cluster, map)?;
+        self.store_id = self.store_id.or(id);
+        let changed = next.map(|next| self.set_ownership_by_map(next)).is_some();
+        self.follow_claim(claim, is_first);
+        if is_first {
+            self.await_rights_of_store();
+        }
+        Ok(Reply::MapSet { epoch, changed })
     }
 
     /// Checks that this cluster may execute a transaction now.

@@ -1,14 +1,12 @@
 //! Prepares a store that was read from a backup or an old directory for its new cluster. None of
 //! this is a command: it happens before that cluster has a log.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use carp::{ClusterName, Ownership, ShardMap};
-
 use super::Store;
+use super::level::MEMBER_ID_LEVEL;
 use super::moves::Moves;
+use super::place::{Place, Seat};
 use super::rights::REVISION_BUMP;
 use super::shared::SharedStore;
 
@@ -63,43 +61,19 @@ impl SharedStore {
     pub fn drop_shard_map(&mut self) {
         let mut store = without_hidden_keys(&self.view());
         (store.ownership, store.store_id, store.moves) = (None, None, Moves::default());
+        store.place = Place::default();
         self.replace(store);
     }
 
-    /// See [`carp::Ownership::relocated`]. The error is a message for the operator.
-    pub fn relocate(
-        &mut self,
-        urls: &BTreeMap<ClusterName, Vec<String>>,
-        set: Option<u64>,
-    ) -> Result<(), String> {
+    /// Raises data with a shard map to the level at which it can say that it is not the member, and makes it say that.
+    pub fn give_up_place(&mut self) {
         let mut store = self.view();
-        let ownership = store.ownership.ok_or("the backup has no shard map")?;
-        let ownership = ownership.relocated(urls, set)?;
-        store.store_id = store.store_id.map(|id| id.derived(ownership.shard_map().name()));
-        store.ownership = Some(Arc::new(ownership));
-        self.replace(store);
-        Ok(())
+        if store.ownership.is_some() {
+            store.raise_level(MEMBER_ID_LEVEL, None);
+            store.place.seat = Seat::Lost;
+            self.replace(store);
+        }
     }
-}
-
-/// Makes a store from before sharding the member `cluster` of `map`, without the keys of the others. The error is a
-/// message for the operator.
-pub fn keep_share_of(
-    target: &mut SharedStore,
-    cluster: &ClusterName,
-    map: ShardMap,
-) -> Result<(), String> {
-    let mut store = target.view();
-    if store.ownership.is_some() {
-        return Err("the backup has a shard map of its own: leave out this flag".to_owned());
-    }
-    if map.member(cluster).is_none() {
-        return Err(format!("the map does not list {cluster}: correct --cluster-name"));
-    }
-    let ownership = Ownership::after_installing(None, cluster, map, |_| 0);
-    store.set_first_ownership(ownership.map_err(|it| it.to_string())?.expect("a first map is new"));
-    target.replace(without_hidden_keys(&store));
-    Ok(())
 }
 
 fn without_hidden_keys(old: &Store) -> Store {

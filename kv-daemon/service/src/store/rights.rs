@@ -110,6 +110,11 @@ impl Store {
         }
     }
 
+    /// Called when this cluster is attached. The others may have changed the rights without it.
+    pub(super) fn await_newer_rights(&mut self) {
+        (self.rights.is_awaited, self.rights.is_ordering) = (self.has_other_clusters(), false);
+    }
+
     /// A new cluster can get its map before its level, and a restored one may come from an older backup.
     pub(super) fn on_rights_level(&mut self) {
         if self.key_count() == 0 {

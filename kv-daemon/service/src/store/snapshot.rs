@@ -21,6 +21,7 @@
 //! | 4, n | length and bincode of the reservations for members; only from level 4 on. From level 7 on, followed by the rights, if there are any |
 //! | 8 | the id of the store that the cluster belongs to, or 0; only from level 7 on |
 //! | 1 | 1 if it was restored, plus 2 if it has to skip epochs with other members, 4 if also without, or 6 if a member may lack its skip; only from level 10 on |
+//! | 8, 1 | the term that the cluster has promised; 0 if it may serve, 1 if it waits for its id, and 2 if it is not the member; only from level 11 on |
 //! | 8 | revision |
 //! | 8 | number of records |
 //! | 8 | the oldest revision of the history |
@@ -78,7 +79,7 @@ use crate::store::answers::AnswerList;
 use crate::store::control::CONTROL_LEVEL;
 use crate::store::files::FILES_LEVEL;
 use crate::store::leases::StoredLeases;
-use crate::store::level::{LINEAGE_LEVEL, STORE_ID_LEVEL};
+use crate::store::level::{LINEAGE_LEVEL, MEMBER_ID_LEVEL, STORE_ID_LEVEL};
 use crate::store::moves::Moves;
 use crate::store::record::{Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
@@ -341,7 +342,17 @@ fn put_inlined_record(
 
 fn put_version(
     out: &mut Vec<u8>,
-    &Store { level, paused_at, ref files, ref reservations, ref rights, store_id, lineage, .. }: &Store,
+    &Store {
+        level,
+        paused_at,
+        ref files,
+        ref reservations,
+        ref rights,
+        store_id,
+        lineage,
+        place,
+        ..
+    }: &Store,
 ) {
     if level == 0 {
         return out.put_u8(VERSION_WITHOUT_LEVEL);
@@ -367,6 +378,10 @@ fn put_version(
     }
     if LINEAGE_LEVEL <= level {
         out.put_u8(lineage.to_byte());
+    }
+    if MEMBER_ID_LEVEL <= level {
+        out.put_u64_le(place.promised.0);
+        out.put_u8(place.seat as u8);
     }
 }
 
@@ -458,6 +473,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
         ownership: _,
         store_id: _,
         lineage: _,
+        place: _,
         moves,
         old_map: _,
         filed: _,

@@ -2,23 +2,20 @@
 //! most shard maps are called `kv`, and one map file may start several stores.
 //!
 //! A cluster gets the id from the first shard map that brings one, in the extra field `store_id` of its
-//! JSON, and keeps it for good.
+//! JSON. Only `kv carp attach --new-store` gives it another.
 
 use std::fmt;
 use std::num::NonZeroU64;
 
-use bytes::Bytes;
 use carp::ShardMap;
 use serde::Deserialize;
-use twox_hash::XxHash64;
 
 use super::Store;
-use super::lineage::Claim;
 use super::shared::SharedStore;
 
 /// A random number, written as 16 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreId(pub(super) NonZeroU64);
+pub struct StoreId(pub(crate) NonZeroU64);
 
 impl StoreId {
     /// The id of a new store.
@@ -36,11 +33,6 @@ impl StoreId {
         store.with_store(|store| store.store_id)
     }
 
-    /// The id of the copy of a store whose map has got a new name.
-    pub(super) fn derived(self, map_name: &str) -> StoreId {
-        StoreId::new(XxHash64::oneshot(self.0.get(), map_name.as_bytes()))
-    }
-
     pub(super) fn in_map_json(json: &[u8]) -> Option<StoreId> {
         #[derive(Deserialize)]
         struct Fields {
@@ -54,18 +46,6 @@ impl fmt::Display for StoreId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
-}
-
-/// A map as it is sent to a cluster.
-pub(crate) fn map_json(map: &ShardMap, id: Option<StoreId>, claim: Option<Claim>) -> Bytes {
-    let mut json = map.to_json();
-    if let Some(id) = id {
-        json.insert_str(json.len() - 1, &format!(r#","store_id":"{id}""#));
-    }
-    if let Some(claim) = claim {
-        json.insert_str(json.len() - 1, &format!(r#","claim":{}"#, serde_json::json!(claim)));
-    }
-    json.into()
 }
 
 impl Store {

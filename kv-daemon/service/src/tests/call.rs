@@ -775,6 +775,7 @@ fn a_write_waits_out_a_pause_in_its_own_time_unless_the_node_stops() {
         quota: &Meter::new(u64::MAX),
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
+        cluster_id: 1,
         comes_from_ac9c422: false,
         readiness: Default::default(),
     };
@@ -801,6 +802,7 @@ fn a_stale_read_waits_a_moment_for_a_write_that_its_node_has_acknowledged() {
         quota,
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
+        cluster_id: 1,
         comes_from_ac9c422: false,
         readiness: Default::default(),
     };

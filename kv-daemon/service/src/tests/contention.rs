@@ -58,6 +58,7 @@ impl Leader {
             quota: &Meter::new(1 << 40),
             answer_bytes_max: u64::MAX,
             is_out_of_memory: false,
+            cluster_id: 1,
             comes_from_ac9c422: false,
             readiness: Default::default(),
         };

@@ -6,11 +6,11 @@ use raft_core::state_machine::StateMachine;
 use super::call::ms;
 use super::ownership::{map_after, map_of, set_map_command, to_cluster_name};
 use super::snapshot::position_at;
-use crate::internal::serving::Verdict;
 use crate::internal::sharding::{
-    Absence, ClientAccess, Finding, Input, MapFile, MapSync, REVISION_BUMP, Step, StoreId,
+    Absence, ClientAccess, Finding, Input, MapFile, MapSync, Step, StoreId,
 };
 use crate::sharding::Report;
+use crate::store::level::{LEVEL_FLOOR, MEMBER_ID_LEVEL, encode_raise};
 use crate::store::shared::SharedStore;
 
 /// The map of the backup, and the one after `a` has given its slots away.
@@ -37,96 +37,46 @@ pub(super) fn reporting(cluster: &str, map: &ShardMap) -> Finding {
     Finding { report: Ok(Some(report)), ..silent() }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Restored {
-    Never,
-    JustNow,
-    LongAgo,
-}
-
-fn proposal(
-    restored: Restored,
-    file: Option<&ShardMap>,
-    findings: [Finding; 2],
-) -> Option<ShardMap> {
+fn step(file: Option<&ShardMap>, level: u32, findings: [Finding; 2]) -> Option<Step> {
     let mut store = SharedStore::new();
     store.apply(position_at(1), &set_map_command("a", &maps()[0]));
-    if restored != Restored::Never {
-        store.raise_revisions(REVISION_BUMP);
-    }
+    store.apply(position_at(2), &encode_raise(level));
     let mut store = store.view();
-    // Otherwise it would first give the store an id.
-    if findings.iter().all(|it| it.with_map().is_some_and(|it| it.epoch == maps()[0].epoch())) {
-        store.store_id = Some(StoreId::new(1));
-    }
+    store.store_id = Some(StoreId::new(1));
     let file = file.map(|it| MapFile {
         cluster: to_cluster_name("a"),
         path: "carp.json".to_owned(),
         text: it.to_json().into(),
     });
-    let mut sync = MapSync::new(file, ClientAccess::Open, 1);
-    sync.set_verdict(Verdict {
-        has_unchecked_slots: restored != Restored::LongAgo,
-        ..Verdict::default()
-    });
+    let mut sync = MapSync::new(file, 1, ClientAccess::Open, 1);
     let first = sync.step(ms(0), &store, Input::Done);
     assert!(matches!(first, Some(Step::Survey { .. })), "{first:?}");
-    match sync.step(ms(1), &store, Input::Surveyed(findings.into()))? {
-        Step::Send { map_json, .. } => Some(ShardMap::from_json(&map_json).unwrap()),
-        step => panic!("{step:?}"),
-    }
+    sync.step(ms(1), &store, Input::Surveyed(findings.into()))
 }
 
 #[test]
-fn a_restored_coordinator_prefers_the_newest_map_to_its_file() {
+fn a_silent_cluster_does_not_hold_up_a_newer_file() {
     let [old, new] = maps();
-    for restored in [Restored::JustNow, Restored::LongAgo, Restored::Never] {
-        let findings = [reporting("b", &old), reporting("c", &new)];
-        // Any other refuses a map that takes its slots, and does not use its file either.
-        let expected = (restored != Restored::Never).then(|| new.clone());
-        assert_eq!(proposal(restored, Some(&new), findings), expected);
-    }
+    let step = step(Some(&new), LEVEL_FLOOR, [reporting("b", &old), silent()]);
+    let Some(Step::Send { map_json, .. }) = step else { panic!("{step:?}") };
+    assert_eq!(ShardMap::from_json(&map_json).unwrap().epoch(), new.epoch());
 }
 
 #[test]
-fn a_silent_cluster_holds_up_the_file_only_right_after_a_restore() {
-    let [old, new] = maps();
-    let epoch =
-        |restored, c| Some(proposal(restored, Some(&new), [reporting("b", &old), c])?.epoch());
-    assert_eq!(epoch(Restored::JustNow, silent()), None);
-    assert_eq!(epoch(Restored::JustNow, reporting("c", &old)), Some(new.epoch()));
-    assert_eq!(epoch(Restored::LongAgo, silent()), Some(new.epoch()));
-    assert_eq!(epoch(Restored::Never, silent()), Some(new.epoch()));
-}
-
-#[test]
-fn a_restored_coordinator_records_no_move_while_a_cluster_is_silent() {
-    let [old, _] = maps();
-    let owner = |map: &ShardMap, slot| map.owner(slot).unwrap().id.to_string();
-    let slot = old.slot_bits().all_slots().find(|it| owner(&old, *it) == "c").unwrap();
-    let mut b = reporting("b", &old);
-    b.report.as_mut().unwrap().as_mut().unwrap().gained_slots.push((slot, 2));
-    assert_eq!(proposal(Restored::JustNow, None, [b.clone(), silent()]), None);
-    let recorded = proposal(Restored::JustNow, None, [b, reporting("c", &old)]);
-    assert_eq!(owner(&recorded.unwrap(), slot), "b");
-}
-
-#[test]
-fn a_coordinator_that_was_alone_in_its_backup_asks_the_members_of_its_file() {
-    let mut store = SharedStore::new();
-    store.apply(position_at(1), &set_map_command("a", &map_of(&["a"])));
-    store.raise_revisions(REVISION_BUMP);
-    let mut store = store.view();
-    store.store_id = Some(StoreId::new(1));
-    let (cluster, text) = (to_cluster_name("a"), maps()[1].to_json().into());
-    let file = MapFile { cluster, path: "carp.json".to_owned(), text };
-    let new = || Finding { report: Ok(None), ..silent() };
-    for (c, uses_file) in [(silent(), false), (new(), true)] {
-        let mut sync = MapSync::new(Some(file.clone()), ClientAccess::Open, 1);
-        sync.set_verdict(Verdict { has_unchecked_slots: true, ..Verdict::default() });
-        let first = sync.step(ms(0), &store, Input::Done);
-        assert!(matches!(first, Some(Step::Survey { members, .. }) if members.len() == 2));
-        let step = sync.step(ms(1), &store, Input::Surveyed(vec![new(), c]));
-        assert_eq!(step.is_some(), uses_file);
+fn ids_are_filled_in_only_once_all_members_have_the_level_and_the_map() {
+    let [map, _] = maps();
+    let at = |level: u32, name, map| Finding { level: level.into(), ..reporting(name, map) };
+    let mut other = map.clone();
+    other.set_urls(&to_cluster_name("c"), Vec::new()).unwrap();
+    carp::internal::count_as_one_change(&mut other, carp::Epoch(0));
+    for (own_level, c, fills) in [
+        (MEMBER_ID_LEVEL, at(MEMBER_ID_LEVEL, "c", &map), true),
+        (LEVEL_FLOOR, at(MEMBER_ID_LEVEL, "c", &map), false),
+        (MEMBER_ID_LEVEL, at(LEVEL_FLOOR, "c", &map), false),
+        (MEMBER_ID_LEVEL, at(MEMBER_ID_LEVEL, "c", &other), false),
+        (MEMBER_ID_LEVEL, silent(), false),
+    ] {
+        let step = step(None, own_level, [at(MEMBER_ID_LEVEL, "b", &map), c.clone()]);
+        assert_eq!(step == Some(Step::FillIds), fills, "{own_level} {c:?}");
     }
 }

@@ -31,7 +31,7 @@ fn store(is_on: bool) -> SharedStore {
 
 fn route(role: Role, exemption: Exemption) -> Entrance {
     let readiness = Readiness::default();
-    Entrance { readiness, is_copy: false, is_outside_map: false, role, exemption }
+    Entrance { readiness, is_outside_map: false, role, exemption }
 }
 
 fn client(outsider: Option<&Outsider>, has_token: bool) -> Applicant<'static> {
@@ -51,7 +51,7 @@ fn without_rights_another_machine_sees_only_the_status_and_another_host_nothing(
         (Role::Read, Exemption::None, false),
         (Role::Write, Exemption::None, false),
         (Role::Admin, Exemption::None, false),
-        (Role::Read, Exemption::ShowsMap, false),
+        (Role::Read, Exemption::ConcernsMap, false),
         (Role::Read, Exemption::ShowsLayout, true),
         (Role::Read, Exemption::TellsWhy, true),
     ] {

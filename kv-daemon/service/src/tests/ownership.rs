@@ -19,9 +19,10 @@ use crate::call::{Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView
 use crate::request::{Answer, Failure, ListQuery, Outcome, ReadLevel, Reason};
 use crate::store::command::{Compare, KeyOrRange, Operation, Predicate};
 use crate::store::level::{STORE_ID_LEVEL, encode_raise};
+use crate::store::map_order::MapOrder;
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
-use crate::store::store_id::{StoreId, map_json};
+use crate::store::store_id::StoreId;
 use crate::store::{LeaseCommand, Store};
 
 const ME: NodeId = NodeId(1);
@@ -510,8 +511,10 @@ fn ids_and_pins_have_no_effect_below_their_level() {
             [(&plain, None), (&plain, id), (&pinned, None)].map(|(map, id)| {
                 let mut store = SharedStore::new();
                 store.apply(position_at(1), &encode_raise(level));
-                let command =
-                    SetMap { cluster: to_cluster_name("a"), map_json: map_json(map, id, None) };
+                let command = SetMap {
+                    cluster: to_cluster_name("a"),
+                    map_json: MapOrder::follow(map, id).encode(),
+                };
                 assert_eq!(store.apply(position_at(2), &command.encode()), map_set_reply(2, true));
                 store.view().digest()
             });

@@ -60,6 +60,7 @@ pub(super) fn step_as_leader(
         quota,
         answer_bytes_max: u64::MAX,
         is_out_of_memory: false,
+        cluster_id: 1,
         comes_from_ac9c422: false,
         readiness: Default::default(),
     };

@@ -332,7 +332,7 @@ fn a_node_that_is_cut_off_lets_no_administrator_in_and_refuses_no_user_for_good(
     let (store, cut_off) = (store(), Waits { has_caught_up: Some(false), ..Waits::default() });
     let step = |name, role| {
         let (readiness, exemption) = (Readiness::default(), Exemption::None);
-        let route = Entrance { readiness, is_copy: false, is_outside_map: false, role, exemption };
+        let route = Entrance { readiness, is_outside_map: false, role, exemption };
         let who = Applicant { common_name: Some(name), ..Applicant::default() };
         route.step(Some(&store), &who, cut_off)
     };

@@ -401,7 +401,7 @@ async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, R
         if method.json_path == "auth/authenticate"
             && !node.may_have_rights_on()
             && let Err(Denied::TurnedAway(why)) =
-                Box::pin(node.admit(sender, Role::Read, Exemption::None, false)).await
+                Box::pin(node.admit(sender, Role::Read, Exemption::None)).await
         {
             return turn_away(why);
         }
@@ -410,7 +410,7 @@ async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, R
     if let Some(client) = node.admit_at_once(sender, role) {
         return (client, Ok(()));
     }
-    match Box::pin(node.admit(sender, role, Exemption::None, method.may_write())).await {
+    match Box::pin(node.admit(sender, role, Exemption::None)).await {
         Ok(client) => (client, Ok(())),
         Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
         Err(Denied::TurnedAway(why)) => turn_away(why),

@@ -390,7 +390,7 @@ async fn admit(
     refused: &mut Option<Client>,
 ) -> Result<Client, HttpError> {
     let exemption = route.exemption(method.as_str());
-    let admitted = api.shared.node.admit(sender, role, exemption, !method.is_safe()).await;
+    let admitted = api.shared.node.admit(sender, role, exemption).await;
     admitted.map_err(|denied| match denied {
         Denied::Refused(client, refusal) => {
             *refused = Some(client);

@@ -278,16 +278,16 @@ impl From<Unready> for Box<Problem> {
                     (StatusCode::SERVICE_UNAVAILABLE, "this node serves no clients");
                 Problem::new(status, "no-tokens", title, to_sentence(&why.to_string()))
             }
-            Unready::Attachment(_) => {
-                let (status, title) = (StatusCode::SERVICE_UNAVAILABLE, "this cluster is a copy");
+            Unready::NotTheMember(_) => {
+                let (status, title) =
+                    (StatusCode::SERVICE_UNAVAILABLE, "this cluster is not the member");
                 Problem::new(status, "map-missing", title, to_sentence(&why.to_string()))
             }
             Unready::Store(_)
             | Unready::Floor
             | Unready::Map(_)
-            | Unready::Slots(_)
+            | Unready::MemberIds(_)
             | Unready::NewestMap(_)
-            | Unready::Place(_)
             | Unready::RightsOfStore => problem_of(why.into()),
         }
     }
@@ -478,7 +478,7 @@ fn problem_of(reason: Reason) -> Box<Problem> {
         Reason::MapMissing { cluster } => unavailable(
             "map-missing",
             "a cluster has no shard map",
-            format!("{cluster} answers, but it has no shard map that is known to be current; GET /health there says why."),
+            format!("{cluster} answers, but it has no shard map that is known to be current; GET /health there says why. If it was restored, run kv carp attach {cluster}=URL."),
         )
         .with_fields(ProblemFields { cluster: Some(cluster), ..Default::default() }),
         Reason::MapRefused { why } => {

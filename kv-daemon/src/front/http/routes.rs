@@ -277,7 +277,7 @@ pub static ROUTES: &[Route] = &[
             (api::PUT_MAP, |it| Box::pin(change::put(it))),
         ],
     )
-    .exempt("GET", Exemption::ShowsMap),
+    .exempt("GET", Exemption::ConcernsMap),
     Route::new(
         "/carp.txt",
         "the shard map in the CARP draft's table format",
@@ -329,7 +329,7 @@ pub static ROUTES: &[Route] = &[
             (api::MOVE_TAG, |it| Box::pin(moves::move_tag(it))),
         ],
     )
-    .exempt("GET", Exemption::ShowsMap),
+    .exempt("GET", Exemption::ConcernsMap),
     Route::new(
         "/carp/moves/pause",
         "pauses slot moves",
@@ -349,9 +349,10 @@ pub static ROUTES: &[Route] = &[
     ),
     Route::new(
         "/carp/attach",
-        "puts a restored cluster in the place of the lost one",
+        "puts restored clusters in the place of lost ones",
         &[(api::ATTACH_CLUSTER, |it| Box::pin(moves::attach(it)))],
     )
+    .exempt("POST", Exemption::ConcernsMap)
     .default_timeout(Duration::from_secs(30)),
     Route::new(
         "/carp/adopt",

@@ -6,8 +6,7 @@ use std::ops::ControlFlow;
 use carp::{ClusterName, Member, ShardMap};
 use kv_client::internal::MapTaken;
 use kv_client::json::map_changes::MapChanged;
-use kv_service::admin::map_change::{MapChange, map_refused_failure, newest_map_of};
-use kv_service::internal::serving::Event;
+use kv_service::admin::map_change::map_refused_failure;
 use kv_service::internal::sharding::{Changed, Input, Intent, MapChanger, Requester};
 use kv_service::internal::{Purpose, Unready};
 use kv_service::request::Failure;
@@ -15,7 +14,6 @@ use raft_core::node::random_bits;
 
 use super::map_steps::carry_out;
 use super::{Admin, not_applied};
-use crate::node::clusters::fetch_reports;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 
@@ -26,11 +24,15 @@ const DEFAULT_CLUSTER_NAME: &str = "cluster-1";
 /// this one just before a second cluster is added.
 pub fn first_map(node: &KvNode, raft: &RunningRaft) -> Result<ShardMap, Failure> {
     let name = node.cluster_name().or_else(|| ClusterName::new(DEFAULT_CLUSTER_NAME));
+    let own_member = Member::new(name.expect("the default name is valid"), node_urls(node, raft));
+    ShardMap::new("kv", own_member).map_err(|error| map_refused_failure(error.to_string()))
+}
+
+/// The URLs of as many nodes of this cluster as a map can list.
+pub fn node_urls(node: &KvNode, raft: &RunningRaft) -> Vec<String> {
     let status = raft.handle.status();
     let urls = status.core.membership.members().map(|(_, member)| node.tls.url(&member.address));
-    let urls = urls.take(carp::shard_map::URLS_MAX).collect();
-    let own_member = Member::new(name.expect("the default name is valid"), urls);
-    ShardMap::new("kv", own_member).map_err(|error| map_refused_failure(error.to_string()))
+    urls.take(carp::shard_map::URLS_MAX).collect()
 }
 
 /// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
@@ -39,16 +41,12 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
     node.require_floor().map_err(not_applied)?;
     admin.confirm().await?;
     node.check_may_have_peers()?;
-    // Its own rights may be outdated. A token of the file does not depend on them, and can end the wait.
-    let must_wait = admin.arrival.client.depends_on_rights()
-        || matches!(intent, Intent::Change(MapChange::FollowNodes));
+    node.require_original().map_err(not_applied)?;
+    // Its own rights may be outdated. A token of the file does not depend on them.
+    let must_wait =
+        admin.arrival.client.depends_on_rights() || matches!(intent, Intent::FollowNodes { .. });
     if must_wait && node.check_readiness(Purpose::Keys) == Err(Unready::RightsOfStore) {
         return Err(not_applied(Unready::RightsOfStore));
-    }
-    let standing = node.require_original();
-    let is_copy = standing.is_err();
-    if !matches!(intent, Intent::Change(MapChange::Replace(_) | MapChange::Attach)) {
-        standing.map_err(Failure::from_reason)?;
     }
     let store = raft.whole_view().map_err(Failure::from_reason)?;
     let (cluster, map) = match store.ownership() {
@@ -57,30 +55,18 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
     };
     let (access, clients_use_tls) = (node.client_access(), node.tls.is_used_by_clients);
     let user = admin.arrival.client.principal().clone();
-    // Only the file of `--carp` may tell a restored copy where the newest map is.
-    let file = node.sharding.initial_map.as_ref().filter(|_| is_copy);
-    let unknown = file.map(|it| it.unknown_members(&store)).unwrap_or_default();
-    let reports = fetch_reports(node, &user, &unknown, map.epoch(), deadline).await;
-    if let Some((Member { id, .. }, Err(why))) = unknown.iter().zip(&reports).next()
-        && reports.iter().all(Result::is_err)
-    {
-        return Err(map_refused_failure(format!(
-            "cluster {id} of --carp may have a newer map, but {why}. Start it, or this cluster without that flag"
-        )));
-    }
-    let map = newest_map_of(map, reports.iter().flatten());
     let deadlines = node.deadlines();
     let requester = Requester {
         cluster: cluster.clone(),
         user,
-        is_copy,
+        cluster_id: raft.cluster.0,
         access,
         encrypts: node.encrypts(),
         clients_use_tls,
         deadlines,
     };
-    let times = (raft.handle.now(), raft.handle.time_of(deadline));
-    let mut changer = MapChanger::new(intent, requester, (&store, map), times, random_bits());
+    let deadline = raft.handle.time_of(deadline);
+    let mut changer = MapChanger::new(intent, requester, (&store, map), deadline, random_bits());
     drop(store);
     let mut input = Input::Done;
     let Changed { map, is_new, dropped_keys } = loop {
@@ -89,13 +75,10 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
         let step;
         (step, changer) = stepped.map_err(|error| map_refused_failure(error.to_string()))?;
         match step {
-            ControlFlow::Continue(step) => input = carry_out(node, raft, &cluster, step).await,
+            ControlFlow::Continue(step) => input = carry_out(node, &cluster, step).await,
             ControlFlow::Break(result) => break result?,
         }
     };
-    if is_copy {
-        node.sharding.serving.tell(Event::Attached);
-    }
     let map =
         MapChanged { changed: is_new, epoch: map.epoch().0, slots_left: Some(map.slots_to_move()) };
     Ok(MapTaken { map, dropped_keys: Some(dropped_keys) })

@@ -7,12 +7,12 @@ use futures_util::future::join_all;
 use kv_service::internal::sharding::{Input, Step};
 use kv_service::request::Request;
 
-use super::own_urls::locate;
+use super::attach::fill_ids;
 use crate::node::client::Client;
-use crate::node::{KvNode, RequestOrigin, RunningRaft, clusters};
+use crate::node::{KvNode, RequestOrigin, clusters};
 
 /// `own` is the name of this cluster, which the node may not know before its first map.
-pub async fn carry_out(node: &KvNode, raft: &RunningRaft, own: &ClusterName, step: Step) -> Input {
+pub async fn carry_out(node: &KvNode, own: &ClusterName, step: Step) -> Input {
     match step {
         Step::Survey { members, known_epoch, timeout } => {
             let surveys = members.iter().map(|it| clusters::survey(node, it, known_epoch, timeout));
@@ -33,7 +33,7 @@ pub async fn carry_out(node: &KvNode, raft: &RunningRaft, own: &ClusterName, ste
             });
             Input::Sent(join_all(Vec::from_iter(sends)).await)
         }
-        Step::Locate(own) => Input::Located(locate(node, raft, &own).await),
+        Step::FillIds => Input::Sent(vec![Box::pin(fill_ids(node)).await]),
         Step::Wait(pause) => {
             tokio::time::sleep(pause).await;
             Input::Done

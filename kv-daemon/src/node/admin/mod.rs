@@ -1,6 +1,7 @@
 //! The administration of a cluster, as typed calls for every front. Each needs an [`Admin`], and a
 //! front only translates the arguments and the result. `kv_service::admin` has the errors.
 
+pub mod attach;
 pub mod backup;
 pub mod blocking_leases;
 pub mod digest;
@@ -10,7 +11,6 @@ pub mod key_check;
 pub(super) mod map_change;
 pub(super) mod map_steps;
 pub mod members;
-pub(super) mod own_urls;
 pub mod passwords;
 pub mod rights;
 pub(super) mod settings;

@@ -18,7 +18,8 @@ use kv_service::admin::map_change::{
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::internal::sharding::{
-    Intent, REPORT_TIMEOUT, check_access, check_quotas, check_rights,
+    Finding, Intent, REPORT_TIMEOUT, check_access, check_quotas, check_rights, lost_data,
+    owns_slots,
 };
 use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::sharding::Report;
@@ -64,6 +65,11 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     });
     let findings = join_all(Vec::from_iter(surveys)).await;
     let mut clusters = map.members().iter().map(|it| &it.id).zip(&findings);
+    // A store gets its id only after every member has had the map.
+    let is_in_use = |it: &Finding| it.store_id.is_some() && matches!(it.report, Ok(Some(_)));
+    if findings.iter().any(is_in_use) && owns_slots(&map, &cluster) {
+        return Err(explain(map_refused_failure(lost_data(&cluster))));
+    }
     check_access(clusters.clone().map(|(name, it)| (name, it.access)))
         .and_then(|()| {
             clusters.try_for_each(|(name, it)| {
@@ -244,7 +250,7 @@ pub fn map_digest(map: &ShardMap) -> String {
     format!("{:016x}", XxHash64::oneshot(0, map.to_json().as_bytes()))
 }
 
-fn explain(mut failure: Failure) -> AdminError {
+pub(super) fn explain(mut failure: Failure) -> AdminError {
     if let Reason::MapRefused { why } = &mut failure.reason {
         *why = to_sentence(why);
     }

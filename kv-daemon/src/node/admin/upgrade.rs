@@ -1,4 +1,4 @@
-//! Raises the level of the cluster, and makes joining nodes prepare it. The rules are in
+//! Raises the level of the cluster, and checks the programs of the nodes that form or join it. The rules are in
 //! [`raft_core::level`]; this file asks the members and reads the clock.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ use crate::cluster::transport::http1::unexpected_status_message;
 use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
 use crate::node::{KvNode, RunningRaft};
 
-const FINISH_PATH: &str = "/cluster/upgrade/finish";
+pub(super) const FINISH_PATH: &str = "/cluster/upgrade/finish";
 
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_client::json::status::NodeProblem;
-use kv_service::internal::serving::COPY_ADVICE;
 
 use super::{damage, disk, quotas, slowness, status};
 use crate::config::memory::resident_bytes;
@@ -71,7 +70,6 @@ codes! {
     UnusableFile, "unusable-file", Warns, "correct the file, because a restart would fail";
     Rights, "rights", Warns, "until then, clients or other nodes are refused";
     ShardMap, "shard-map", Warns, "kv carp check compares the maps of all clusters";
-    Copy, "copy", Warns, "what is written here does not reach the store";
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
     OtherCluster, "other-cluster", Warns, "clients that have the same addresses may reach either cluster";
@@ -146,14 +144,9 @@ fn list_naming(node: &KvNode, visible: Vec<PrefixQuota>) -> Vec<Problem> {
     let now = node.raft().map(|it| it.handle.now()).unwrap_or_default();
     add(
         Code::ShardMap,
-        &mut node.sharding.serving.with(|it| it.problems(now, FAILING_TIME)).into_iter(),
-    );
-    add(
-        Code::Copy,
-        &mut node.verdict().state.is_unattached().then(|| COPY_ADVICE.to_owned()).into_iter(),
+        &mut node.sharding.serving.with(|it| it.problem(now, FAILING_TIME)).into_iter(),
     );
     let known = node.surroundings();
-    add(Code::ShardMap, &mut known.missing_keys.iter().cloned());
     add(Code::ShardMap, &mut known.store_problems.iter().cloned());
     add(Code::RestoreFlag, &mut known.use_of_restore.map(str::to_owned).into_iter());
     add(Code::Certificate, &mut known.certificates.iter().cloned());

@@ -95,8 +95,8 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             Unready::Floor
             | Unready::RightsOfStore
             | Unready::Map(_)
-            | Unready::Slots(_)
-            | Unready::Attachment(_)
+            | Unready::MemberIds(_)
+            | Unready::NotTheMember(_)
             | Unready::NewestMap(_),
         ) => (
             Code::NotServing,
@@ -107,7 +107,6 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
             Some(why) => (Code::SplitCluster, Some(why)),
             None => (Code::NotServing, Some(explain_standing(node, &status))),
         },
-        Err(why @ Unready::Place(_)) => (Code::ShardMap, Some(why.to_string())),
         Err(why @ Unready::TokensOfVoters) => (Code::NotServing, Some(why.to_string())),
         Err(why @ Unready::Tokens) => (Code::NoTokens, Some(why.to_string())),
         Err(why @ Unready::RightsOfCluster) => (Code::Rights, Some(why.to_string())),
@@ -122,9 +121,15 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     // Only other clusters can end these waits. They may come through a Service, whose probe excludes this check.
     let (storage_code, storage_problem) = match (storage_problem, verdict) {
         (None, Err(why @ Unready::RightsOfStore)) => (Code::Rights, Some(why.to_string())),
-        (None, Err(why @ (Unready::Map(_) | Unready::Slots(_) | Unready::NewestMap(_)))) => {
-            (Code::ShardMap, Some(why.to_string()))
-        }
+        (
+            None,
+            Err(
+                why @ (Unready::Map(_)
+                | Unready::MemberIds(_)
+                | Unready::NewestMap(_)
+                | Unready::NotTheMember(_)),
+            ),
+        ) => (Code::ShardMap, Some(why.to_string())),
         (problem, _) => (Code::Storage, problem),
     };
     let leader_problem = status.leader().is_none().then(|| explain_no_leader(node, raft, &status));

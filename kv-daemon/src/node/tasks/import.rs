@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use carp::moves::MoveId;
-use carp::{Member, ShardMap};
+use carp::Member;
 use raft_core::proposals::Outcome;
 
 use crate::node::clusters;
@@ -16,6 +15,7 @@ use crate::node::{KvNode, RunningRaft};
 use kv_service::internal::Fault;
 use kv_service::internal::needs_upload;
 use kv_service::internal::rights::Principal;
+use kv_service::internal::serving::State;
 use kv_service::request::Answer;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -27,10 +27,6 @@ use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The pause after a failed URL check. Before each import, the node checks that the URLs which the
-/// shard map lists for this cluster really lead to this cluster.
-const URL_CHECK_PAUSE: Duration = Duration::from_secs(3);
 
 /// The timeout for fetching or committing a piece (a batch of keys). It is long because a piece can contain a very
 /// large value. Also, once per move, the source has to scan all its keys before it sends a piece.
@@ -48,7 +44,7 @@ pub async fn run(node: Arc<KvNode>) {
             && raft.store.map_epoch().is_some()
             && is_ready_leader(raft)
             && node.require_original().is_ok()
-            && !node.verdict().state.doubts_place()
+            && node.verdict().state == State::Member
         {
             let store = raft.store.view();
             let step = importer.step(raft.handle.now(), &store, input);
@@ -85,13 +81,6 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     let mut timeout = node.deadlines().work;
     match MoveCommand::decode(&command) {
         Ok(MoveCommand::BeginImport(id, _)) => {
-            if let Some(ownership) = raft.store.ownership()
-                && let Err(why) = check_import(node, ownership.shard_map(), &id).await
-            {
-                node.note_attempt(TASK, Some(why));
-                tokio::time::sleep(URL_CHECK_PAUSE).await;
-                return Input::Failed;
-            }
             node.note_attempt(TASK, None);
             log::debug!("{id}: import");
         }
@@ -120,13 +109,6 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     }
 }
 
-async fn check_import(node: &KvNode, map: &ShardMap, id: &MoveId) -> Result<(), String> {
-    match map.member(&id.to) {
-        Some(own_member) => clusters::check_own_urls(node, own_member).await,
-        None => Ok(()),
-    }
-}
-
 async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
     let mut timeout = node.deadlines().work;
     match &request {
@@ -140,7 +122,7 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
         // Ask a different node each time: a node that lags behind does not know the outcome of the
         // move yet.
         ShardRequest::Outcome(_) => node.sharding.remote_clusters.prefer_next_node(&source.id),
-        ShardRequest::Report { .. } => {}
+        ShardRequest::Report { .. } | ShardRequest::Holdings => {}
     }
     let result = clusters::send_request(
         node,

@@ -42,7 +42,9 @@ pub async fn run(node: Arc<KvNode>) {
                 let barrier =
                     raft.handle.read_barrier(Some(Instant::now() + BARRIER_TIMEOUT)).await;
                 let file = sharding.initial_map.clone();
-                barrier.ok().map(|_| MapSync::new(file, node.client_access(), random_bits()))
+                barrier.ok().map(|_| {
+                    MapSync::new(file, raft.cluster.0, node.client_access(), random_bits())
+                })
             }
         };
         if sync.is_none() {
@@ -74,10 +76,10 @@ async fn run_round_if_due(node: &KvNode, raft: &RunningRaft, mut sync: MapSync) 
             relies_on_coordinator: sync.relies_on_coordinator(),
             vouches_until: sync.vouches_until(),
         });
-        if sync.is_displaced() {
-            node.sharding.serving.tell(Event::Displaced);
+        if let Some(map) = sync.take_ousting_map() {
+            node.sharding.serving.tell(Event::Saw(map.into()));
         }
         let Some(step) = step else { return Some(sync) };
-        input = carry_out(node, raft, &own, step).await;
+        input = carry_out(node, &own, step).await;
     }
 }

@@ -9,7 +9,6 @@ pub mod joining;
 pub mod machine;
 pub mod map_sync;
 pub mod membership;
-pub mod missing_keys;
 pub mod peer_settings;
 pub mod problem_log;
 mod reservations;

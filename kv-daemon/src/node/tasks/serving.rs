@@ -3,22 +3,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use carp::Epoch;
 use futures_util::future::join_all;
-use kv_service::admin::map_change::MapChange;
+use kv_client::ServerUrl;
 use kv_service::internal::serving::{Event, Input, Node, Step};
-use kv_service::internal::sharding::Intent;
-use kv_service::request::Failure;
+use kv_service::internal::sharding::{Intent, MapOrder};
+use kv_service::request::{Failure, Request};
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
+use crate::cluster::discovery::fetch_hello;
 use crate::node::admin::map_change::change_map;
-use crate::node::admin::own_urls::{look_at, node_addresses};
-use crate::node::admin::settings::fetch_settings;
 use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::clusters::survey_maps;
+use crate::node::events::members_event;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, RunningRaft};
+use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::serving::store;
 use crate::spawn;
 
@@ -35,11 +36,12 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             continue;
         };
         let epoch = view.ownership().map_or(0, |it| it.shard_map().epoch().0);
-        let facts = Node { is_leader: raft.handle.status().is_leader() };
+        let status = raft.handle.status();
+        let facts = Node { is_leader: status.is_leader(), cluster_id: raft.cluster.0 };
         if !facts.is_leader {
             node.note_attempt(FOLLOW_TASK, None);
         }
-        serving.with(|it| it.on(Event::Members(node_addresses(raft))));
+        serving.with(|it| it.on(members_event(&node, &status.core.membership)));
         let (stepping, now, has_maps) =
             (Arc::clone(&node), raft.handle.now(), !matches!(input, Input::Done(_)));
         let step = move || stepping.sharding.serving.with(|it| it.step(now, &view, facts, input));
@@ -70,31 +72,31 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             Step::CatchUp => {
                 Input::Done(raft.read_barrier(Instant::now() + node.deadlines().work).await.is_ok())
             }
-            Step::AskPeers => Input::Done(has_serving_peer(&node, raft).await),
             Step::Survey(members) => Input::Surveyed(survey_maps(&node, &members).await),
-            Step::Look(member) => Input::Seen(look_at(&node, raft, &member).await),
-            Step::FollowNodes => conclude(
-                &node,
-                FOLLOW_TASK,
-                follow_nodes(&node).await.err().map(|it| format!("{:?}", it.reason)),
-            ),
+            Step::FindTwin(urls) => {
+                let answers = join_all(Vec::from_iter(urls.iter().map(|it| is_twin(&node, it))));
+                Input::Done(answers.await.contains(&true))
+            }
+            Step::Resign(epoch) => Input::Done(resign(&node, epoch).await.is_some()),
+            Step::FollowNodes { listed, urls } => {
+                let followed = follow_nodes(&node, Intent::FollowNodes { listed, urls }).await;
+                conclude(&node, FOLLOW_TASK, followed.err().map(|it| format!("{:?}", it.reason)))
+            }
         };
     }
 }
 
 /// A store asks only the nodes that its map lists, and only while it runs.
 pub fn learn_from_peer(node: &KvNode, settings: &Value) {
-    if settings["doubts_place"] == true {
-        node.sharding.serving.tell(Event::PeerDoubts);
+    if !node.cluster().is_some_and(|it| settings["cluster"] == it.to_string()) {
+        return;
     }
-    let name = settings["asked_as"].as_str().filter(|_| is_peer(node, settings));
-    if let Some(name) = name.and_then(carp::ClusterName::new) {
+    if let Some(epoch) = settings["replaced_at"].as_u64() {
+        node.sharding.serving.tell(Event::PeerIsReplaced(Epoch(epoch)));
+    }
+    if let Some(name) = settings["asked_as"].as_str().and_then(carp::ClusterName::new) {
         node.sharding.serving.tell(Event::AskedAsMember(name));
     }
-}
-
-fn is_peer(node: &KvNode, settings: &Value) -> bool {
-    node.cluster().is_some_and(|it| settings["cluster"] == it.to_string())
 }
 
 fn conclude(node: &KvNode, task: &'static str, failure: Option<String>) -> Input {
@@ -103,18 +105,28 @@ fn conclude(node: &KvNode, task: &'static str, failure: Option<String>) -> Input
     input
 }
 
-async fn has_serving_peer(node: &KvNode, raft: &RunningRaft) -> bool {
-    let status = raft.handle.status();
-    let peers = status.core.membership.members().filter(|(id, _)| *id != node.me.node_id);
-    let answers =
-        join_all(Vec::from_iter(peers.map(|(_, it)| fetch_settings(node, &it.address)))).await;
-    let serves = |it: &Value| it["has_unchecked_slots"] == false && it["doubts_place"] != true;
-    answers.iter().flatten().any(|it| is_peer(node, it) && serves(it))
+/// Whether the process at `url` is another one that runs on a copy of this node's directory.
+async fn is_twin(node: &KvNode, url: &str) -> bool {
+    let Ok(url) = url.parse::<ServerUrl>() else { return false };
+    let tls = node.tls.between_nodes.as_deref();
+    let hello = fetch_hello(url.authority(), tls, node.deadlines_for_client()).await;
+    hello.is_ok_and(|it| {
+        it.identity.node_id == node.me.node_id && it.identity.address != node.me.address
+    })
 }
 
-async fn follow_nodes(node: &KvNode) -> Result<(), Failure> {
+async fn resign(node: &KvNode, epoch: Epoch) -> Option<()> {
+    let (cluster, map_json) = (node.cluster_name()?, MapOrder::Resign(epoch).encode());
+    let (deadline, name) = (Instant::now() + node.deadlines().work, cluster.clone());
+    let request = Request::SetMap { cluster, map_json };
+    node.serve_request(request, deadline, RequestOrigin::of_node()).await.ok()?;
+    log::warn!("the shard map of epoch {epoch} shows that this cluster is not the member {name}");
+    Some(())
+}
+
+async fn follow_nodes(node: &KvNode, intent: Intent) -> Result<(), Failure> {
     let client = Client::trusted();
     let deadline = Instant::now() + node.deadlines().change;
     let admin = Admin::new(Arrival::local(node, &client, deadline))?;
-    change_map(admin, Intent::Change(MapChange::FollowNodes)).await.map(drop)
+    change_map(admin, intent).await.map(drop)
 }

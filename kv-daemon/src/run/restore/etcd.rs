@@ -35,12 +35,6 @@ impl EtcdSnapshot {
         // A pipe can be read only once.
         let file = path.is_file().then(|| File::open(path).ok()).flatten();
         let Some(file) = file.filter(|it| is_snapshot(it)) else { return Ok(None) };
-        if !flags.restore_urls.is_empty() || flags.restore_map.is_some() {
-            return Err(
-                "a snapshot of etcd has no shard map: leave out --restore-urls and --restore-map"
-                    .to_owned(),
-            );
-        }
         let (file, contents) = Snapshot::open(file).map_err(|it| it.to_string())?;
         let long_keys = contents.keys.keys().filter(|key| !is_valid_key(key));
         let long_keys =

@@ -1,17 +1,18 @@
 //! All clusters of a shard map have the same rights, whichever of them is down, new or restored.
 
-use std::fs;
-
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::support::certificates::peer_flags;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::base64;
-use crate::support::kv::new_token;
-use crate::support::rights::Caller;
+use crate::support::kv::{kv_at, kv_ok, new_token};
+use crate::support::rights::{Caller, SecuredStore};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
+
+/// The exit code of `kv`.
+const UNAUTHORIZED: i32 = 7;
 
 fn start(cluster: &mut Cluster) {
     cluster.spawn_node(0);
@@ -103,25 +104,39 @@ fn rights_reach_every_cluster() {
         let moves = store.kv(&["--token", &root.token, "carp", "moves", "--watch"]);
         moves.code == Some(0)
     });
+}
 
-    // The backup has a token that is revoked later.
-    let ((revoked, revocation), backup) = (root.new_token("pay"), store.path("backup"));
-    fs::write(&backup, root.own_backup()).unwrap();
+/// The token was revoked after the backup, so only the restored clusters know it.
+#[test]
+fn a_token_of_the_backup_attaches_a_whole_set_but_no_cluster_to_one_that_stays() {
+    let mut store = SecuredStore::with_nodes(1);
+    let (key, set) = (store.key_of(1, "k"), store.path("set").display().to_string());
+    let root = Caller::nobody(store.port(1)).enable();
+    let (read, (revoked, revocation)) = (format!("GET /kv/{key}"), root.new_token("root"));
+    let [as_root, as_revoked] = [&root, &revoked].map(|it| format!("--token {}", it.token));
+    root.expect(201, &format!("PUT /kv/{key}"));
+    kv_ok(root.port, &format!("{as_root} backup {set}"), "");
     root.expect(200, &revocation);
-    store.clusters.iter_mut().for_each(Cluster::stop_all);
-    let setup = store.clusters[1].node_setup_mut(0);
-    setup.data_dir.set_file_name("restored");
-    setup.flags = [flags, vec![format!("--restore={}", backup.display())]].concat();
-    start(&mut store.clusters[1]);
-    let list = "GET /kv?prefix=pay/&consistency=stale&timeout=200ms";
-    let refusal = wait_for("b waits for the rights", || {
-        let response = revoked.send(list, &[]);
-        assert!([503, 504].contains(&response.status), "{}", response.text());
-        Some(response).filter(|it| it.problem_kind() == "no-rights")
-    });
-    assert!(refusal.text().contains("waits for the rights"), "{}", refusal.text());
-    [0, 2, 3].into_iter().for_each(|i| start(&mut store.clusters[i]));
-    root.expect(200, "POST /carp/attach");
-    revoked.expect(401, list);
-    expect_everywhere(&pay, 200, &[b]);
+
+    store.restore(1, &set);
+    revoked.expect(503, &read);
+    for port in store.ports() {
+        let attach = format!("{as_revoked} carp attach b={}", store.member(1).urls[0]);
+        let refusal = kv_at(port, &attach);
+        assert_eq!(refusal.code, Some(UNAUTHORIZED), "{refusal:?}");
+    }
+    root.expect(503, &read);
+    let output = store.try_attach(&[1], &as_root);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    revoked.expect(401, &read);
+    root.expect(200, &read);
+
+    [0, 1].into_iter().for_each(|it| store.restore(it, &set));
+    assert_eq!(store.try_attach(&[1, 0], "").code, Some(UNAUTHORIZED));
+    let output = store.try_attach(&[1, 0], &as_revoked);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    for port in store.ports() {
+        revoked.at(port).expect(200, &read);
+        Caller::nobody(port).expect(401, &read);
+    }
 }

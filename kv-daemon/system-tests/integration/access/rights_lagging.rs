@@ -2,9 +2,8 @@
 
 use serde_json::json;
 
-use crate::support::kv::{kv, kv_ok};
 use crate::support::rights::{Caller, SecuredStore};
-use crate::support::{wait_for, wait_until};
+use crate::support::wait_until;
 
 /// The rights arrive while the request waits for the leader.
 #[test]
@@ -68,34 +67,26 @@ fn a_change_whose_body_arrives_after_the_rights_is_refused() {
     }
 }
 
-/// The cluster cannot tell who has been deleted since its backup, or whether rights were turned on.
+/// No cluster is left that could have newer rights.
 #[test]
-fn only_a_token_of_the_file_ends_the_wait_for_a_lost_cluster() {
+fn a_restored_cluster_that_forgets_all_others_goes_by_the_rights_of_its_backup() {
     for has_rights_in_backup in [true, false] {
         let mut store = SecuredStore::with_nodes(1);
         let nobody = Caller::nobody(store.port(1));
-        let admin = if has_rights_in_backup { nobody.enable() } else { nobody };
+        let admin = if has_rights_in_backup { nobody.enable() } else { nobody.clone() };
         store.restore_b_alone(&admin.own_backup());
-        admin.expect(200, "GET /carp");
-        for line in ["DELETE /carp/members/a?accept_data_loss", "POST /carp/attach"] {
-            let refusal = wait_for("the cluster waits for the rights", || {
-                Some(admin.expect(503, line)).filter(|it| it.problem_kind() == "no-rights")
-            });
-            assert!(refusal.text().contains("--auth-file"), "{line}: {}", refusal.text());
-        }
+        admin.expect(200, "GET /readyz?exclude=storage");
+        admin.expect(503, "PUT /kv/a");
 
-        let file = store.path("tokens").display().to_string();
-        let made = kv(&["token", "new", "ada", "--role", "admin", "--file", &file]);
-        let ada = admin.with_token(made.text().trim());
-        let b = &mut store.clusters[1];
-        b.stop(0);
-        b.node_setup_mut(0).flags.push(format!("--auth-file={file}"));
-        b.spawn_node(0);
-        b.daemon(0).wait_for_log_text("restored the snapshot");
-        ada.expect(200, "GET /carp");
-        let forget = format!("--token {} carp forget a --accept-data-loss --yes", ada.token);
-        kv_ok(ada.port, &forget, "");
-        ada.expect(201, "PUT /kv/a");
-        ada.expect(200, "GET /readyz");
+        let clusters = json!({ "b": store.member(1).urls });
+        let wish = json!({ "clusters": clusters, "forget": ["a"], "accept_data_loss": true });
+        let attach = format!("POST /carp/attach {wish}");
+        if has_rights_in_backup {
+            nobody.expect(401, &attach);
+        }
+        admin.expect(200, &attach);
+        admin.expect(201, "PUT /kv/a");
+        nobody.expect(if has_rights_in_backup { 401 } else { 200 }, "GET /kv/a");
+        admin.expect(200, "GET /readyz");
     }
 }

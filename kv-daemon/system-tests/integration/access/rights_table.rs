@@ -59,10 +59,9 @@ const _: fn(Unready) -> State = |why| match why {
     | Unready::TokensOfVoters
     | Unready::RightsOfCluster => State::Restarted,
     Unready::RightsOfStore
-    | Unready::Slots(_)
+    | Unready::MemberIds(_)
     | Unready::NewestMap(_)
-    | Unready::Place(_)
-    | Unready::Attachment(_)
+    | Unready::NotTheMember(_)
     | Unready::Map(_) => State::Restored,
 };
 
@@ -71,6 +70,9 @@ const DIAGNOSES: &str = "GET /health, GET /metrics";
 
 /// They tell which clusters it waits for.
 const LAYOUT: &str = "GET /cluster/status, GET /carp, GET /carp/moves";
+
+/// A whole set has no other rights than those of its backup. A cluster that stays checks the operator again.
+const ATTACH: &str = "POST /carp/attach";
 
 /// Like stale reads, they need no leader, and show only what the node had before the change that it has missed.
 const OWN_COPY: &str = "GET /, GET /auth, GET /events, GET /openapi.json, GET /watch?key={key}, GET /cluster/status, \
@@ -89,7 +91,8 @@ impl State {
             State::Serving => &[],
             State::Returning => &[DIAGNOSES, OWN_COPY, OWN_COPY_OF_OPEN_NODE],
             State::Removed => &[DIAGNOSES],
-            State::Restarted | State::Restored => &[DIAGNOSES, LAYOUT],
+            State::Restarted => &[DIAGNOSES, LAYOUT],
+            State::Restored => &[DIAGNOSES, LAYOUT, ATTACH],
         }
     }
 

@@ -14,10 +14,8 @@ use kv_client::{MapChange, Precondition};
 use kv_service::request::{LIST_ITEMS_MAX, ListQuery};
 
 use crate::support::budget;
-use crate::support::daemon::Setup;
 use crate::support::http::Request;
-use crate::support::kv::kv;
-use crate::support::sandbox::Sandbox;
+use crate::support::kv::{kv, kv_ok};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
 use crate::support::{SetOnDrop, number_from_env, wait_until};
 
@@ -101,7 +99,7 @@ fn a_set_shows_one_moment_while_slots_move_and_nodes_are_killed() {
 }
 
 #[test]
-fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
+fn a_set_from_the_middle_of_a_move_becomes_a_new_store_beside_the_running_one() {
     budget::reserve(6);
     let live = three_clusters();
     live.start_change(MapChange::LimitCopyRate(1024));
@@ -110,51 +108,34 @@ fn a_set_from_the_middle_of_a_move_is_restored_at_other_addresses() {
         let progress = live.runtime.block_on(live.client.moves());
         progress.is_ok_and(|it| it.reports().any(|report| report.import.is_some()))
     });
-    let set = live.path("set").display().to_string();
-    assert_eq!(live.kv(&["backup", &set]).code, Some(0));
+    let set = live.back_up("set");
 
-    let sandbox = Sandbox::new();
-    let mut setups =
-        [0, 1, 2].map(|i| Setup::new(sandbox.root(), NAMES[i], sandbox.reserve_port()));
-    let urls = setups.each_ref().map(|it| format!("{}={}", it.name, it.address()));
-    let mut start = |i: usize, file: &str, urls: &[String]| {
-        setups[i].flags =
-            ["--restore", file, "--restore-urls", &urls.join(",")].map(str::to_owned).into();
-        setups[i].start()
-    };
-    let file = |i: usize| format!("{set}.{}", NAMES[i]);
-    start(0, &set, &urls).wait_for_log_text("this is the manifest of a set");
-    start(0, &file(0), &urls[..2]).wait_for_log_text(&format!("{} has no URL", NAMES[2]));
-    let mut copies = [0, 1, 2].map(|i| start(i, &file(i), &urls));
-    copies.iter_mut().for_each(|copy| copy.wait_ready());
-    let port = copies[1].setup().port.to_string();
-    let on_copy = |args: &[&str]| {
-        let output = kv(&[&["-p", &port, "--timeout", "60s"], args].concat());
-        assert_eq!(output.code, Some(0), "{output:?}");
-        output.text().lines().count()
-    };
-    on_copy(&["carp", "limit", "off"]);
-    on_copy(&["carp", "moves", "--watch"]);
-    assert_eq!(on_copy(&["export"]), KEY_COUNT);
-    (0..10).for_each(|it| _ = on_copy(&["delete", &format!("k{it}")]));
-    assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);
-    assert_eq!(live.shard_map().pace().limit_bytes_per_s, 1024);
+    let layout =
+        ShardingLayout { member_count: 0, spare_count: 3, nodes_per_cluster: 1, slot_bits: 12 };
+    let mut copy = ShardedClusters::prepare(&layout);
+    for (cluster, name) in copy.clusters.iter_mut().zip(NAMES) {
+        cluster.start_from(&format!("{set}.{name}"));
+    }
+    for (clusters, flags, why) in
+        [(&[0, 1, 2][..], "", "add --new-store"), (&[0, 1], "--new-store", "c is not named")]
+    {
+        let refusal = copy.try_attach(clusters, flags);
+        assert!(refusal.code == Some(1) && refusal.stderr.contains(why), "{refusal:?}");
+    }
+    let output = copy.try_attach(&[0, 1, 2], "--new-store");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let [ours, theirs] =
+        [&copy, &live].map(|it| it.get(2, "/carp").header("kv-store-id").to_owned());
+    assert!(ours.len() == 16 && ours != theirs, "{ours} {theirs}");
 
-    // Neither a file of another set nor a live cluster can stand in.
-    let [_first, _second, third] = copies;
-    let mut setup = Setup { data_dir: sandbox.path("later"), ..third.setup().clone() };
-    drop(third);
-    assert_eq!(live.kv(&["backup", &set]).code, Some(0));
-    setup.start().wait_for_log_text("only with files of one set");
-    let live_urls = [0, 1].map(|i| format!("{}=127.0.0.1:{}", NAMES[i], live.port(i)));
-    setup.flags[3] = format!("{},{}", live_urls.join(","), urls[2]);
-    let mixed = Setup { data_dir: sandbox.path("mixed"), ..setup }.start();
-    mixed.wait_problem("shard-map", "may have taken over slots");
-    let port = mixed.setup().port.to_string();
-    let delete = kv(&["-p", &port, "--timeout", "2s", "delete", "k", "--prefix", "--yes"]);
-    // The timeout may end between two refusals, or during a request.
-    assert!(matches!(delete.code, Some(3 | 6)), "{delete:?}");
+    let on_copy = |line: &str| kv_ok(copy.port(1), line, "").text().lines().count();
+    on_copy("carp limit off");
+    on_copy("carp moves --watch");
+    assert_eq!(on_copy("export"), KEY_COUNT);
+    (0..10).for_each(|it| _ = on_copy(&format!("delete k{it}")));
     assert_eq!(live.kv(&["export"]).text().lines().count(), KEY_COUNT);
+    let map = live.shard_map();
+    assert_eq!((map.pace().limit_bytes_per_s, &map.members()[1]), (1024, &live.member(1)));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use crate::support::budget;
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::http::{Connection, Request};
-use crate::support::kv::{kv, spawn_kv};
+use crate::support::kv::{kv, kv_ok, spawn_kv};
 use crate::support::process::{Exit, Process};
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, to_cluster_name};
 use crate::support::{TIMEOUT, wait_until};
@@ -215,8 +215,12 @@ fn a_client_drops_the_newer_shard_map_of_clusters_that_were_replaced() {
     let old_epoch = sharded.shard_map().epoch();
     read(&sharded.runtime, &sharded.client).unwrap();
     sharded.clusters.iter_mut().for_each(|cluster| wipe(cluster, 0));
-    sharded.clusters.iter_mut().for_each(Cluster::spawn_all);
-    sharded.clusters.iter_mut().for_each(|cluster| cluster.daemon(0).wait_ready());
+    for cluster in &mut sharded.clusters {
+        // Without a file, the epochs of a store begin at 1.
+        cluster.node_setup_mut(0).flags.truncate(2);
+        cluster.start_all();
+    }
+    kv_ok(sharded.port(0), &format!("carp add b --url {}", sharded.member(1).urls[0]), "");
     assert_replaced(read(&sharded.runtime, &sharded.client));
     wait_until("the client has the map of the new clusters", || {
         let map = finish(&sharded.runtime, sharded.client.shard_map());

@@ -11,6 +11,7 @@ use crate::support::daemon::{Exit, Setup};
 use crate::support::http::Request;
 use crate::support::kv::kv;
 use crate::support::releases::{Fixture, call, key_state, unpack};
+use crate::support::restores::NOT_THE_MEMBER;
 use crate::support::sandbox::Sandbox;
 
 fn path_of(sandbox: &Sandbox, name: &str) -> String {
@@ -110,7 +111,7 @@ fn kv_recover_keeps_the_keys_and_the_map() {
             Setup { data_dir: new_dir.into(), ..Setup::new(sandbox.root(), node_name, port) };
         let mut node = setup.start();
         match name {
-            "map-only-clean" => drop(node.wait_problem("shard-map", "may have taken over slots")),
+            "map-only-clean" => drop(node.wait_problem("shard-map", NOT_THE_MEMBER)),
             _ => node.wait_ready(),
         }
         let status = call(&node, &Request::get("/cluster/status")).json();

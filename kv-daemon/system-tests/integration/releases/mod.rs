@@ -5,6 +5,7 @@ mod ac9c422;
 mod in_process;
 mod levels;
 mod old_data;
+mod sharded_upgrade;
 mod upgrade;
 
 use crate::support::releases::check_release;

@@ -93,9 +93,9 @@ fn old_cluster(program: PathBuf, flags: &[&str]) -> Cluster {
     cluster
 }
 
-fn leave_out() {
+pub fn leave_out() {
     // `eprintln!` would show nothing for a test that passes.
-    let line = b"\nleft out: upgrades by mistake, which need a release: see .ci/rolling-upgrade\n";
+    let line = b"\nleft out: an upgrade that needs a release: see .ci/rolling-upgrade\n";
     std::io::stderr().write_all(line).unwrap();
 }
 

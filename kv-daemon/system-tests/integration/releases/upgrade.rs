@@ -13,6 +13,7 @@ use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::Meta;
 use serde_json::Value;
 
+use super::sharded_upgrade::wait_for_member_ids;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::files::read_all;
@@ -26,13 +27,13 @@ use crate::support::{wait_for, wait_until};
 pub const STAND_IN: &str = "--max-level=10";
 
 /// Chooses the program of a node.
-type Program = fn(&mut Setup);
+pub type Program = fn(&mut Setup);
 
 pub fn previous_release() -> Option<PathBuf> {
     std::env::var_os("PREVIOUS_KV_DAEMON").map(PathBuf::from)
 }
 
-fn use_old_program(setup: &mut Setup) {
+pub fn use_old_program(setup: &mut Setup) {
     match previous_release() {
         Some(program) => setup.program = program,
         None => setup.flags.push(STAND_IN.to_owned()),
@@ -44,7 +45,7 @@ pub fn use_new_program(setup: &mut Setup) {
     setup.flags.retain(|flag| flag != STAND_IN);
 }
 
-fn restart_with(cluster: &mut Cluster, i: usize, choose_program: Program) {
+pub fn restart_with(cluster: &mut Cluster, i: usize, choose_program: Program) {
     cluster.stop(i);
     choose_program(cluster.node_setup_mut(i));
     cluster.start_node(i);
@@ -209,6 +210,7 @@ fn two_clusters_are_upgraded_while_slots_move() {
     check_digests(&sharded.clusters[0]);
     restart_with(&mut sharded.clusters[1], 2, new);
     check_upgrade(&sharded.clusters[0], 0, "finish", 0, &format!("b: at level {LEVEL_MAX}"));
+    wait_for_member_ids(&sharded);
     check_digests(&sharded.clusters[0]);
     keys.sort();
     assert_eq!(sharded.kv(&["list", "--keys", "--all"]).text().lines().collect::<Vec<_>>(), keys);
@@ -325,21 +327,13 @@ fn no_cluster_joins_or_leaves_until_the_upgrade_is_finished() {
     sharded.change_and_wait(Change::Drain(sharded.member(1).id));
     let check_refused = |sharded: &ShardedClusters, args: &[&str]| {
         let output = sharded.kv(&[&["carp"], args].concat());
-        assert!(
-            output.code != Some(0) && output.stderr.contains(" upgrade finish. "),
-            "{output:?}"
-        );
+        assert!(output.code != Some(0) && output.stderr.contains(" upgrade finish."), "{output:?}");
     };
     check_refused(&sharded, &["add", "c", "--url", &sharded.member(2).urls[0]]);
     check_refused(&sharded, &["remove", "b"]);
     sharded.clusters[1].kill_all();
-    let forget = ["carp", "forget", "b", "--accept-data-loss"];
-    check_refused(&sharded, &forget[1..]);
-
-    restart_with(&mut sharded.clusters[0], 0, use_new_program);
-    assert_eq!(sharded.call(0, &Request::post("/cluster/upgrade/finish", b"")).status, 200);
-    let output = sharded.kv(&forget);
-    assert_eq!(output.code, Some(0), "{output:?}");
+    let output = sharded.kv(&["carp", "forget", "b", "--accept-data-loss"]);
+    assert!(output.code == Some(1) && output.stderr.contains("finish its upgrade"), "{output:?}");
 }
 
 /// `kv` of 0.7.0 asks each cluster, and a node of today would answer for all of them.

@@ -1,4 +1,4 @@
-//! A sharded store whose clusters are down, lost, emptied, busy or out of reach.
+//! A sharded store whose clusters are down, busy or out of reach.
 
 use std::fs;
 
@@ -10,14 +10,8 @@ use crate::support::cluster::Cluster;
 use crate::support::etcd::base64;
 use crate::support::forwarded_port::ForwardedPort;
 use crate::support::http::{Request, send_once};
-use crate::support::kv::{KvOutput, kv, kv_at};
-use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
-
-fn start(member_count: usize) -> ShardedClusters {
-    let layout =
-        ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    ShardedClusters::start(layout)
-}
+use crate::support::kv::{KvOutput, kv};
+use crate::support::sharded_clusters::{NAMES, ShardedClusters, to_cluster_name};
 
 #[track_caller]
 fn run(port: u16, line: &str) -> KvOutput {
@@ -28,7 +22,7 @@ fn run(port: u16, line: &str) -> KvOutput {
 
 #[test]
 fn a_request_needs_only_the_clusters_of_its_keys() {
-    let mut store = start(3);
+    let mut store = ShardedClusters::of_single_nodes(3, 0);
     let (port, tag) = (store.port(0), store.key_of(1, "tag"));
     store.write_keys(&[1, 2].map(|it| format!("{{{tag}}}/{it}")), 1);
     store.clusters[2].kill(0);
@@ -42,42 +36,8 @@ fn a_request_needs_only_the_clusters_of_its_keys() {
 }
 
 #[test]
-fn a_cluster_that_restarts_empty_is_a_problem_of_the_store() {
-    for keeps_file in [true, false] {
-        let mut store = start(2);
-        let (port, keys) = (store.port(0), [0, 1].map(|i| store.key_of(i, "k")));
-        store.clusters[1].kill(0);
-        let setup = store.clusters[1].node_setup_mut(0);
-        fs::remove_dir_all(&setup.data_dir).unwrap();
-        setup.flags.truncate(if keeps_file { 4 } else { 2 });
-        store.clusters[1].spawn_node(0);
-        for cluster in &mut store.clusters {
-            cluster.daemon(0).wait_problem("shard-map", "kv carp forget b");
-        }
-        for key in &keys {
-            let put = store.clusters[1].daemon(0).call(&Request::put(&format!("/kv/{key}"), b"v"));
-            assert_eq!(put.unwrap().status, 503);
-        }
-        for command in ["health", "doctor"] {
-            let output = store.kv(&[command]);
-            assert!(
-                output.code == Some(8) && output.text().contains(" carp forget b"),
-                "{output:?}"
-            );
-        }
-        let backup = format!("--timeout 1s backup {}", store.path("set").display());
-        for port in store.ports() {
-            assert_ne!(kv_at(port, &backup).code, Some(0), "at {port}");
-        }
-        run(port, "carp forget b --accept-data-loss");
-        store.clusters[0].daemon(0).wait_no_problem("shard-map");
-        run(port, &format!("put {} v", keys[1]));
-    }
-}
-
-#[test]
 fn a_watch_of_several_clusters_resumes_from_its_position() {
-    let store = start(2);
+    let store = ShardedClusters::of_single_nodes(2, 0);
     let (port, [busy, quiet]) = (store.port(0), [0, 1].map(|i| store.key_of(i, "jobs/")));
     let put = |key: &str, value: &str| drop(run(port, &format!("put {key} {value}")));
     (0..5).for_each(|it| put(&busy, &it.to_string()));
@@ -156,7 +116,7 @@ fn kv_works_through_one_forwarded_port() {
 
 #[test]
 fn a_request_for_a_named_cluster_is_answered_by_no_other() {
-    let mut store = start(3);
+    let mut store = ShardedClusters::of_single_nodes(3, 0);
     let port = store.port(0);
     let get = |target: &str| send_once(port, &Request::get(target)).unwrap();
     for name in ["a", "b"] {
@@ -173,7 +133,7 @@ fn a_request_for_a_named_cluster_is_answered_by_no_other() {
 
 #[test]
 fn etcds_api_deletes_a_plain_prefix_if_it_may_scatter() {
-    let store = start(2);
+    let store = ShardedClusters::of_single_nodes(2, 0);
     store.write_keys(&[store.key_of(0, "web/"), store.key_of(1, "web/"), "x".to_owned()], 1);
     let body = json!({ "key": base64("web/"), "range_end": base64("web0") }).to_string();
     let delete = |headers: &[&str]| {

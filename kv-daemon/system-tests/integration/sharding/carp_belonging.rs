@@ -1,7 +1,5 @@
 //! A cluster takes maps, moves and requests only from its own store.
 
-use std::fs;
-
 use carp::Change;
 use serde_json::json;
 
@@ -11,8 +9,10 @@ use crate::support::certificates::peer_flags;
 use crate::support::cluster::Cluster;
 use crate::support::forwarded_port::ForwardedPort;
 use crate::support::http::{Request, send_once};
-use crate::support::kv::{kv, new_token};
-use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
+use crate::support::kv::{kv, kv_at, kv_ok, new_token};
+use crate::support::sharded_clusters::{
+    ShardedClusters, ShardingLayout, shard_map_at, to_cluster_name,
+};
 use crate::support::wait_until;
 
 fn keys() -> Vec<String> {
@@ -21,9 +21,7 @@ fn keys() -> Vec<String> {
 
 /// Two clusters, with the same names in every store.
 fn start_store() -> ShardedClusters {
-    let layout =
-        ShardingLayout { member_count: 1, spare_count: 1, nodes_per_cluster: 1, slot_bits: 8 };
-    let mut store = ShardedClusters::start(layout);
+    let mut store = ShardedClusters::of_single_nodes(1, 1);
     store.change_and_wait(Change::Add(store.member(1)));
     store.settle();
     store
@@ -56,33 +54,25 @@ fn a_cluster_of_another_store_at_a_known_address_changes_nothing() {
     assert_eq!(Vec::from_iter(ours.kv(&["list", "--keys", "--all"]).text().lines()), keys());
 }
 
+/// Regression: a watch that was running got its old changes after the new ones.
 #[test]
-fn a_store_keeps_its_id_unless_it_is_restored_at_other_addresses() {
-    budget::reserve(4);
+fn a_cluster_that_was_removed_is_added_again_only_when_it_is_empty() {
     let mut store = start_store();
-    let id_at =
-        |port| send_once(port, &Request::get("/carp")).unwrap().header("kv-store-id").to_owned();
-    let (id, set) = (id_at(store.port(0)), store.path("set").display().to_string());
-    assert_eq!((id.len(), id_at(store.port(1))), (16, id.clone()));
-    assert_eq!(store.kv(&["backup", &set]).code, Some(0));
-
-    let mut copies = [0, 1].map(|_| Cluster::prepare(1, &[]));
-    let urls = [0, 1].map(|i| format!("{}=http://127.0.0.1:{}", NAMES[i], copies[i].ports()[0]));
-    for (copy, name) in copies.iter_mut().zip(NAMES) {
-        copy.node_setup_mut(0).flags =
-            vec![format!("--restore={set}.{name}"), format!("--restore-urls={}", urls.join(","))];
-        copy.spawn_node(0);
+    let (a, key) = (store.port(0), store.key_of(1, "k"));
+    for line in
+        [&format!("put {key} old"), "carp drain b", "carp remove b", &format!("put {key} new")]
+    {
+        kv_ok(a, line, "");
     }
-    copies.iter_mut().for_each(Cluster::start_all);
-    let [first, second] = copies.each_ref().map(|it| id_at(it.ports()[0]));
-    assert!(first == second && first != id, "{first} {second} {id}");
+    let (add, map) = (format!("carp add b --url {}", store.member(1).urls[0]), shard_map_at(a));
+    let refused = kv_at(a, &add);
+    assert!(refused.code == Some(1) && refused.stderr.contains("empty data dir"), "{refused:?}");
+    assert_eq!(shard_map_at(a), map);
 
-    store.clusters[1].kill(0);
-    let setup = store.clusters[1].node_setup_mut(0);
-    fs::remove_dir_all(&setup.data_dir).unwrap();
-    setup.flags.push(format!("--restore={set}.b"));
-    restart(&mut store.clusters[1], 0);
-    assert_eq!(id_at(store.port(1)), id);
+    store.lose(1);
+    store.clusters[1].start_all();
+    kv_ok(a, &add, "");
+    assert_eq!(store.clusters[1].get(0, &format!("/kv/{key}")), b"new");
 }
 
 #[test]
@@ -112,8 +102,8 @@ fn a_store_with_tokens_adds_no_cluster_without_them() {
         (closed.sandbox.path("set").display().to_string(), Cluster::prepare(1, &[]));
     assert_eq!(kv(&["-p", &port, "--token", &token, "backup", &set]).code, Some(0));
     open.kill(0);
-    copy.node_setup_mut(0).flags = [flags, vec![format!("--restore={set}.b")]].concat();
-    restart(&mut copy, 0);
+    copy.node_setup_mut(0).flags = flags;
+    copy.start_from(&format!("{set}.b"));
     let refused = kv(&["-p", &copy.ports()[0].to_string(), "carp", "attach"]);
     assert!(refused.code != Some(0) && refused.stderr.contains("--auth-file"), "{refused:?}");
 }

@@ -6,7 +6,7 @@ use std::fs;
 
 use crate::support::budget;
 use crate::support::cluster::Cluster;
-use crate::support::http::{Request, Response};
+use crate::support::http::{Request, Response, send_once};
 use crate::support::sharded_clusters::{
     NAMES, ShardedClusters, ShardingLayout, shard_map_at, to_cluster_name,
 };
@@ -124,16 +124,18 @@ fn a_client_with_a_map_is_redirected_to_the_owner() {
     let map = shard_map_at(store.port(A));
     let (path_in_a, path_in_b) =
         (key_path(&key_owned_by(&map, "a")), key_path(&key_owned_by(&map, "b")));
-    let put_with_header = |target, epoch_header| {
+    let put_with_header = |target, epoch_header: &str| {
         store.call(A, &Request::put(target, b"v").with_headers(&[epoch_header]))
     };
+    let epoch = map.epoch().0;
+    let newer_epoch = format!("Carp-Epoch: {}", epoch + 1);
     let redirect = put_with_header(&path_in_b, "Carp-Epoch: 1");
     let body = assert_problem(&redirect, 421, "moved");
     let moved = carp::Moved::from_json(&redirect.body).expect("a redirect");
     let slot = map.slot(key_owned_by(&map, "b").as_bytes());
     assert_eq!(
-        (moved.slot, moved.owner, moved.slot_epoch, moved.epoch.0),
-        (slot, to_cluster_name("b"), 1, 1)
+        (moved.slot, moved.owner, Some(moved.slot_epoch), moved.epoch.0),
+        (slot, to_cluster_name("b"), map.slot_epoch(slot), epoch)
     );
     assert_eq!(moved.urls, store.member(B).urls);
     assert_eq!(body["outcome"], "not_applied");
@@ -141,7 +143,7 @@ fn a_client_with_a_map_is_redirected_to_the_owner() {
     assert_eq!((read.status, read.json()["outcome"].is_null()), (421, true));
     assert_eq!(put_with_header(&path_in_a, "Carp-Epoch: 1").status, 201);
     // If the client has a newer map than the node, the node forwards instead of redirecting.
-    assert_eq!(put_with_header(&path_in_b, "Carp-Epoch: 2").status, 201);
+    assert_eq!(put_with_header(&path_in_b, &newer_epoch).status, 201);
     assert_problem(&put_with_header(&path_in_b, "Carp-Epoch: x"), 400, "invalid");
     assert_eq!(store.get(A, "/metrics").metric("kv_carp_misdirected_total"), 2);
 
@@ -213,6 +215,9 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
         let no_map = store.get(cluster, "/carp");
         assert_problem(&no_map, 404, "no-map");
         assert_eq!(no_map.header("carp-epoch"), "");
+    }
+    // A cluster that has had a key is not added later.
+    for cluster in [A, B] {
         assert_eq!(store.call(cluster, &Request::put("/kv/x", b"v")).status, 201);
         assert_eq!(store.call(cluster, &Request::new("DELETE", "/kv/x")).status, 200);
     }
@@ -221,12 +226,15 @@ fn a_map_spreads_to_all_clusters_and_survives_a_restart() {
         let expected_answer = json!({"epoch": 1, "changed": true, "slots_left": 0});
         assert_eq!(put_map(&store, cluster, &first_map).json(), expected_answer);
     }
-    assert_eq!(put_map(&store, A, &first_map).json()["changed"], false);
+    store.settle();
+    let present_map = store.get(A, "/carp");
+    assert_eq!(put_map(&store, A, present_map.text()).json()["changed"], false);
 
     // Install a map with one more member in one cluster. The map spreads to the other clusters, and
     // the new member gets its share of the slots.
-    let second_map = short_map(&store, 2, &[A, B, C]).to_string();
-    assert_eq!(put_map(&store, A, &second_map).json()["epoch"], 2);
+    let next_epoch = epoch_at(&store, A).unwrap() + 1;
+    let second_map = short_map(&store, next_epoch, &[A, B, C]).to_string();
+    assert_eq!(put_map(&store, A, &second_map).json()["epoch"], next_epoch);
     wait_for_slot_counts(&store, &[5462, 5461, 5461]);
     store.settle();
     let map = shard_map_at(store.port(C));
@@ -277,16 +285,17 @@ fn a_new_cluster_gets_the_keys_of_the_slots_that_its_map_file_gives_it() {
     write_map(&store, 1, &[A][..]);
     use_map_file(&mut store, A);
     store.clusters[A].start_node(0);
-    wait_for_epoch(&store, A, 1);
+    store.settle();
+    let next_epoch = epoch_at(&store, A).unwrap() + 1;
     let keys: Vec<String> = (0..20).map(|number| format!("/kv/k{number}")).collect();
     for key in &keys {
         assert_eq!(store.call(A, &Request::put(key, b"v")).status, 201);
     }
 
-    write_map(&store, 2, &[A, B]);
+    write_map(&store, next_epoch, &[A, B]);
     store.clusters[A].stop(0);
     store.clusters[A].start_node(0);
-    wait_for_epoch(&store, A, 2);
+    wait_for_epoch(&store, A, next_epoch);
     use_map_file(&mut store, B);
     store.clusters[B].start_node(0);
     wait_until("b has a map", || epoch_at(&store, B).is_some());
@@ -302,22 +311,24 @@ fn the_map_can_be_read_in_several_formats() {
     let map = shard_map_at(store.port(A));
     let full_map = store.get(A, "/carp");
     assert!(full_map.body.len() <= 48 << 10, "{}", full_map.body.len());
-    assert_eq!(full_map.header("etag"), "\"1\"");
+    let first = map.epoch().0;
+    assert_eq!(full_map.header("etag"), format!("\"{first}\""));
     assert_eq!(full_map.header("carp-cluster"), "a");
-    let unchanged = store.call(A, &Request::get("/carp").with_headers(&["If-None-Match: \"1\""]));
+    let condition = format!("If-None-Match: \"{first}\"");
+    let unchanged = store.call(A, &Request::get("/carp").with_headers(&[&condition]));
     assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
-    let expired_poll = store.get(A, "/carp?wait=1&timeout=200ms");
+    let expired_poll = store.get(A, &format!("/carp?wait={first}&timeout=200ms"));
     assert_eq!(expired_poll.status, 304);
     assert_eq!(store.get(A, "/carp?wait=0").status, 200);
 
     // A long poll is answered when the map changes.
     let port = store.port(A);
     let poll = std::thread::spawn(move || {
-        crate::support::http::send_once(port, &Request::get("/carp?wait=1&timeout=100s"))
+        send_once(port, &Request::get(&format!("/carp?wait={first}&timeout=100s")))
     });
-    let mut second_map = short_map(&store, 2, &[A, B]);
+    let mut second_map = short_map(&store, first + 1, &[A, B]);
     // Move only a few slots. Moves create new maps, and the node keeps only its most recent maps.
-    // With many moves, it would forget the map of epoch 1, which `?since=1` below needs.
+    // With many moves, it would forget the first map, which `?since` below needs.
     second_map["members"][0]["weight"] = json!(33);
     second_map["members"][1]["weight"] = json!(31);
     assert_eq!(put_map(&store, A, &second_map.to_string()).status, 200);
@@ -328,7 +339,7 @@ fn the_map_can_be_read_in_several_formats() {
     let final_map = shard_map_at(store.port(A));
     let epoch = final_map.epoch().0;
 
-    let diff = store.get(A, "/carp?since=1").json();
+    let diff = store.get(A, &format!("/carp?since={first}")).json();
     assert_eq!(diff["changes"].as_array().unwrap().len(), map.diff(&final_map).len());
     assert!(store.get(A, "/carp?since=7777").json()["slot_owners"].is_string());
     let ranges = store.get(A, "/carp?format=ranges").json();
@@ -336,8 +347,10 @@ fn the_map_can_be_read_in_several_formats() {
     assert!(ranges["members"][0]["ranges"].as_str().unwrap().contains('-'));
     let table = store.get(A, "/carp.txt");
     let text = table.text();
+    // The draft has 32 bits for it.
+    let config_id = epoch % (1 << 32);
     let expected_start =
-        format!("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: {epoch}\r\n");
+        format!("Proxy Array Information/1.0\r\nArrayEnabled: 1\r\nConfigID: {config_id}\r\n");
     assert!(text.starts_with(&expected_start), "{text}");
     carp::draft::MembershipTable::parse(text.as_bytes()).expect("a valid CARP draft table");
 

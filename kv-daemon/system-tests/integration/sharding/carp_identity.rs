@@ -6,21 +6,19 @@ use std::process::Command;
 use crate::support::budget;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::http::Request;
-use crate::support::kv::{KvOutput, kv, kv_command};
+use crate::support::kv::{KvOutput, kv};
+use crate::support::restores::assert_serves_no_key;
 use crate::support::sandbox::Sandbox;
-use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout};
+use crate::support::sharded_clusters::ShardedClusters;
 use crate::support::wait_until;
 
-/// Two clusters with a backup, and a key of each.
+/// Two clusters, and a key of each.
 fn two_clusters() -> (ShardedClusters, [String; 2]) {
     // Most tests add a copy or a replacement.
     budget::reserve(3);
-    let layout =
-        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    let clusters = ShardedClusters::start(layout);
+    let clusters = ShardedClusters::of_single_nodes(2, 0);
     let keys = [0, 1].map(|i| clusters.key_of(i, "k"));
     clusters.write_keys(&keys, 1);
-    assert_eq!(clusters.kv(&["backup", clusters.path("set").to_str().unwrap()]).code, Some(0));
     (clusters, keys)
 }
 
@@ -37,87 +35,29 @@ fn start_in(sandbox: &Sandbox, name: &str, port: Option<u16>, flags: &[&str]) ->
     daemon
 }
 
-fn restore_flag(clusters: &ShardedClusters, cluster: usize) -> String {
-    format!("--restore={}.{}", clusters.path("set").display(), NAMES[cluster])
-}
-
 fn kv_at(daemon: &Daemon, args: &[&str]) -> KvOutput {
     kv(&[&["-p", &daemon.setup().port.to_string()], args].concat())
 }
 
-fn check_is_only_a_copy(copy: &Daemon, live: &ShardedClusters, [own, foreign]: [&String; 2]) {
-    assert_eq!(kv_at(copy, &["put", own, "copy"]).code, Some(0));
-    for args in [
-        &["delete", foreign][..],
-        &["carp", "pause"],
-        &["export"],
-        &["delete", "k", "--prefix", "--yes"],
-        &["watch", foreign],
-    ] {
-        let output = kv_at(copy, args);
-        assert!(
-            output.code != Some(0) && output.stderr.contains("is a copy"),
-            "{args:?}: {output:?}"
-        );
-    }
-    let delete_all = Request { method: "DELETE", ..Request::get("/kv?prefix=k&scatter") };
-    assert!(copy.call(&delete_all).unwrap().text().contains("is a copy"));
-    assert!(kv_at(copy, &["carp", "attach"]).stderr.contains("stop it first"));
-    for key in [own, foreign] {
-        assert_eq!(live.clusters[0].get(0, &format!("/kv/{key}")), b"k");
-    }
-}
-
-fn wait_until_listed(node: &Daemon, cluster: usize, listed: &Daemon) {
-    let urls = serde_json::json!([format!("http://{}", listed.setup().address())]);
-    wait_until("the map has the new URL", || {
+fn wait_until_listed(node: &Daemon, cluster: usize, port: u16) {
+    let urls = serde_json::json!([format!("http://127.0.0.1:{port}")]);
+    wait_until("the map has the URL", || {
         node.get("/carp").is_ok_and(|it| it.json()["members"][cluster]["urls"] == urls)
     });
 }
 
 #[test]
-fn a_restored_shard_is_a_copy_until_it_is_attached() {
-    for (lost, other) in [(0, 1), (1, 0)] {
-        let (mut clusters, keys) = two_clusters();
-        let mut copy = start(&clusters, "copy", None, &[&restore_flag(&clusters, lost)]);
-        check_is_only_a_copy(&copy, &clusters, [&keys[lost], &keys[other]]);
-
-        let port = clusters.port(other);
-        let command = kv_command(&["-p", &port.to_string(), "watch", &keys[lost]]);
-        let mut watch = Setup::new(&clusters.path(""), "watch", port).start_with_command(command);
-        wait_until("the watch is open", || {
-            clusters.write_keys(&keys, 1);
-            !watch.stdout().is_empty()
-        });
-        clusters.clusters[lost].kill(0);
-        copy.kill();
-        copy = copy.setup().start();
-        copy.wait_ready();
-        assert!(kv_at(&copy, &["delete", &keys[other]]).stderr.contains("is a copy"));
-        assert_eq!(kv_at(&copy, &["carp", "attach"]).code, Some(0));
-        assert_eq!(clusters.clusters[other].get(0, &format!("/kv/{}", keys[lost])), b"copy");
-        watch.wait();
-        assert!(watch.stderr().contains("was restored"));
-        wait_until("the copy forwards", || kv_at(&copy, &["get", &keys[other]]).code == Some(0));
-    }
-}
-
-#[test]
-fn only_the_right_backup_serves_at_the_address_of_a_lost_shard() {
+fn a_backup_that_is_restored_alone_is_no_member_at_the_address_of_a_lost_one() {
     let (mut clusters, keys) = two_clusters();
+    let flag = format!("--restore={}.b", clusters.back_up("set"));
     clusters.clusters[1].kill(0);
-    let (flag, port) = (restore_flag(&clusters, 1), Some(clusters.port(1)));
     let target = format!("/kv/{}", keys[1]);
-    let alone = start(&clusters, "alone", port, &[&flag, "--restore-alone"]);
+    let alone = start(&clusters, "alone", Some(clusters.port(1)), &[&flag, "--restore-alone"]);
     assert_eq!(kv_at(&alone, &["export"]).text().lines().count(), 1);
     assert_ne!(clusters.kv(&["--timeout", "1s", "put", &keys[1], "astray"]).code, Some(0));
     let forwarded = clusters.clusters[0].daemon(0).call(&Request::put(&target, b"astray"));
     assert_eq!(forwarded.unwrap().status, 503);
     assert_eq!(alone.read_value(&target).unwrap(), b"k");
-    drop(alone);
-
-    let _replacement = start(&clusters, "replacement", port, &[&flag]);
-    assert_eq!(clusters.clusters[0].get(0, &target), b"k");
 }
 
 #[test]
@@ -133,7 +73,7 @@ fn the_map_follows_replaced_nodes() {
         });
         new.put(&format!("/kv/{}", keys[i]), b"new");
         clusters.clusters[i].kill(0);
-        wait_until_listed(&new, i, &new);
+        wait_until_listed(&new, i, new.setup().port);
         new
     });
     for (node, key) in new_nodes.iter().zip(&keys) {
@@ -144,6 +84,7 @@ fn the_map_follows_replaced_nodes() {
 #[test]
 fn the_map_follows_a_node_that_moves_but_not_a_copy_of_its_directory() {
     let (mut clusters, keys) = two_clusters();
+    let listed_port = clusters.port(1);
     clusters.clusters[1].stop(0);
     let mut setup = clusters.clusters[1].node_setup_mut(0).clone();
     setup.port = clusters.clusters[1].sandbox.reserve_port();
@@ -153,13 +94,19 @@ fn the_map_follows_a_node_that_moves_but_not_a_copy_of_its_directory() {
     assert!(copied.unwrap().success());
     clusters.clusters[1].start_node(0);
     let mut twin = twin_setup.start();
-    twin.wait_ready();
-    check_is_only_a_copy(&twin, &clusters, [&keys[1], &keys[0]]);
+    twin.wait_alive();
+    keys.iter().for_each(|key| assert_serves_no_key(twin_setup.port, key));
+    twin.wait_problem("shard-map", "a copy of the directory of another");
+    let refusal = kv_at(&twin, &["carp", "attach"]);
+    assert!(refusal.code == Some(1) && refusal.stderr.contains("stop one of them"), "{refusal:?}");
+    wait_until_listed(clusters.clusters[0].daemon(0), 1, listed_port);
+    keys.iter()
+        .for_each(|key| assert_eq!(clusters.clusters[0].get(0, &format!("/kv/{key}")), b"k"));
     drop(twin);
 
     clusters.clusters[1].stop(0);
     let moved = setup.start();
-    wait_until_listed(clusters.clusters[0].daemon(0), 1, &moved);
+    wait_until_listed(clusters.clusters[0].daemon(0), 1, moved.setup().port);
     assert_eq!(clusters.clusters[0].get(0, &format!("/kv/{}", keys[1])), b"k");
 }
 

@@ -1,29 +1,23 @@
-//! A cluster that may lack its data, or hold outdated slots, serves no keys until the others have answered.
+//! A cluster that may lack its data, or its part of the map, passes nothing off as the store.
 
-use std::fs;
+use std::{fs, thread};
 
-use carp::Change;
+use carp::{Change, Member, ShardMap, SlotBits};
 use kv_proto::encoding::Encoding;
 use kv_proto::status::Code;
-use kv_proto::{
-    AuthEmptyRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-};
+use kv_proto::{AuthEmptyRequest, DeleteRangeRequest, DeleteRangeResponse};
 use serde_json::json;
 
+use crate::support::budget;
+use crate::support::cluster::Cluster;
 use crate::support::daemon::{Daemon, Setup};
 use crate::support::etcd::GrpcClient;
-use crate::support::forwarded_port::ForwardedPort;
-use crate::support::http::{Connection, Request};
+use crate::support::http::{Connection, Request, send_once};
 use crate::support::kv::{kv_at, kv_ok};
+use crate::support::restores::NOT_THE_MEMBER;
 use crate::support::rights::Caller;
-use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
+use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout, shard_map_at};
 use crate::support::wait_until;
-
-fn start(member_count: usize) -> ShardedClusters {
-    let layout =
-        ShardingLayout { member_count, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
-    ShardedClusters::start(layout)
-}
 
 fn at(store: &ShardedClusters, cluster: usize) -> Caller {
     Caller::nobody(store.port(cluster))
@@ -31,17 +25,9 @@ fn at(store: &ShardedClusters, cluster: usize) -> Caller {
 
 /// Starts `b` on an empty directory, and waits until it has a leader.
 fn replace_b(store: &mut ShardedClusters, adjust: impl FnOnce(&mut Vec<String>)) {
-    store.clusters[1].kill(0);
-    let setup = store.clusters[1].node_setup_mut(0);
-    fs::remove_dir_all(&setup.data_dir).unwrap();
-    adjust(&mut setup.flags);
-    spawn_b(store);
-}
-
-fn spawn_b(store: &mut ShardedClusters) {
-    store.clusters[1].spawn_node(0);
-    store.clusters[1].daemon(0).wait_alive();
-    at(store, 1).expect(200, "GET /readyz?exclude=storage");
+    store.lose(1);
+    adjust(&mut store.clusters[1].node_setup_mut(0).flags);
+    store.clusters[1].start_unready();
 }
 
 #[track_caller]
@@ -53,9 +39,75 @@ fn assert_waits(node: &Caller, key: &str) {
     }
 }
 
+/// Writes and reads this key from the first moment of the node, until it has a leader and has refused both because of
+/// the map.
+fn assert_never_serves(port: u16, key: &str) {
+    let target = format!("/kv/{key}?timeout=500ms");
+    let is_refused = |request: Request<'_>| {
+        send_once(port, &request).is_ok_and(|response| {
+            assert!(matches!(response.status, 503 | 504), "{}: {response:?}", request.method);
+            response.problem_kind() == "map-missing"
+        })
+    };
+    wait_until("the node has a leader, and refuses the key", || {
+        let has_leader = send_once(port, &Request::get("/readyz?exclude=storage"));
+        let refusals = [Request::put(&target, b"astray"), Request::get(&target)].map(is_refused);
+        has_leader.is_ok_and(|it| it.status == 200) && refusals == [true; 2]
+    });
+}
+
+/// Regression: the nodes ignored the questions of the store while they formed, and then acknowledged writes.
+#[test]
+fn three_emptied_nodes_without_a_map_file_acknowledge_no_write() {
+    budget::reserve(4);
+    let mut store = ShardedClusters::of_single_nodes(1, 0);
+    store.clusters.push(Cluster::start(3, &[]));
+    kv_ok(store.port(0), &format!("carp add b --url {}", store.member(1).urls.join(",")), "");
+    let key = store.key_of(1, "k");
+    store.clusters[0].put(0, &format!("/kv/{key}"), b"v");
+
+    store.lose(1);
+    let (ports, b) = (store.clusters[1].ports(), &mut store.clusters[1]);
+    // Other tests do not wait at all. The default is twice the election timeout, and a little more.
+    (0..3).for_each(|node| b.node_setup_mut(node).flags.push("--form-after=6s".to_owned()));
+    thread::scope(|scope| {
+        for port in ports {
+            let key = &key;
+            scope.spawn(move || assert_never_serves(port, key));
+        }
+        b.spawn_all();
+    });
+    b.assert_is_not_the_member(&key);
+    assert_eq!(at(&store, 0).send(&format!("GET /kv/{key}"), &[]).status, 503);
+}
+
+#[test]
+fn an_emptied_cluster_with_its_map_file_is_a_problem_of_the_store() {
+    let mut store = ShardedClusters::of_single_nodes(2, 0);
+    let ([a, b], keys) = ([0, 1].map(|it| store.port(it)), [0, 1].map(|it| store.key_of(it, "k")));
+    store.clusters[0].put(0, &format!("/kv/{}", keys[1]), b"v");
+    store.lose(1);
+    store.clusters[1].spawn_all();
+    keys.iter().for_each(|key| assert_never_serves(b, key));
+    for cluster in &mut store.clusters {
+        cluster.daemon(0).wait_problem("shard-map", "kv carp forget b");
+    }
+    for command in ["health", "doctor"] {
+        let output = store.kv(&[command]);
+        assert!(output.code == Some(8) && output.text().contains(" carp forget b"), "{output:?}");
+    }
+    let backup = format!("--timeout 1s backup {}", store.path("set").display());
+    for port in [a, b] {
+        assert_ne!(kv_at(port, &backup).code, Some(0), "at {port}");
+    }
+    kv_ok(a, "carp forget b --accept-data-loss", "");
+    store.clusters[0].daemon(0).wait_no_problem("shard-map");
+    kv_ok(a, &format!("put {} v", keys[1]), "");
+}
+
 #[test]
 fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
-    let mut store = start(2);
+    let mut store = ShardedClusters::of_single_nodes(2, 0);
     let (b, key) = (at(&store, 1), store.key_of(1, "k"));
     store.clusters[0].kill(0);
     replace_b(&mut store, |_| {});
@@ -81,7 +133,7 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
 #[test]
 fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
     for flag_count in [2, 0] {
-        let mut store = start(2);
+        let mut store = ShardedClusters::of_single_nodes(2, 0);
         let (b, key) = (at(&store, 1), store.key_of(1, "astray"));
         let all_flags = store.clusters[1].node_setup_mut(0).flags.clone();
         store.clusters[0].kill(0);
@@ -94,12 +146,12 @@ fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
         let file = store.clusters[1].node_setup_mut(0).data_dir.join("MAP-LOST-b");
         wait_until("it is recorded", || file.exists());
         store.clusters.iter_mut().for_each(|it| it.kill(0));
-        spawn_b(&mut store);
+        store.clusters[1].start_unready();
         assert_waits(&b, &key);
 
         store.clusters[1].kill(0);
         store.clusters[1].node_setup_mut(0).flags = all_flags;
-        spawn_b(&mut store);
+        store.clusters[1].start_unready();
         assert_waits(&b, &key);
         store.clusters[1].daemon(0).wait_problem("shard-map", "until cluster a answers");
 
@@ -118,11 +170,6 @@ fn a_member_that_has_taken_keys_alone_stops_once_its_store_asks_it() {
     }
 }
 
-fn back_up_b(store: &ShardedClusters) -> String {
-    fs::write(store.path("b.backup"), at(store, 1).own_backup()).unwrap();
-    format!("--restore={}", store.path("b.backup").display())
-}
-
 fn join_b(store: &ShardedClusters, name: &str) -> (Daemon, Caller) {
     let sandbox = &store.clusters[1].sandbox;
     let mut setup = Setup::new(sandbox.root(), name, sandbox.reserve_port());
@@ -134,101 +181,14 @@ fn join_b(store: &ShardedClusters, name: &str) -> (Daemon, Caller) {
 }
 
 #[test]
-fn a_restored_cluster_serves_no_slot_that_has_left_it() {
-    let mut store = start(2);
-    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
-    b.expect(201, &format!("PUT /kv/{key} old"));
-    let restore = back_up_b(&store);
-    kv_ok(b.port, "--timeout 30s carp drain b", "");
-    kv_ok(b.port, &format!("put {key} new"), "");
-    store.clusters[0].kill(0);
-    replace_b(&mut store, |flags| flags.push(restore));
-    assert_waits(&b, &key);
-    store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget a");
-
-    // Neither a restart nor another node ends the wait.
-    store.clusters[1].kill(0);
-    spawn_b(&mut store);
-    let (_second, second) = join_b(&store, "second");
-    assert_waits(&second, &key);
-    store.clusters[0].spawn_node(0);
-    for node in [&b, &second] {
-        assert_eq!(node.expect(200, &format!("GET /kv/{key}")).text(), "new");
-        node.expect(200, "GET /readyz");
-    }
-
-    // Nor does either begin it again.
-    let file = store.clusters[1].node_setup_mut(0).data_dir.join("SLOTS-UNCHECKED");
-    wait_until("the end is recorded", || !file.exists());
-    store.clusters.iter_mut().for_each(|it| it.kill(0));
-    store.clusters[1].start_node(0);
-    let (_third, third) = join_b(&store, "third");
-    third.expect(200, "GET /readyz");
-}
-
-#[test]
-fn a_recovered_cluster_waits_for_every_member_until_that_is_forgotten() {
-    let mut store = start(3);
-    let (b, key) = (at(&store, 1), store.key_of(1, "k"));
-    b.expect(201, &format!("PUT /kv/{key}"));
-    store.clusters[1..].iter_mut().for_each(|it| it.kill(0));
-    let dir = store.clusters[1].node_setup_mut(0).data_dir.clone();
-    kv_ok(b.port, &format!("recover {} --in-place --yes", dir.display()), "");
-    spawn_b(&mut store);
-    assert_waits(&b, &key);
-    store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp forget c");
-    kv_ok(b.port, "--timeout 30s carp forget c --accept-data-loss", "");
-    b.expect(200, &format!("GET /kv/{key}"));
-}
-
-#[test]
-fn a_copy_takes_no_write_that_comes_through_the_load_balancer_of_its_original() {
-    for reaches_itself in [true, false] {
-        let mut store = start(2);
-        let (key, restore, balanced) = (store.key_of(1, "k"), back_up_b(&store), at(&store, 1));
-        kv_ok(balanced.port, "--timeout 30s carp drain b", "");
-        store.clusters.iter_mut().for_each(|it| it.kill(0));
-        let sandbox = &store.clusters[1].sandbox;
-        let setup = Setup {
-            flags: vec![restore],
-            ..Setup::new(sandbox.root(), "copy", sandbox.reserve_port())
-        };
-        let mut node = setup.start();
-        node.wait_ready();
-        let (_balancer, host) = match reaches_itself {
-            true => (ForwardedPort::open(balanced.port, setup.port), "upstream".to_owned()),
-            false => (
-                ForwardedPort::open_for(balanced.port, setup.port, |it| !it.contains("/carp/ask")),
-                format!("127.0.0.1:{}", balanced.port),
-            ),
-        };
-        let mut connection = Connection::to_port(balanced.port);
-        let put = format!("PUT /kv/{key} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n\r\n");
-        connection.send(put.as_bytes()).unwrap();
-        let refusal = connection.receive("PUT").unwrap();
-        assert_eq!(refusal.status, 503);
-        assert!(reaches_itself || refusal.text().contains("kv carp attach here"));
-        let put = PutRequest { key: key.clone().into(), ..PutRequest::default() };
-        let refusal = GrpcClient::connect(balanced.port).call::<PutResponse>("KV/Put", &put);
-        assert_eq!(refusal.expect_err("the copy takes no write").code, Code::Unavailable);
-        store.clusters[0].start_node(0);
-        if !reaches_itself {
-            kv_ok(balanced.port, "--timeout 30s carp attach", "");
-        }
-        balanced.expect(201, &format!("PUT /kv/{key} new"));
-        assert_eq!(at(&store, 0).expect(200, &format!("GET /kv/{key}")).text(), "new");
-    }
-}
-
-#[test]
 fn a_node_that_the_map_does_not_list_hears_of_the_loss_from_its_peers() {
-    let mut store = start(2);
+    let mut store = ShardedClusters::of_single_nodes(2, 0);
     store.clusters[0].kill(0);
     replace_b(&mut store, Vec::clear);
     let (node, second) = join_b(&store, "second");
     second.expect(201, "PUT /kv/astray");
     store.clusters[0].start_node(0);
-    node.wait_problem("shard-map", "kv carp forget b");
+    node.wait_problem("shard-map", NOT_THE_MEMBER);
     assert_waits(&second, "astray");
 }
 
@@ -264,4 +224,32 @@ fn a_follower_that_has_missed_a_new_cluster_passes_no_part_of_a_range_off_as_the
         assert_ne!(response.status, 200, "{body}: {}", response.text());
     }
     store.wait_key_count(40);
+}
+
+#[test]
+fn an_operator_chooses_between_two_maps_with_the_same_epoch() {
+    let layout =
+        ShardingLayout { member_count: 2, spare_count: 0, nodes_per_cluster: 1, slot_bits: 8 };
+    let mut store = ShardedClusters::prepare(&layout);
+    let members = vec![store.member(0), Member { weight: 9, ..store.member(1) }];
+    let other = ShardMap::with_members("kv", SlotBits::new(8).unwrap(), 0, members).unwrap();
+    let file = store.path("other.json");
+    fs::write(&file, other.to_json()).unwrap();
+    *store.clusters[1].node_setup_mut(0).flags.last_mut().unwrap() = file.display().to_string();
+    store.clusters.iter_mut().for_each(Cluster::spawn_all);
+    let b = store.port(1);
+    let command = format!("kv carp adopt a --accept-data-loss -s http://127.0.0.1:{b}");
+    for cluster in &mut store.clusters {
+        cluster.daemon(0).wait_problem("shard-map", &command);
+    }
+    for (line, advice) in [("carp check", "carp adopt"), ("carp adopt a", "add --accept-data-loss")]
+    {
+        let output = kv_at(b, line);
+        assert!(output.stderr.contains(advice), "{line}: {output:?}");
+    }
+    wait_until("b takes the map", || kv_at(b, "carp adopt a --accept-data-loss").code == Some(0));
+    store.settle();
+    store.clusters.iter_mut().for_each(|it| it.daemon(0).wait_no_problem("shard-map"));
+    assert_eq!(shard_map_at(b), shard_map_at(store.port(0)));
+    assert_eq!(shard_map_at(b).members()[1].weight, 1);
 }

@@ -188,18 +188,11 @@ fn a_client_of_etcd_names_the_key_of_a_lease_or_is_told_to() {
 #[test]
 fn a_restored_cluster_forwards_to_the_leases_that_have_left_since_its_backup() {
     let (mut store, key) = start_with_lease(1);
-    let set = store.path("set").display().to_string();
-    assert_eq!(store.kv(&["backup", &set]).code, Some(0));
+    let set = store.back_up("set");
     store.move_tag(&key, "b");
-    let (epoch, cluster) = (store.shard_map().epoch().0, &mut store.clusters[0]);
-    cluster.kill(0);
-    let setup = cluster.node_setup_mut(0);
-    std::fs::remove_dir_all(&setup.data_dir).unwrap();
-    setup.flags = vec![format!("--restore={set}.a")];
-    crate::disks::value_files::restart(cluster, 0);
-    wait_until("it has the newest map", || {
-        cluster.call(0, &Request::get("/carp")).json()["epoch"].as_u64() > Some(epoch)
-    });
+    store.restore(0, &set);
+    store.attach(&[0]);
+    let cluster = &mut store.clusters[0];
     cluster.daemon(0).wait_ready();
     assert_eq!(cluster.call(0, &Request::new("DELETE", "/leases/7")).json()["deleted"], 1);
     assert_eq!(store.clusters[1].call(0, &Request::get(&format!("/kv/{key}"))).status, 404);

@@ -116,7 +116,7 @@ fn every_key_is_readable_at_every_cluster_and_shares_are_correct() {
         "the client must send each key to its owner, so that no request is forwarded"
     );
     assert_eq!(metric_per_node(&store, "kv_carp_misdirected_total"), [0; 9]);
-    assert_eq!(metric_per_node(&store, "kv_carp_epoch"), [1; 9]);
+    assert_eq!(metric_per_node(&store, "kv_carp_epoch"), [store.shard_map().epoch().0; 9]);
     assert_eq!(metric_per_node(&store, "kv_carp_slots_serving")[2..4], [5462, 5461]);
 
     // Read each key through a node of each cluster, then list all keys at every node.
@@ -218,22 +218,24 @@ fn bad_maps_and_misdirected_requests_are_refused() {
 
     // A newer map spreads from one node to all others.
     let mut newer_map: Value = serde_json::from_str(&first_map.to_json()).unwrap();
-    (newer_map["epoch"], newer_map["ttl_s"]) = (json!(2), json!(77));
+    let epoch = first_map.epoch().0 + 1;
+    (newer_map["epoch"], newer_map["ttl_s"]) = (json!(epoch), json!(77));
     let newer_map = newer_map.to_string();
     let put = send_once(store.clusters[1].ports()[2], &Request::put("/carp", newer_map.as_bytes()))
         .unwrap();
-    assert_eq!((put.status, put.json()["epoch"].as_u64()), (200, Some(2)), "{}", put.text());
+    assert_eq!((put.status, put.json()["epoch"].as_u64()), (200, Some(epoch)), "{}", put.text());
     for port in &store.ports() {
-        wait_until("the newer map", || shard_map_at(*port).epoch().0 == 2);
+        wait_until("the newer map", || shard_map_at(*port).epoch().0 == epoch);
     }
     let second_map = shard_map_at(store.clusters[2].ports()[1]);
 
     // Every node refuses a bad map with the reason, and keeps `second_map`.
     let outdated_map = first_map.to_json();
+    let empty_map = json!({"carp": 2, "name": "kv", "epoch": epoch + 1, "members": []}).to_string();
     for port in store.ports() {
         for (map, status, why) in [
-            (outdated_map.as_str(), 409, "cannot replace one of epoch 2"),
-            (r#"{"carp":2,"name":"kv","epoch":3,"members":[]}"#, 400, "no members"),
+            (outdated_map.as_str(), 409, &*format!("cannot replace one of epoch {epoch}")),
+            (empty_map.as_str(), 400, "no members"),
         ] {
             let response = send_once(port, &Request::put("/carp", map.as_bytes())).unwrap();
             let text = response.text();
@@ -256,7 +258,7 @@ fn bad_maps_and_misdirected_requests_are_refused() {
         let redirect = send_once(*port, &get_with_epoch).unwrap();
         let moved = redirect.json();
         let fields = (redirect.status, &moved["owner"], &moved["epoch"], &moved["type"]);
-        assert_eq!(fields, (421, &json!("c"), &json!(2), &json!("urn:kv:moved")));
+        assert_eq!(fields, (421, &json!("c"), &json!(epoch), &json!("urn:kv:moved")));
         // The servers named in the redirect own the key, so they return its value.
         for index in 0..NODES_PER_CLUSTER {
             let url = moved["urls"][index].as_str().unwrap();

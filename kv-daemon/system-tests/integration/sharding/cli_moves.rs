@@ -59,8 +59,9 @@ fn key_count(sharded: &ShardedClusters) -> usize {
 
 #[test]
 fn a_cluster_is_added_drained_and_removed() {
-    let sharded = two_clusters_and_a_spare();
+    let mut sharded = two_clusters_and_a_spare();
     write_200_keys(&sharded);
+    let epoch = sharded.shard_map().epoch();
     let add_args = ["carp", "add", "c", "--url", &cluster_urls(&sharded, 2), "--weight", "2"];
     let dry_run = run_and_expect(
         &sharded,
@@ -70,18 +71,21 @@ fn a_cluster_is_added_drained_and_removed() {
     );
     let expected_table =
         "a\t1\tactive\t512\t256\t-256\nb\t1\tactive\t512\t256\t-256\nc\t2\tactive\t0\t512\t+512\n";
-    assert_eq!((dry_run.text(), sharded.shard_map().epoch().0), (expected_table, 1));
+    assert_eq!((dry_run.text(), sharded.shard_map().epoch()), (expected_table, epoch));
 
-    // A cluster that already holds a key cannot be added, and keeps that key.
+    // A cluster that has ever had a key cannot be added, and keeps that key.
     let spare_port = sharded.port(2).to_string();
     let kv_at_spare = |args: &[&str]| kv(&[&["-p", &spare_port], args].concat());
     assert_eq!(kv_at_spare(&["put", "stray", "v"]).code, Some(0));
-    run_and_expect(&sharded, &add_args, 1, "holds 1 key");
+    run_and_expect(&sharded, &add_args, 1, "has had keys before");
     assert_eq!(
-        (kv_at_spare(&["get", "stray"]).text().trim(), sharded.shard_map().epoch().0),
-        ("v", 1)
+        (kv_at_spare(&["get", "stray"]).text().trim(), sharded.shard_map().epoch()),
+        ("v", epoch)
     );
     assert_eq!(kv_at_spare(&["delete", "stray"]).code, Some(0));
+    run_and_expect(&sharded, &add_args, 1, "has had keys before");
+    sharded.lose(2);
+    sharded.clusters[2].start_all();
 
     assert_eq!(
         run_and_expect(&sharded, &add_args, 0, "is in force in every cluster").text(),

@@ -134,7 +134,7 @@ fn a_watch_of_a_prefix_goes_on_while_clusters_come_and_go() {
 
 #[test]
 fn a_watch_ends_if_a_cluster_has_come_and_gone_or_has_returned() {
-    let (store, at) = start(2, 1);
+    let (mut store, at) = start(2, 1);
     let position = || at[0].expect(200, "GET /kv?prefix=app/").header("kv-position").to_owned();
     let target = |position: &str| format!("/watch?prefix=app/&position={position}");
     // The status may be sent before a cluster has told of its former members.
@@ -158,6 +158,8 @@ fn a_watch_ends_if_a_cluster_has_come_and_gone_or_has_returned() {
     let mut watch = Stream::open(&at[0], &target(&position()), &[]);
     put(&at[0], &key, "without c");
     assert_eq!(watch.next_change()["value"], "without c");
+    store.lose(2);
+    store.clusters[2].start_all();
     store.change_and_wait(Change::Add(store.member(2)));
     assert!(watch.next_change()["oldest_revision"].is_u64());
     assert_ends(&target(&during));

@@ -10,7 +10,6 @@ mod carp_leases;
 mod carp_moves;
 mod carp_restores;
 mod carp_ring;
-mod carp_successors;
 mod carp_three_clusters;
 mod cli_moves;
 mod every_route;

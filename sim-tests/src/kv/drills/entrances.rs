@@ -10,7 +10,7 @@ use kv_service::store::shared::SharedStore;
 
 use self::Shown::*;
 
-const CASE_COUNT: u64 = 10 * 3 * 3 * 64;
+const CASE_COUNT: u64 = 10 * 3 * 3 * 32;
 /// It has no factor in common with the number of cases.
 const STRIDE: u64 = 37;
 
@@ -85,7 +85,6 @@ impl Case {
                 has_certificates: true,
                 ..Readiness::default()
             },
-            is_copy: digit(2) == 1,
             is_outside_map: digit(2) == 1,
             role: [Role::Read, Role::Admin][digit(2)],
             exemption: [Exemption::None, Exemption::ShowsLayout, Exemption::TellsWhy][digit(3)],
@@ -118,7 +117,6 @@ impl Case {
             let step = entrance.step(store, &who, waits);
             assert!(!steps.contains(&step), "a client waits twice for the same");
             match step {
-                EntryStep::CheckWayIn => waits.has_checked_way_in = true,
                 EntryStep::AwaitRights => waits.has_awaited_rights = true,
                 EntryStep::CatchUp { .. } | EntryStep::AskLeader => {
                     waits.has_caught_up = Some(self.reaches_leader);
@@ -164,7 +162,7 @@ impl Case {
     }
 
     fn check(&self, store: Option<&SharedStore>) -> Result<(), String> {
-        let Entrance { ref readiness, is_copy, is_outside_map, role, exemption } = self.entrance;
+        let Entrance { ref readiness, is_outside_map, role, exemption } = self.entrance;
         let rights = store.map(|it| with_rights(it, Clone::clone)).unwrap_or_default();
         let (is_on, is_awaited) =
             (rights.is_enabled(), store.is_some_and(|it| awaits_rights(it, true)));
@@ -222,11 +220,6 @@ impl Case {
             (is_ready != has_doubt, "the probes disagree"),
             (has_asked || is_independent || !has_reason_to_ask, "the node does not catch up"),
             (!has_asked || has_reason_to_ask || has_doubt, "the node catches up without need"),
-            (
-                steps.contains(&EntryStep::CheckWayIn)
-                    == (is_copy && is_ordinary && role != Role::Admin),
-                "a copy checks the wrong clients",
-            ),
             (
                 steps.contains(&EntryStep::AwaitRights)
                     == (is_ordinary && last == EntryStep::Defer(Unready::RightsOfStore)),

@@ -16,6 +16,7 @@ use crate::rights::spread::other_coordinator;
 use crate::sharding::serving::State;
 use crate::sharding::steps::{COORDINATOR_TIMEOUT, Finding, REPORT_TIMEOUT, Step};
 use crate::store::Store;
+use crate::store::place::Seat;
 
 /// How often the other clusters are asked. With a longer interval, a cluster that has missed a map takes
 /// longer to get it, and one that has lost its data accepts writes for longer.
@@ -27,7 +28,7 @@ const COORDINATOR_INTERVAL: Duration = Duration::from_millis(600);
 /// While slots move, the coordinator asks their destinations this often, and the others ask the
 /// coordinator. With a longer interval, more requests are forwarded, and moves begin later.
 const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// For this long, a cluster that lacks an id, or is about to skip epochs, asks all others at the short interval.
+/// For this long, a cluster that lacks the id of its store or its own, asks all others at the short interval.
 const HURRY_TIME: Duration = Duration::from_secs(3);
 
 impl MapSync {
@@ -54,10 +55,7 @@ impl MapSync {
     fn must_poll_all(&self, now: Time) -> bool {
         let interval = if self.is_coordinator { COORDINATOR_INTERVAL } else { POLL_INTERVAL };
         has_passed(self.polled_all_at, interval, now) && !self.relies_on_coordinator()
-            || self
-                .lacks_id_since
-                .max(self.skipping_since)
-                .is_some_and(|since| now < since + HURRY_TIME)
+            || self.lacks_id_since.is_some_and(|since| now < since + HURRY_TIME)
     }
 
     /// Whether this member neither moves slots, nor waits, nor doubts.
@@ -65,6 +63,7 @@ impl MapSync {
         store.ownership().is_some_and(|it| it.is_member() && !is_moving(it))
             && self.verdict.state == State::Member
             && !lacks_id(store)
+            && store.may_move_slots()
             && !self.may_differ()
     }
 
@@ -78,9 +77,7 @@ impl MapSync {
     /// others that of a coordinator that vouches.
     pub(super) fn find_vouch(&self, store: &Store, found: &[(&Member, &Finding)]) -> Option<Time> {
         let map = store.ownership().filter(|_| self.complaints.is_empty())?.shard_map();
-        let agrees = |it: &Finding| {
-            it.with_map().is_some_and(|it| it.epoch == map.epoch()) && !it.has_unchecked_slots
-        };
+        let agrees = |it: &Finding| it.with_map().is_some_and(|it| it.epoch == map.epoch());
         let time = if self.is_coordinator {
             found.iter().all(|(_, it)| agrees(it)).then_some(VOUCH_TIME)
         } else {
@@ -100,7 +97,6 @@ impl MapSync {
         self.polled_at = Some(now);
         self.polled_all_at = if polls_all { Some(now) } else { self.polled_all_at };
         self.complaints.clear();
-        self.is_displaced = false;
         let Some(ownership) = store.ownership() else {
             let file = self.file.as_ref()?;
             let map = ShardMap::create_from_json(&file.text).ok()?;
@@ -109,17 +105,17 @@ impl MapSync {
             self.stage = Stage::Joining(Box::new(map), others.clone());
             return Some(survey(others, Epoch(0)));
         };
-        self.lacks_id_since = lacks_id(store).then(|| self.lacks_id_since.unwrap_or(now));
+        let waits = lacks_id(store) || store.place.seat == Seat::Unconfirmed;
+        self.lacks_id_since = waits.then(|| self.lacks_id_since.unwrap_or(now));
         let (map, moves) = (ownership.shard_map(), ownership.shard_map().moves());
         let is_due = |other: &&Member| match is_coordinator {
             _ if polls_all => true,
             true => moves.iter().any(|it| it.to == other.id),
             false => other.id == map.coordinator().id,
         };
-        let mut members = Vec::from_iter(ownership.other_clusters().filter(is_due).cloned());
-        members.extend(self.file.iter().flat_map(|it| it.unknown_members(store)));
-        let wants_equal_maps = self.has_seen_id && lacks_id(store)
-            || polls_all && (self.may_differ() || self.skipping_since.is_some());
+        let members = Vec::from_iter(ownership.other_clusters().filter(is_due).cloned());
+        let wants_equal_maps =
+            self.has_seen_id && lacks_id(store) || polls_all && self.may_differ();
         self.stage = Stage::Polling(members.clone());
         let known_epoch = Epoch(map.epoch().0 - u64::from(wants_equal_maps));
         let timeout =

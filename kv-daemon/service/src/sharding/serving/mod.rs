@@ -3,74 +3,70 @@
 //!
 //! | state | keys | other clusters | ends in | when |
 //! |---|---|---|---|---|
-//! | `Looking` | unless restored | unless restored | any other | it has looked at its URLs, or found that it has no map |
-//! | `Restarted` | no | unless restored | any other | the same, after it has asked for the newest map |
-//! | `Unsharded` | unless a map is awaited | yes | `Member` | it gets a map |
-//! | `Checking` | unless restored | yes | `Member` | all others have reported, or another node serves |
-//! | `Member` | yes | yes | `Displaced`, `Replaced`, `Unattached` | a map has it elsewhere |
-//! | `Displaced` | no | yes | `Member`, `Replaced` | that map leads here, or to a rival |
-//! | `Unattached` | its own | no | `Checking` | it is attached, or a URL leads here |
-//! | `Replaced` | no | no | `Checking` | it is attached, or a later map leads here alone |
+//! | `Unsharded` | unless a map is awaited | yes | `Member`, `NotTheMember` | it gets a map, or a store asks for it as a member |
+//! | `Restarted` | no | yes | any other | it has asked the others for their maps, or found that it has none |
+//! | `Member` | yes | yes | `NotTheMember` | a newer map does not list its id |
+//! | `NotTheMember` | no | only `kv carp attach` | `Member` | it is attached |
 //!
-//! Three facts outlast a restart: see [`Record`].
+//! Silence is no evidence, or no cluster could restart while another is down.
 
-mod look;
 mod steps;
-mod way_in;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
-use std::sync::Arc;
 use std::time::Duration;
 
 use carp::{ClusterName, Epoch, Member, Ownership, ShardMap};
 use raft_core::types::Time;
 
-pub use self::look::Sight;
-use self::look::{Look, Premises};
 pub use self::steps::{Event, Input, Node, Record, Step};
-use self::way_in::WayIn;
 use super::gate::lost_data;
-use super::map_sync::MapFile;
-use super::own_urls::Standing;
-use super::place::later_map;
-use super::restored::{check_slots, members_to_ask};
-pub use super::verdict::{COPY_ADVICE, State, Verdict};
+use super::membership::{ousting_map, ousts};
+use super::own_urls::{after_change, is_among};
+pub use super::verdict::{State, Verdict};
+use crate::shard_messages::{Contents, Holdings};
 use crate::store::Store;
+use crate::store::level::MEMBER_ID_LEVEL;
+use crate::store::place::{Seat, has_own_id};
 
-/// How often the URLs are tried again while something is left to find out or to change.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a node that waits tries again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a leader tries to put its nodes into the map.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// The other clusters ask one node each second, and take the nodes in turn.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(10);
-const ADDRESSES_MAX: usize = 256;
+/// Within this time, each cluster that runs has asked for a report, even if another member keeps it waiting.
+const ROUND_TIME: Duration = Duration::from_secs(2);
+/// The most URLs of former nodes, and the most callers, that a node remembers.
+const REMEMBERED_MAX: usize = 256;
 
 /// See the top of this module.
 #[derive(Debug, Default)]
 pub struct Serving {
-    /// `Member` also stands for `Checking`.
-    state: State,
     round: Round,
+    retry_at: Time,
     /// That of `--cluster-name`.
     name: Option<ClusterName>,
-    file: Option<MapFile>,
-    has_new_address: bool,
-    /// `None` once the cluster has a map.
-    awaited: Option<Awaited>,
-    has_caught_up: bool,
-    asked_at: Option<Epoch>,
-    has_unchecked_slots: bool,
-    /// Whether those are unchecked because another cluster has had its place.
-    has_returned: bool,
-    /// Why the last check of the slots has failed.
-    slots_doubt: Option<String>,
-    check_at: Time,
+    has_file: bool,
+    has_map: bool,
+    is_new: bool,
+    is_alone: bool,
+    record: Record,
     recorded: Record,
     record_at: Time,
-    looks: Looks,
+    /// Whether its log says that it is not the member.
+    has_resigned: bool,
+    must_ask: bool,
+    asked_at: Option<Epoch>,
+    /// A map that seems to oust this cluster, by a state that may lag behind the log.
+    suspected: Option<ShardMap>,
+    twin: Twin,
+    /// The name by which it is asked without a map, and the times of the first and the last request.
+    asked: Option<(ClusterName, Time, Time)>,
+    /// The latest last.
+    callers: VecDeque<(Member, Time)>,
+    first_step_at: Option<Time>,
     nodes: Nodes,
-    way_in: WayIn,
 }
 
 /// What the step that is under way belongs to.
@@ -79,80 +75,81 @@ enum Round {
     #[default]
     Idle,
     Recording(Record),
-    Looking(Box<Look>),
+    FindingTwin,
+    Asking(Epoch),
+    /// With the map that was suspected when it began.
+    CatchingUp(Option<Box<ShardMap>>),
     Following,
-    AskingPeers,
-    CatchingUp {
-        has_serving_peer: bool,
+}
+
+/// Whether another process runs on a copy of this node's directory, at a URL of the map. Both have the same id.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Twin {
+    #[default]
+    None,
+    Unknown {
+        has_moved: bool,
     },
-    Surveying(Vec<Member>),
-}
-
-/// What speaks for a map that this cluster lacks, beside `--carp`.
-#[derive(Debug, Default)]
-struct Awaited {
-    lost_as: Option<ClusterName>,
-    /// Whether its keys show that it is a store of its own, whoever asks.
-    is_unrelated: bool,
-    /// The name by which it is asked, and the times of the first and the last request.
-    asked: Option<(ClusterName, Time, Time)>,
-}
-
-#[derive(Debug, Default)]
-struct Looks {
-    due_at: Option<Time>,
-    /// At the last one: its URLs, whether the node led, and its epoch if it was in doubt.
-    seen: Option<(Vec<String>, bool, Option<Epoch>)>,
-    has_doubting_peer: bool,
-    was_listed: bool,
-    newest: Option<ShardMap>,
+    Found,
 }
 
 #[derive(Debug, Default)]
 struct Nodes {
-    addresses: Option<BTreeSet<String>>,
+    urls: Option<Vec<String>>,
     /// All since this process started, the latest last.
-    known_addresses: VecDeque<String>,
+    known_urls: Vec<String>,
     /// Also set by a change that was taken back, of which the map may have caught the first half.
     have_changed: bool,
+    follow_at: Time,
 }
 
 impl Serving {
-    /// For a node with these `--cluster-name` and `--carp`.
-    pub fn new(name: Option<ClusterName>, file: Option<MapFile>) -> Serving {
-        let awaited = Some(Awaited::default());
-        Serving { state: State::Looking, name, file, awaited, ..Serving::default() }
+    /// For a node with this `--cluster-name`, and perhaps with `--carp`.
+    pub fn new(name: Option<ClusterName>, has_file: bool) -> Serving {
+        Serving { name, has_file, ..Serving::default() }
     }
 
     /// What it has concluded so far.
     pub fn verdict(&self) -> Verdict {
-        let awaits_map_as = self.awaited.as_ref().and_then(|it| {
-            let (in_file, asked) = (self.file.as_ref(), it.asked.as_ref().map(|it| &it.0));
-            in_file.map(|it| &it.cluster).or(it.lost_as.as_ref()).or(asked).cloned()
-        });
-        // A restart must not find a file that says that this node has never served.
-        let has_unchecked_slots = self.has_unchecked_slots || self.recorded.has_unchecked_slots;
+        let in_file = self.name.as_ref().filter(|_| self.has_file);
+        let awaits_map_as = in_file.or(self.lost_map_as()).or(self.asked.as_ref().map(|it| &it.0));
         Verdict {
-            state: if self.state == State::Member && has_unchecked_slots {
-                State::Checking
-            } else {
-                self.state
-            },
-            has_unchecked_slots,
+            state: self.state(),
             asked_at: self.asked_at,
-            has_new_address: self.has_new_address,
-            awaits_map_as,
-            is_known_member: self.lost_map_as().is_some(),
+            may_have_twin: self.twin == Twin::Unknown { has_moved: true },
+            awaits_map_as: awaits_map_as.filter(|_| !self.has_map).cloned(),
+        }
+    }
+
+    fn state(&self) -> State {
+        if self.record != Record::default() || self.has_resigned || self.twin == Twin::Found {
+            State::NotTheMember
+        } else if self.must_ask || self.suspected.is_some() {
+            State::Restarted
+        } else if self.has_map {
+            State::Member
+        } else {
+            State::Unsharded
         }
     }
 
     /// See [`Record::lost_map_as`].
     pub fn lost_map_as(&self) -> Option<&ClusterName> {
-        self.awaited.as_ref()?.lost_as.as_ref()
+        self.record.lost_map_as.as_ref()
     }
 
-    /// What the node waits for, and what to do about it. Requests count once they have come for `delay`.
-    pub fn problems(&self, now: Time, delay: Duration) -> Vec<String> {
+    /// See [`Record::replaced_at`].
+    pub fn replaced_at(&self) -> Option<Epoch> {
+        self.record.replaced_at
+    }
+
+    /// What is wrong beyond the state, and what to do about it. Requests count once they have come for `delay`.
+    pub fn problem(&self, now: Time, delay: Duration) -> Option<String> {
+        if self.twin == Twin::Found {
+            let why = "this node runs on a copy of the directory of another, which answers at its URL in the shard \
+                       map: stop one of the two. If that is the other, restart this one";
+            return Some(why.to_owned());
+        }
         let as_member = self.lost_map_as().map(|name| {
             format!(
                 "{}. To export the keys that it has taken alone, or if it is a store of its own, restart it with \
@@ -160,270 +157,219 @@ impl Serving {
                 lost_data(name)
             )
         });
-        let asked = self.awaited.as_ref().and_then(|it| it.asked.as_ref());
-        let asked = asked.filter(|(_, since, _)| *since + delay <= now).map(|it| lost_data(&it.0));
-        as_member.or(asked).into_iter().chain(self.slots_doubt.clone()).collect()
+        let asked = self.asked.as_ref().filter(|(_, since, _)| *since + delay <= now);
+        as_member.or(asked.map(|it| lost_data(&it.0)))
     }
 
-    /// The addresses that nodes of this cluster have had since this one started.
-    pub fn known_addresses(&self) -> impl Iterator<Item = &String> {
-        self.nodes.known_addresses.iter()
+    /// The answer to [`ShardRequest::Holdings`](crate::sharding::ShardRequest::Holdings). `store` has to be current.
+    pub fn holdings(&mut self, now: Time, store: &Store, cluster_id: u64) -> Holdings {
+        let own = store.ownership();
+        if let Some(own) = own {
+            self.follow_store(store, own);
+        }
+        let is_member =
+            own.is_some_and(|it| it.is_member()) && self.verdict().check_speaking(store).is_ok();
+        let has_listened = self.first_step_at.is_some_and(|it| it + ROUND_TIME <= now);
+        Holdings {
+            cluster_id,
+            name: own.map(|it| it.cluster()).or(self.name.as_ref()).cloned(),
+            level: store.level(),
+            store_id: store.store_id.map(|it| it.0),
+            promised: store.place.promised,
+            is_member,
+            contents: match own {
+                Some(own) => Contents::Sharded(own.to_json().into()),
+                None if store.is_restored() && self.is_alone => Contents::BackupAlone,
+                None if store.is_restored() => Contents::Backup,
+                None if store.has_history() => Contents::OwnKeys,
+                None => Contents::Empty,
+            },
+            callers: (is_member || has_listened).then(|| self.callers(now)),
+        }
+    }
+
+    /// The clusters that have just asked this node, by name and URLs. Behind a load balancer, each asks only one node.
+    pub fn callers(&self, now: Time) -> Vec<(ClusterName, Vec<String>)> {
+        let recent = self.callers.iter().filter(|(_, at)| now <= *at + REQUEST_LIFETIME);
+        recent.map(|(it, _)| (it.id.clone(), it.urls.clone())).collect()
     }
 
     /// Takes an event, also while a step is under way.
     pub fn on(&mut self, event: Event) {
         match event {
-            Event::Started { record, is_new, is_alone } => self.start(record, is_new, is_alone),
-            Event::Moved => self.has_new_address = true,
-            Event::Members(addresses) => {
-                if self.nodes.record(addresses) {
-                    self.looks.due_at = Some(Time::default());
-                }
+            Event::Started { mut record, is_new, is_alone } => {
+                (self.is_new, self.is_alone, self.must_ask) = (is_new, is_alone, !is_new);
+                self.twin = if is_new { Twin::None } else { Twin::Unknown { has_moved: false } };
+                self.recorded = record.clone();
+                record.lost_map_as.take_if(|it| !self.may_be(it));
+                self.record = record;
             }
-            Event::Asked(name, now) => {
-                if let Some(Awaited { asked, .. }) = &mut self.awaited {
-                    *asked = Some((name, asked.as_ref().map_or(now, |it| it.1), now));
-                }
+            Event::Moved => self.twin = Twin::Unknown { has_moved: true },
+            Event::Members(urls) => self.nodes.record(urls),
+            Event::Asked(name, now) if !self.has_map => {
+                self.asked = Some((name, self.asked.as_ref().map_or(now, |it| it.1), now));
             }
-            Event::AskedAsMember(name) => {
-                let is_meant = self.name.as_ref().is_none_or(|it| *it == name);
-                if let Some(awaited) =
-                    self.awaited.as_mut().filter(|it| is_meant && !it.is_unrelated)
-                {
-                    awaited.lost_as.get_or_insert(name);
-                }
-            }
-            Event::PeerDoubts => self.looks.has_doubting_peer |= !self.state.doubts_place(),
-            Event::Displaced if self.state.doubts_place() || self.state.is_unattached() => {}
-            Event::Displaced => self.interrupt(State::Displaced),
-            Event::Attached => self.interrupt(State::Member),
-            Event::WayInChecked { connection_count, targets, has_timed_out } => {
-                self.on_way_in_checked(connection_count, &targets, has_timed_out);
-            }
-        }
-    }
-
-    fn start(&mut self, record: Record, is_new: bool, is_alone: bool) {
-        if !is_new {
-            self.state = record.replaced_at.map_or(State::Restarted, State::Replaced);
-        }
-        self.has_unchecked_slots = record.has_unchecked_slots;
-        record.lost_map_as.iter().for_each(|it| self.on(Event::AskedAsMember(it.clone())));
-        if let Some(awaited) = &mut self.awaited {
+            Event::AskedEarly(_) if !self.is_new => {}
             // An address alone does not make a member of a store that has brought its data along.
-            awaited.is_unrelated = is_alone || !record.has_unchecked_slots && self.name.is_none();
+            Event::AskedAsMember(name) | Event::AskedEarly(name)
+                if self.may_be(&name) && !self.has_map && (self.is_new || self.name.is_some()) =>
+            {
+                self.record.lost_map_as.get_or_insert(name);
+            }
+            Event::Asked(..) | Event::AskedAsMember(_) | Event::AskedEarly(_) => {}
+            Event::Called(member, now) => {
+                self.callers.retain(|(it, _)| *it != member);
+                self.callers.push_back((member, now));
+                self.callers.drain(..self.callers.len().saturating_sub(REMEMBERED_MAX));
+            }
+            Event::Saw(map) => self.suspected = Some(*map),
+            Event::PeerIsReplaced(epoch) => _ = self.record.replaced_at.get_or_insert(epoch),
         }
-        self.recorded = record;
     }
 
-    /// A look that is under way began in another state, so it begins again.
-    fn interrupt(&mut self, state: State) {
-        self.enter(state);
-        self.looks.due_at = Some(Time::default());
-        if let Round::Looking(_) = self.round {
-            self.round = Round::Idle;
-        }
-    }
-
-    fn enter(&mut self, state: State) {
-        if self.state.replaced_at().is_some() && state == State::Member {
-            self.on_return();
-        }
-        self.state = state;
-    }
-
-    /// Slots may have left its replacement.
-    fn on_return(&mut self) {
-        (self.has_unchecked_slots, self.has_returned) = (true, true);
+    fn may_be(&self, name: &ClusterName) -> bool {
+        !self.is_alone && self.name.as_ref().is_none_or(|it| it == name)
     }
 
     /// Takes the result of the last step, and returns the next one. `store` must not be vacated.
     pub fn step(&mut self, now: Time, store: &Store, node: Node, input: Input) -> Step {
-        self.awaited.take_if(|_| store.ownership().is_some());
-        // From now on the map says whom to ask, also once an operator has forgotten them all.
-        self.file.take_if(|_| store.ownership().is_some_and(|it| it.has_other_clusters()));
-        if let Some(Awaited { asked, .. }) = &mut self.awaited {
-            asked.take_if(|(.., last_at)| *last_at + REQUEST_LIFETIME < now);
-        } else if self.state == State::Unsharded {
-            self.state = State::Member;
-        }
-        let next = match (mem::take(&mut self.round), input) {
-            (Round::Recording(record), Input::Done(true)) => {
-                self.recorded = record;
-                None
+        self.first_step_at.get_or_insert(now);
+        self.asked.take_if(|(.., last_at)| *last_at + REQUEST_LIFETIME < now);
+        match (mem::take(&mut self.round), input) {
+            (Round::Recording(record), Input::Done(true)) => self.recorded = record,
+            (Round::Recording(_), _) => self.record_at = now + RETRY_INTERVAL,
+            (Round::FindingTwin, Input::Done(true)) => self.twin = Twin::Found,
+            (Round::FindingTwin, _) => self.twin = Twin::None,
+            (Round::Asking(epoch), Input::Surveyed(findings)) => {
+                (self.must_ask, self.asked_at) = (false, Some(epoch));
+                let found = ousting_map(store, node.cluster_id, &findings);
+                self.suspected = found.or(self.suspected.take());
             }
-            (Round::Recording(_), _) => {
-                self.record_at = now + RETRY_INTERVAL;
-                None
+            (Round::CatchingUp(suspected), Input::Done(true)) => {
+                self.on_caught_up(store, node, suspected.as_deref());
+                self.retry_at = now;
             }
-            (Round::Looking(look), input) => self.go_on_looking(now, store, node, look, input),
             (Round::Following, Input::Done(false)) => {
-                (self.nodes.have_changed, self.looks.due_at) = (true, Some(now + LOOK_INTERVAL));
-                None
+                (self.nodes.have_changed, self.nodes.follow_at) = (true, now + FOLLOW_INTERVAL);
             }
-            (Round::AskingPeers, Input::Done(has_serving_peer)) => {
-                Some((Round::CatchingUp { has_serving_peer }, Step::CatchUp))
-            }
-            (Round::CatchingUp { has_serving_peer }, Input::Done(true)) => {
-                self.on_caught_up(store, has_serving_peer)
-            }
-            (Round::Surveying(asked), Input::Surveyed(findings)) if self.state == State::Member => {
-                self.end_check(check_slots(store, self.file.as_ref(), &asked, &findings))
-            }
-            _ => None,
-        };
+            _ => {}
+        }
+        if let Some(own) = store.ownership() {
+            self.follow_store(store, own);
+        }
         let step;
-        (self.round, step) = next
-            .or_else(|| self.begin_round(now, store, node))
-            .unwrap_or_else(|| (Round::Idle, Step::Wait(self.pause(now, store))));
+        (self.round, step) = self
+            .begin_round(now, store, node)
+            .unwrap_or_else(|| (Round::Idle, Step::Wait(self.pause(now, store, node))));
         step
     }
 
-    fn record(&self) -> Record {
-        Record {
-            has_unchecked_slots: self.has_unchecked_slots,
-            lost_map_as: self.lost_map_as().cloned(),
-            replaced_at: self.state.replaced_at().or(self.has_returned.then_some(Epoch(0))),
+    /// Drops the doubts that the map in the log has ended.
+    fn follow_store(&mut self, store: &Store, own: &Ownership) {
+        (self.has_map, self.asked, self.record.lost_map_as) = (true, None, None);
+        self.has_resigned = store.place.seat == Seat::Lost;
+        self.record.has_unchecked_slots &=
+            store.is_restored() && own.is_member() && !has_own_id(own);
+        // So the other nodes learn of it, of which a new one has no such file.
+        if self.record.has_unchecked_slots {
+            self.record.replaced_at.get_or_insert(own.shard_map().epoch());
+        }
+        self.record.replaced_at.take_if(|it| !store.is_ousted_at(*it));
+    }
+
+    fn on_caught_up(&mut self, store: &Store, node: Node, suspected: Option<&ShardMap>) {
+        let Some(own) = store.ownership() else {
+            // A cluster that has no map after all its entries had no place to lose.
+            (self.must_ask, self.twin, self.record.has_unchecked_slots) =
+                (false, Twin::None, false);
+            return;
+        };
+        // A later map may have members that were not asked.
+        self.must_ask |= self.asked_at.take().is_some_and(|it| it != own.shard_map().epoch());
+        self.suspected.take_if(|it| Some(&*it) == suspected);
+        if let Some(map) = suspected.filter(|it| ousts(it, own, node.cluster_id, self.nodes.urls()))
+        {
+            self.record.replaced_at = Some(map.epoch()).max(self.record.replaced_at);
         }
     }
 
     /// A node that is still reading its log has no map either.
-    fn must_catch_up(&self, store: &Store) -> bool {
-        self.has_unchecked_slots
-            || self.asked_at.is_some()
-            || store.ownership().is_none() && self.state.standing() == Standing::Unknown
+    fn must_catch_up(&self) -> bool {
+        self.asked_at.is_some()
+            || self.suspected.is_some()
+            || !self.has_map && (self.must_ask || self.record.has_unchecked_slots)
     }
 
-    fn pause(&self, now: Time, store: &Store) -> Option<Duration> {
-        let asked = self.awaited.as_ref().and_then(|it| it.asked.as_ref());
+    fn due_resignation(&self, store: &Store) -> Option<Epoch> {
+        let can_resign = self.has_map && !self.has_resigned && MEMBER_ID_LEVEL <= store.level();
+        self.record.replaced_at.filter(|_| can_resign)
+    }
+
+    fn must_follow_nodes(&self, node: Node) -> bool {
+        node.is_leader && self.nodes.have_changed && self.state() == State::Member
+    }
+
+    fn pause(&self, now: Time, store: &Store, node: Node) -> Option<Duration> {
         let times = [
-            (self.record() != self.recorded).then_some(self.record_at),
-            self.looks.due_at.filter(|_| store.ownership().is_some()),
-            self.must_catch_up(store).then_some(self.check_at),
-            asked.map(|(.., last_at)| *last_at + REQUEST_LIFETIME + RETRY_INTERVAL),
+            (self.record != self.recorded).then_some(self.record_at),
+            (self.must_catch_up() || self.due_resignation(store).is_some())
+                .then_some(self.retry_at),
+            self.must_follow_nodes(node).then_some(self.nodes.follow_at),
+            self.asked.as_ref().map(|(.., last_at)| *last_at + REQUEST_LIFETIME + RETRY_INTERVAL),
         ];
         times.into_iter().flatten().min().map(|it| it.since(now))
     }
 
     fn begin_round(&mut self, now: Time, store: &Store, node: Node) -> Option<(Round, Step)> {
-        let record = self.record();
-        if record != self.recorded && self.record_at <= now {
-            return Some((Round::Recording(record.clone()), Step::Record(record)));
+        if self.record != self.recorded && self.record_at <= now {
+            return Some((
+                Round::Recording(self.record.clone()),
+                Step::Record(self.record.clone()),
+            ));
         }
-        if let Some(look) = store.ownership().and_then(|own| self.begin_look(now, store, node, own))
-        {
-            return self.go_on_looking(now, store, node, look, Input::Done(true));
+        let own = store.ownership();
+        let listed = own.and_then(|it| it.shard_map().member(it.cluster()));
+        let listed = listed.map_or(&[][..], |it| &it.urls);
+        if let (Some(_), Twin::Unknown { .. }) = (own, self.twin) {
+            let urls = listed.iter().filter(|it| !is_among(it, self.nodes.urls()));
+            return Some((Round::FindingTwin, Step::FindTwin(urls.cloned().collect())));
         }
-        if !self.must_catch_up(store) || now < self.check_at {
+        if let Some(own) = own.filter(|_| self.must_ask) {
+            // A cluster that is not the member has nothing to find out.
+            let others = own.other_clusters().filter(|_| self.state() == State::Restarted);
+            let step = Step::Survey(others.cloned().collect());
+            return Some((Round::Asking(own.shard_map().epoch()), step));
+        }
+        let resignation = self.due_resignation(store);
+        if self.retry_at <= now && (self.must_catch_up() || resignation.is_some()) {
+            self.retry_at = now + RETRY_INTERVAL;
+            return Some(match resignation.filter(|_| !self.must_catch_up()) {
+                Some(epoch) => (Round::Idle, Step::Resign(epoch)),
+                None => (Round::CatchingUp(self.suspected.clone().map(Box::new)), Step::CatchUp),
+            });
+        }
+        if !self.must_follow_nodes(node) || now < self.nodes.follow_at {
             return None;
         }
-        self.check_at = now + RETRY_INTERVAL;
-        // That spares a node that joins long after the restore the wait for a cluster that is down.
-        Some(match self.state == State::Member && store.doubtful_ownership().is_some() {
-            true => (Round::AskingPeers, Step::AskPeers),
-            false => (Round::CatchingUp { has_serving_peer: false }, Step::CatchUp),
-        })
-    }
-
-    fn begin_look(
-        &mut self,
-        now: Time,
-        store: &Store,
-        node: Node,
-        own: &Arc<Ownership>,
-    ) -> Option<Box<Look>> {
-        let (map, looks) = (own.shard_map(), &mut self.looks);
-        let urls = map.member(own.cluster()).map(|it| it.urls.clone()).unwrap_or_default();
-        let has_new_urls = looks.seen.as_ref().is_some_and(|(seen, ..)| *seen != urls);
-        let seen = Some((urls, node.is_leader, self.state.doubts_place().then(|| map.epoch())));
-        let has_news = mem::replace(&mut looks.seen, seen) != looks.seen;
-        let has_doubting_peer = mem::take(&mut looks.has_doubting_peer);
-        if !has_news && !has_doubting_peer && looks.due_at.is_none_or(|it| now < it) {
-            return None;
-        }
-        looks.due_at = None;
-        // A copy that is being attached must not serve as one while it looks.
-        if has_new_urls && self.state.is_unattached() {
-            self.state = State::Looking;
-        }
-        // The map of a backup, or of a cluster that was down, may list addresses that the member has left since.
-        let is_in_doubt = store.is_restored() && self.state.standing() != Standing::Original
-            || self.state.doubts_place()
-            || has_doubting_peer;
-        let search_from =
-            (is_in_doubt && own.is_member()).then(|| later_map(own, looks.newest.as_ref()));
-        let has_served = !(store.is_restored() && self.recorded.has_unchecked_slots)
-            || self.recorded.replaced_at.is_some();
-        let premises =
-            Premises { state: self.state, has_new_urls, has_served, was_listed: looks.was_listed };
-        Some(Box::new(Look::new(Arc::clone(own), premises, search_from)))
-    }
-
-    fn go_on_looking(
-        &mut self,
-        now: Time,
-        store: &Store,
-        node: Node,
-        mut look: Box<Look>,
-        input: Input,
-    ) -> Option<(Round, Step)> {
-        let found = match look.step(store, input) {
-            Ok(conclusion) => conclusion,
-            Err(step) => return Some((Round::Looking(look), step)),
-        };
-        let is_member = found.state == State::Member;
-        // A coordinator that is attached in the place of its replacement is a successor too.
-        if self.state == State::Displaced && is_member && store.due_claim().is_some() {
-            self.on_return();
-        }
-        if self.state == State::Restarted && !found.state.doubts_place() && !self.has_caught_up {
-            self.asked_at = Some(found.own_epoch);
-        }
-        self.enter(found.state);
-        (self.looks.newest, self.looks.was_listed) = (found.newest, found.was_listed);
-        self.looks.due_at = self.looks.due_at.or((!found.is_settled).then(|| now + LOOK_INTERVAL));
-        self.way_in.listed = Some(found.listed);
-        let has_urls = self.looks.seen.as_ref().is_some_and(|(urls, ..)| !urls.is_empty());
-        (node.is_leader && is_member && has_urls && mem::take(&mut self.nodes.have_changed))
-            .then_some((Round::Following, Step::FollowNodes))
-    }
-
-    fn on_caught_up(&mut self, store: &Store, has_serving_peer: bool) -> Option<(Round, Step)> {
-        self.has_caught_up = true;
-        match (store.ownership().map(|it| it.shard_map().epoch()), self.asked_at.take()) {
-            // A cluster that has no map after all its entries had no place to lose.
-            (None, _) => self.state = State::Unsharded,
-            (Some(epoch), Some(asked_at)) if epoch != asked_at && !self.state.doubts_place() => {
-                self.interrupt(State::Restarted);
-            }
-            _ => {}
-        }
-        let members = members_to_ask(store, self.file.as_ref());
-        match self.state {
-            _ if !self.has_unchecked_slots => None,
-            _ if store.doubtful_ownership().is_none() => self.end_check(Ok(())),
-            State::Member if has_serving_peer || members.is_empty() => self.end_check(Ok(())),
-            State::Member => Some((Round::Surveying(members.clone()), Step::Survey(members))),
-            _ => None,
-        }
-    }
-
-    fn end_check(&mut self, result: Result<(), String>) -> Option<(Round, Step)> {
-        (self.has_unchecked_slots, self.slots_doubt) = (result.is_err(), result.err());
-        self.has_returned &= self.has_unchecked_slots;
-        None
+        self.nodes.have_changed = false;
+        let urls = after_change(listed, self.nodes.urls(), &self.nodes.known_urls);
+        (urls != listed)
+            .then(|| (Round::Following, Step::FollowNodes { listed: listed.to_vec(), urls }))
     }
 }
 
 impl Nodes {
-    /// Returns whether they have changed.
-    fn record(&mut self, addresses: BTreeSet<String>) -> bool {
-        let known = &mut self.known_addresses;
-        known.retain(|it| !addresses.contains(it));
-        known.extend(addresses.iter().cloned());
-        known.drain(..known.len().saturating_sub(ADDRESSES_MAX));
-        let is_change = self.addresses.as_ref().is_some_and(|it| *it != addresses);
-        (self.addresses, self.have_changed) = (Some(addresses), self.have_changed || is_change);
-        is_change
+    fn urls(&self) -> &[String] {
+        self.urls.as_deref().unwrap_or_default()
+    }
+
+    fn record(&mut self, mut urls: Vec<String>) {
+        urls.sort();
+        let known = &mut self.known_urls;
+        known.retain(|it| !urls.contains(it));
+        known.extend(urls.iter().cloned());
+        known.drain(..known.len().saturating_sub(REMEMBERED_MAX));
+        self.have_changed |= self.urls.as_ref().is_some_and(|it| *it != urls);
+        self.urls = Some(urls);
     }
 }

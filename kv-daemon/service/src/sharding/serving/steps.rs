@@ -1,24 +1,21 @@
 //! What [`Serving`](super::Serving) asks of its driver, and what it is told.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use carp::{ClusterName, Epoch, Member};
+use carp::{ClusterName, Epoch, Member, ShardMap};
 use raft_core::types::Time;
 
-use super::Sight;
-use crate::sharding::own_urls::Target;
 use crate::sharding::steps::Finding;
 
-/// What the data directory records.
+/// What the data directory records, because no log can: the cluster has no map, or is below level 11.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// See [`Verdict::has_unchecked_slots`](super::Verdict::has_unchecked_slots).
+    /// Whether release 0.7.0 has not let this directory serve yet. That counts only with restored data.
     pub has_unchecked_slots: bool,
     /// The name by which a store with an id has asked this cluster, which has no map. A store has an id only once all
     /// its members have had the map, so this one has lost its data.
     pub lost_map_as: Option<ClusterName>,
-    /// See [`State::Replaced`](super::State::Replaced). It is 0 while a cluster that has got its place back checks its slots.
+    /// The epoch of a map that has shown it not to be the member.
     pub replaced_at: Option<Epoch>,
 }
 
@@ -34,29 +31,22 @@ pub enum Event {
         /// Whether the operator has taken the data out of its store.
         is_alone: bool,
     },
-    /// See [`Verdict::has_new_address`](super::Verdict::has_new_address).
+    /// See [`Verdict::may_have_twin`](super::Verdict::may_have_twin).
     Moved,
-    /// The addresses of the nodes of this cluster.
-    Members(BTreeSet<String>),
+    /// The URLs of the nodes of this cluster.
+    Members(Vec<String>),
     /// This node has told another cluster, which calls it by this name, that it has no map.
     Asked(ClusterName, Time),
     /// That cluster has an id, and this one in its map. Or such a cluster has asked another node of this one.
     AskedAsMember(ClusterName),
-    /// Another node of this cluster doubts its place. Only the leader keeps asking the store.
-    PeerDoubts,
-    /// See [`MapSync::is_displaced`](crate::sharding::map_sync::MapSync::is_displaced).
-    Displaced,
-    /// An operator has put this cluster, which did not speak to the others, into their map.
-    Attached,
-    /// What was found at the URLs of [`Serving::way_in_to_check`](super::Serving::way_in_to_check).
-    WayInChecked {
-        /// How many connections had been accepted before.
-        connection_count: u64,
-        /// One for each URL.
-        targets: Vec<Target>,
-        /// Whether a URL has taken the connection, and stayed silent.
-        has_timed_out: bool,
-    },
+    /// Such a cluster asks, and this node has no map so far. It may not even have a log.
+    AskedEarly(ClusterName),
+    /// This member of some map has asked for a report.
+    Called(Member, Time),
+    /// See [`MapSync::take_ousting_map`](crate::sharding::map_sync::MapSync::take_ousting_map).
+    Saw(Box<ShardMap>),
+    /// Another node of this cluster has this [`Record::replaced_at`]. Only the leader keeps asking the store.
+    PeerIsReplaced(Epoch),
 }
 
 /// What to do next. Unless another result is named, it is [`Input::Done`].
@@ -68,14 +58,19 @@ pub enum Step {
     Record(Record),
     /// Apply all that is committed.
     CatchUp,
-    /// Succeeds if another node of this cluster has checked its slots, and does not doubt its place.
-    AskPeers,
     /// Ask these clusters for a report with their map. Result: [`Input::Surveyed`].
     Survey(Vec<Member>),
-    /// Find out where these URLs lead. Result: [`Input::Seen`].
-    Look(Member),
-    /// Propose a map with the URLs of the present nodes.
-    FollowNodes,
+    /// Succeeds if another process at one of these URLs runs on a copy of this node's directory.
+    FindTwin(Vec<String>),
+    /// Make the log of this cluster say that the map of this epoch has ousted it.
+    Resign(Epoch),
+    /// Make this change of the map, as [`Intent::FollowNodes`](crate::admin::map_changer::Intent::FollowNodes).
+    FollowNodes {
+        /// The URLs that the map has for this cluster.
+        listed: Vec<String>,
+        /// Those that it should have.
+        urls: Vec<String>,
+    },
 }
 
 /// The result of a [`Step`].
@@ -85,8 +80,6 @@ pub enum Input {
     Done(bool),
     /// In the order of the members.
     Surveyed(Vec<Finding>),
-    /// What is at the URLs.
-    Seen(Sight),
 }
 
 /// What the node knows of its own cluster when it takes a step.
@@ -94,4 +87,6 @@ pub enum Input {
 pub struct Node {
     /// Whether it leads.
     pub is_leader: bool,
+    /// The id of its Raft cluster.
+    pub cluster_id: u64,
 }

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use carp::internal::cluster_id_in;
 use carp::{ClusterName, Ownership};
 use serde::{Deserialize, Serialize};
 
@@ -82,7 +83,12 @@ impl Store {
         others
             .filter(|it| !is_listed(&it.id))
             .for_each(|it| gaps.add_former_member(&it.id, moved_at));
-        if joins_with_history || has_member_returned {
+        let is_replaced = |name: &ClusterName| {
+            let id_in = |it: &Ownership| cluster_id_in(it.shard_map(), name);
+            old.and_then(id_in).zip(id_in(next)).is_some_and(|(old, new)| old != new)
+        };
+        let has_replacement = next.shard_map().members().iter().any(|it| is_replaced(&it.id));
+        if joins_with_history || has_member_returned || has_replacement {
             // A watch that has every change is at the next revision already. A move wakes it.
             self.revision += 2;
             self.moves.boundaries.add_departure(&[], self.revision);

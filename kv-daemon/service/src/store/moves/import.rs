@@ -182,7 +182,15 @@ impl Store {
         if !self.change_ownership(release_revision, |ownership| ownership.activate_import(id)) {
             return false;
         }
-        for (lease, keys) in open_import.iter().flat_map(|import| &import.leases) {
+        open_import.inspect(|it| self.grant_moved_leases(it));
+        let totals = Arc::make_mut(&mut self.moves.import_totals);
+        (totals.completed, totals.last_failure) = (totals.completed.saturating_add(1), None);
+        true
+    }
+
+    /// Call this once the slots of the import are served.
+    pub(super) fn grant_moved_leases(&mut self, import: &OpenImport) {
+        for (lease, keys) in &import.leases {
             let existing_number = self.leases.number_of(lease.id);
             let lease_number = existing_number.unwrap_or_else(|| self.leases.grant(lease.clone()));
             self.forget_departure(lease.id);
@@ -191,9 +199,6 @@ impl Store {
                 self.leases.attach(key.as_bytes(), lease_number);
             }
         }
-        let totals = Arc::make_mut(&mut self.moves.import_totals);
-        (totals.completed, totals.last_failure) = (totals.completed.saturating_add(1), None);
-        true
     }
 
     /// Gives up the import. Returns whether it was discarded.

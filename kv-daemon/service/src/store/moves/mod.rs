@@ -28,8 +28,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use carp::internal::term_of;
 use carp::moves::{CancelReason, MoveId};
-use carp::{ClusterName, Ownership, Slot, SlotState};
+use carp::{ClusterName, Epoch, Ownership, Slot, SlotState};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,7 @@ pub(crate) use self::piece::with_values_taken;
 use super::command::Reply;
 use super::files::Prepared;
 use super::ordered_map::OrderedMap;
+use super::place::Seat;
 use super::record::{COUNTER_MAX, Key};
 use super::{Store, codec};
 pub use crate::shard_messages::{Cursor, ExportStep, ImportError, ImportTotals};
@@ -151,6 +153,15 @@ impl Store {
         prepared: &Prepared,
     ) -> Reply {
         let changed = match command {
+            MoveCommand::Export(..) if !self.may_move_slots() => return Reply::ExportStep(None),
+            MoveCommand::BeginImport(..)
+            | MoveCommand::ImportPiece(..)
+            | MoveCommand::ActivateImport(..)
+            | MoveCommand::DiscardImport(..)
+                if !self.may_move_slots() =>
+            {
+                false
+            }
             // With different maps, do not even report a move that is known. A destination that was
             // emptied and added again reuses the ids of its earlier moves.
             MoveCommand::Export(_, ExportStep::Begin { epoch, .. })
@@ -180,7 +191,7 @@ impl Store {
     /// it must keep its keys, because no other cluster has a copy of them.
     pub(crate) fn has_keys_to_drop(&self) -> bool {
         let has_keys = |it: &Ownership| it.is_member() && 0 < it.slot_count_in(SlotState::Dropping);
-        self.ownership.as_deref().is_some_and(has_keys)
+        self.ownership.as_deref().is_some_and(has_keys) && self.place.seat != Seat::Lost
     }
 
     /// A number that rises with the first shard map, and whenever slots arrive or leave.
@@ -197,8 +208,11 @@ impl Store {
     pub(super) fn set_ownership(&mut self, next: Ownership, released_at: Option<u64>) {
         let old_ownership = self.ownership.replace(Arc::new(next));
         let next = self.ownership.clone().expect("it was just set");
+        // An empty cluster that is attached takes over the slots of a lost one.
+        let is_heir = term_of(next.shard_map()) != Epoch(0) && !self.has_history();
+        let without_map = if is_heir { SlotState::Elsewhere } else { SlotState::Serving };
         let state_before =
-            |slot| old_ownership.as_ref().map_or(SlotState::Serving, |it| it.slot_state(slot));
+            |slot| old_ownership.as_ref().map_or(without_map, |it| it.slot_state(slot));
         let (mut arrived_slots, mut departed_slots) = (Vec::new(), Vec::new());
         for slot in next.shard_map().slot_bits().all_slots() {
             let (before, after) = (state_before(slot), next.slot_state(slot));
@@ -237,6 +251,20 @@ impl Store {
         if next.import().is_none() {
             self.moves.open_import = None;
         }
+    }
+
+    /// Like `set_ownership`, for a new map. If that begins a term, it may complete an import.
+    pub(super) fn set_ownership_by_map(&mut self, next: Ownership) {
+        let import = self.ownership.as_ref().and_then(|it| it.import());
+        let mut received = import.into_iter().flat_map(|it| it.received.iter().flatten());
+        let is_completed = term_of(next.shard_map()) != Epoch(0)
+            && received.any(|(slot, _)| next.slot_state(*slot).serves_reads());
+        let completed = self.moves.open_import.clone().filter(|_| is_completed);
+        if is_completed {
+            self.revision = self.revision.max(self.moves.source_revision_max);
+        }
+        self.set_ownership(next, None);
+        completed.inspect(|it| self.grant_moved_leases(it));
     }
 
     /// Takes a first map, although the store has keys and leases in the slots of other clusters.

@@ -31,6 +31,7 @@ use crate::store::leases::Leases;
 use crate::store::lineage::Lineage;
 use crate::store::ordered_map::Builder;
 use crate::store::other_versions::advice_for_unknown_format;
+use crate::store::place::{Place, Seat};
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
 use crate::store::store_id::StoreId;
@@ -82,6 +83,7 @@ enum Field {
     Reservations,
     StoreId,
     Lineage,
+    Place,
     Header,
     Ownership,
     Extras,
@@ -208,6 +210,7 @@ impl SnapshotDecoder {
                 | Field::Reservations
                 | Field::StoreId
                 | Field::Lineage
+                | Field::Place
                 | Header
                 | Ownership
                 | Invalid
@@ -257,6 +260,7 @@ impl SnapshotDecoder {
             | Field::Reservations
             | Field::StoreId
             | Field::Lineage
+            | Field::Place
             | Field::Header
             | Field::Ownership
             | Field::Extras
@@ -354,6 +358,16 @@ impl SnapshotDecoder {
                 self.store.lineage = lineage.ok_or_else(|| {
                     malformed(format_args!("the lineage {} is unknown", field[0]))
                 })?;
+                match level::MEMBER_ID_LEVEL <= self.store.level {
+                    true => self.expect_field(Field::Place, 9),
+                    false => self.expect_field(Field::Header, HEADER_BYTES),
+                }
+            }
+            Field::Place => {
+                let (promised, seat) = (carp::Epoch((&*field).get_u64_le()), field[8]);
+                let unknown = || malformed(format_args!("the seat {seat} is unknown"));
+                let seat = *Seat::ALL.get(usize::from(seat)).ok_or_else(unknown)?;
+                self.store.place = Place { promised, seat };
                 self.expect_field(Field::Header, HEADER_BYTES);
             }
             Field::Header => {

@@ -29,10 +29,10 @@ struct Leader {
 
 impl Leader {
     fn of(store: &SharedStore) -> Leader {
-        let sync = MapSync::new(None, ClientAccess::Open, 1);
+        let sync = MapSync::new(None, 1, ClientAccess::Open, 1);
         let mut store = store.view();
         // Without an id, a coordinator first proposes one.
-        store.store_id = (!store.is_restored()).then(|| StoreId::new(1));
+        store.store_id = Some(StoreId::new(1));
         Leader { sync, store, now_ms: 0, has_asked_for_equal_maps: false }
     }
 
@@ -50,7 +50,11 @@ impl Leader {
             report.map.take_if(|_| report.epoch <= known_epoch);
         }
         let step = self.sync.step(now, &self.store, Input::Surveyed(findings));
-        matches!(step, Some(Step::Send { members, .. }) if members[0].id == name("a"))
+        let Some(Step::Send { members, .. }) = step else { return false };
+        if members[0].id != name("a") {
+            self.sync.step(now, &self.store, Input::Sent(vec![Ok(()); members.len()]));
+        }
+        members[0].id == name("a")
     }
 
     fn reports_fork(&self) -> bool {
@@ -163,28 +167,4 @@ fn the_map_of_a_late_cluster_is_fetched_and_compared_once_it_has_our_epoch() {
     assert!(leader.reports_fork());
     leader.round(100, []);
     assert!(!leader.has_asked_for_equal_maps, "the frequent rounds fetch no equal maps");
-}
-
-#[test]
-fn a_coordinator_records_no_move_beside_a_fork_that_has_it_elsewhere() {
-    let (ours, store_id) = (paced(&first_map(), 1), Some(StoreId::new(1)));
-    let elsewhere = edited(&first_map(), |it| {
-        it.set_urls(&name("a"), vec!["http://new:1".to_owned()]).unwrap()
-    });
-    for (theirs, records) in [(elsewhere, false), (paced(&first_map(), 2), true)] {
-        let mut leader = Leader::of(&cluster("a", &ours));
-        leader.store.store_id = store_id;
-        let found = [gaining("b", &ours, "c"), reporting("c", &theirs)]
-            .map(|it| Finding { store_id, ..it });
-        assert_eq!(leader.round(1000, found), records);
-    }
-}
-
-#[test]
-fn a_restored_coordinator_records_no_move_beside_a_newer_map_that_it_refuses() {
-    let (map, mut leader) = (first_map(), Leader::of(&restored("a", &first_map())));
-    assert!(
-        !leader
-            .round(1000, [gaining("b", &map, "c"), reporting("c", &paced(&with_other_seed(), 1))])
-    );
 }

@@ -1,6 +1,8 @@
 //! The rules for clusters that are restored, replaced or forgotten, on a map of `a`, `b` and `c` with 16 slots.
 
+mod attach;
 mod changes;
+mod claims;
 mod forks;
 mod places;
 mod polls;
@@ -8,7 +10,6 @@ mod revisions;
 mod rights;
 mod serving;
 mod slots;
-mod successors;
 
 use std::fmt::Debug;
 use std::sync::Arc;

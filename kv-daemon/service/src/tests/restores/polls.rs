@@ -40,7 +40,8 @@ fn with_id(own: &str, map: &ShardMap) -> Store {
 }
 
 fn calm(own: &str) -> (MapSync, Store) {
-    let (mut sync, store) = (MapSync::new(None, ClientAccess::Open, 1), with_id(own, &first_map()));
+    let (mut sync, store) =
+        (MapSync::new(None, 1, ClientAccess::Open, 1), with_id(own, &first_map()));
     assert_eq!(round(&mut sync, 0, &store, agreeing), 2);
     (sync, store)
 }
@@ -48,9 +49,8 @@ fn calm(own: &str) -> (MapSync, Store) {
 #[test]
 fn the_coordinator_vouches_for_one_round_in_which_all_agree() {
     let newer = paced(&first_map(), 1);
-    let unchecked = Finding { has_unchecked_slots: true, ..agreeing("c") };
     let stricter = Finding { access: Some(ClientAccess::Tokens), ..agreeing("c") };
-    for c in [silent(), emptied(), reporting("c", &newer), unchecked, stricter] {
+    for c in [silent(), emptied(), reporting("c", &newer), stricter] {
         let (mut sync, store) = calm("a");
         assert!(!is_due(&sync, 599, &store));
         assert_eq!(round(&mut sync, 600, &store, agreeing), 2);
@@ -101,7 +101,7 @@ fn a_cluster_that_moves_waits_doubts_or_complains_asks_all() {
     for (state, store) in [
         (State::Member, with_id("b", &moving)),
         (State::Member, cluster("b", &first_map()).view()),
-        (State::Checking, with_id("b", &first_map())),
+        (State::Restarted, with_id("b", &first_map())),
     ] {
         let (mut sync, _) = calm("b");
         sync.set_verdict(Verdict { state, ..Verdict::default() });

@@ -2,13 +2,11 @@
 
 use super::*;
 use crate::internal::rights::{
-    Rights, RightsCommand, awaited_members, awaiting_after_restore, awaits_rights, conclude_poll,
-    import_rights, poll, renew_rights,
+    Rights, RightsCommand, awaits_rights, conclude_poll, import_rights, poll, renew_rights,
 };
 use crate::internal::{Purpose, Readiness, Unready};
 use crate::request::{Answer, Failure, Reason, Request};
 use crate::rights::RIGHTS_LEVEL;
-use crate::sharding::restored::{check_slots, members_to_ask};
 use crate::store::level::encode_raise;
 
 fn raised(mut store: SharedStore) -> SharedStore {
@@ -41,24 +39,6 @@ fn ends_wait(store: &SharedStore, others: [Option<&SharedStore>; 2]) -> bool {
     };
     store.clone().apply(position_at(4), &command);
     !awaits_rights(store, true)
-}
-
-#[test]
-fn only_a_restored_cluster_that_waits_looks_for_the_newest_map() {
-    assert!(awaiting_after_restore(&waiting("a"), true).is_some());
-    assert!(awaiting_after_restore(&waiting("a"), false).is_none());
-    let new = raised(cluster("b", &first_map()));
-    assert!(awaits_rights(&new, true) && awaiting_after_restore(&new, true).is_none());
-}
-
-#[test]
-fn it_awaits_the_members_of_the_newest_map_unless_all_have_left() {
-    let own = waiting("a").ownership().unwrap();
-    let awaited = |names| {
-        String::from_iter(awaited_members(&own, &map_of(names)).iter().map(|it| it.id.as_str()))
-    };
-    assert_eq!(awaited(&["a", "b", "d"]), "bd");
-    assert_eq!(awaited(&["a"]), "bc");
 }
 
 #[test]
@@ -129,13 +109,6 @@ fn with_certificates_no_client_enters_during_the_wait() {
             .check(Some(&waiting("b")), Purpose::Entry)
     });
     assert_eq!(verdicts, [Err(Unready::RightsOfStore), Ok(())]);
-}
-
-#[test]
-fn the_rights_of_others_do_not_hold_up_the_check_of_slots() {
-    let store = waiting("a").view();
-    let found = ["b", "c"].map(|it| Finding { has_rights: true, ..reporting(it, &first_map()) });
-    assert_eq!(check_slots(&store, None, &members_to_ask(&store, None), &found), Ok(()));
 }
 
 #[test]

@@ -16,13 +16,14 @@ use crate::front::http::keys::local_details;
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::shared::Shared;
+use crate::node::admin::attach::own_holdings;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::page_ttls;
 use crate::sharding::read_details::ReadDetails;
 use crate::sharding::remote::{
-    ENCRYPTS_HEADER, FOLLOWS_HEADER, LEVEL_HEADER, QUOTAS_HEADER, RAFT_CLUSTER_HEADER,
-    RIGHTS_HEADER, UNCHECKED_HEADER, VOUCHES_HEADER, add_access, add_checksum, add_store_id,
-    remove_checksum,
+    ENCRYPTS_HEADER, FOLLOWS_HEADER, HISTORY_HEADER, LEVEL_HEADER, MEMBER_ID_HEADER,
+    NOT_MEMBER_HEADER, QUOTAS_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER, VOUCHES_HEADER,
+    add_access, add_checksum, add_store_id, caller_in, remove_checksum,
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::codec::{decode_request, encode_result};
@@ -34,6 +35,7 @@ use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use raft_core::bootstrap::address::canonical_address;
+use raft_core::types::ClusterId;
 
 /// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
 /// The extra room fits the largest transaction, plus 1 MiB for the other fields of the request.
@@ -67,14 +69,26 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     }
     let (shared, deadline) = (Arc::clone(&context.api.shared), Instant::now() + time_left);
     let sender = sender(context.headers);
-    let is_for_member = sender.map_name.is_some() && sender.store_id.is_some();
-    let verdict = context.node.judge(sender, &request, deadline).await;
-    let has_unchecked_slots = context.node.verdict().has_unchecked_slots;
+    let meant_id =
+        context.headers.get(&MEMBER_ID_HEADER).and_then(|it| it.to_str().ok()?.parse().ok());
+    let (node, own_name) = (context.node, name_meant_for(context.node, context.headers));
+    // A cluster that is being added is asked under its own id.
+    let is_for_member = sender.map_name.is_some()
+        && sender.store_id.is_some()
+        && meant_id.is_none_or(|it| node.cluster() != Some(ClusterId(it)));
+    let has_map = node.raft().is_some_and(|it| it.map_epoch().is_some());
+    if let Some(name) = own_name.clone().filter(|_| is_for_member && !has_map) {
+        node.sharding.serving.tell(Event::AskedEarly(name));
+    }
+    if let Some((caller, raft)) = caller_in(context.headers).zip(node.raft()) {
+        node.sharding.serving.with(|it| it.on(Event::Called(caller, raft.now())));
+    }
+    let verdict = node.judge((sender, meant_id), &request, deadline).await;
+    let is_misdirected = verdict == Verdict::Misdirected;
     let asks_for_report =
         matches!(&request, Request::Shard(it) if matches!(**it, ShardRequest::Report { .. }));
-    let own_name = name_meant_for(context.node, context.headers);
     let wants_ttls = page_ttls::are_wanted(context.headers);
-    let mut response = if verdict != Verdict::Misdirected {
+    let mut response = if !is_misdirected {
         let serve_and_encode = async move {
             let mut details = ReadDetails::default();
             let mut ttls = None;
@@ -119,6 +133,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
             let time_left_ms = u64::try_from(until.since(raft.now()).as_millis()).unwrap_or(0);
             response.headers_mut().insert(&VOUCHES_HEADER, time_left_ms.into());
         }
+        if asks_for_report && raft.has_history() {
+            response.headers_mut().insert(&HISTORY_HEADER, 1.into());
+        }
         if raft.has_own_quotas() {
             response.headers_mut().insert(&QUOTAS_HEADER, 1.into());
         }
@@ -126,8 +143,8 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     if context.node.has_rights_on() {
         response.headers_mut().insert(&RIGHTS_HEADER, 1.into());
     }
-    if has_unchecked_slots {
-        response.headers_mut().insert(&UNCHECKED_HEADER, 1.into());
+    if is_misdirected && matches!(node.require_original(), Err(Reason::MapMissing { .. })) {
+        response.headers_mut().insert(&NOT_MEMBER_HEADER, 1.into());
     }
     response.headers_mut().insert(&ENCRYPTS_HEADER, u16::from(context.node.encrypts()).into());
     add_access(response.headers_mut(), context.node.client_access());
@@ -182,6 +199,11 @@ async fn serve(
             Ok(Answer::Shard(
                 raft.reader.run(move || request.read(&store).map_err(Fault::of_reading)).await?,
             ))
+        }
+        Request::Shard(request) if *request == ShardRequest::Holdings => {
+            let holdings =
+                own_holdings(&shared.node, deadline).await.map_err(Failure::from_reason)?;
+            Ok(Answer::Shard(ShardAnswer::Holdings(holdings.into())))
         }
         Request::Get { key, revision: None, level } => {
             let (node, mut remote) = (&shared.node, None);

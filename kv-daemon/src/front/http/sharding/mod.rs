@@ -29,7 +29,7 @@ fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, Htt
     Ok(ownership)
 }
 
-/// Like [`require_shard_map`], but also in a copy, whose map leads to the original clusters.
+/// Like [`require_shard_map`], but also in a cluster that is not the member, whose map may be outdated.
 fn require_ownership(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
     let raft = context.require_serving()?;
     raft.ownership().ok_or_else(|| {

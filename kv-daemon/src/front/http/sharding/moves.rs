@@ -2,10 +2,12 @@
 //! slots (groups of keys) between clusters. A request is answered as soon as its change is in the
 //! shard map, without waiting for the moves. `GET /carp/moves` shows their progress.
 
+use carp::json::JSON_BYTES_MAX;
 use carp::{Change, ClusterName, Member, MemberState};
-use kv_client::internal::{AdoptMapRequest, MoveTagRequest};
+use kv_client::internal::{AdoptMapRequest, AttachRequest, MoveTagRequest};
 use kv_client::json::map_changes::{AddClusterRequest, LimitRequest, UpdateClusterRequest};
 use kv_service::admin::map_change::MapChange;
+use kv_service::internal::attach::Wish;
 use kv_service::internal::sharding::Intent;
 use warp::http::StatusCode;
 
@@ -13,7 +15,7 @@ use super::change::CHANGE_BYTES_MAX;
 use super::require_shard_map;
 use crate::front::http::reply::{Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, parse_json};
-use crate::node::admin::shard_map;
+use crate::node::admin::{attach, shard_map};
 
 /// `POST /carp/members`: adds an empty cluster to the shard map. If this node's cluster has no
 /// shard map yet, one is created.
@@ -54,9 +56,10 @@ pub async fn remove_cluster(mut context: RequestContext<'_>) -> Result<Response,
     }
     let names = kv_service::params::decode_key(context.path_param).unwrap_or_default();
     let lost = names.split(|it| *it == b',').map(|name| Ok(member_named(&context, name)?.id));
-    let intent = Intent::Forget(lost.collect::<Result<_, HttpError>>()?);
-    let changed = shard_map::change(context.local_admin()?, intent).await?;
-    Ok(context.json(&changed))
+    let forgotten = lost.collect::<Result<_, HttpError>>()?;
+    let wish = Wish { forgotten, accepts_data_loss, ..Wish::default() };
+    let attached = attach::attach(context.local_admin()?, wish).await?;
+    Ok(context.json(&attached.map))
 }
 
 /// `POST /carp/moves`: moves the slot of one tag to a cluster, where later plans leave it.
@@ -82,12 +85,22 @@ pub async fn control_moves(
     change_map_and_respond(context, change).await
 }
 
-/// `POST /carp/attach`: puts the nodes of this cluster into the shard map, under its name.
+/// `POST /carp/attach`: makes the clusters in the body the members with their names. Without a body, that is this one.
 pub async fn attach(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
-    super::require_ownership(&context)?;
-    let taken = shard_map::take(context.local_admin()?, Intent::Change(MapChange::Attach)).await?;
-    Ok(context.json(&taken))
+    let body = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
+    let AttachRequest { clusters, forget, accept_data_loss, new_store } = match body.is_empty() {
+        true => AttachRequest::default(),
+        false => parse_json(&body, r#"{"clusters":{"b":["http://127.0.0.1:8002"]}}"#)?,
+    };
+    let wish = Wish {
+        clusters: clusters.into_iter().map(|(name, urls)| Member::new(name, urls)).collect(),
+        forgotten: forget,
+        accepts_data_loss: accept_data_loss,
+        makes_new_store: new_store,
+    };
+    let attached = attach::attach(context.local_admin()?, wish).await?;
+    Ok(context.json(&attached))
 }
 
 /// `POST /carp/adopt`: gives up this cluster's map for that of another member.

@@ -1,5 +1,5 @@
-//! A cluster as one machine with the server's rules, and the network between clusters. A command is
-//! applied a moment after it is proposed; how a cluster agrees on that is checked by the rest of the run.
+//! A cluster as one machine with the server's rules. A command is applied a moment after it is proposed; how a
+//! cluster agrees on that is checked by the rest of the run.
 
 use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
@@ -8,22 +8,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
-use kv_service::call::{self, Call, ForwardResult, Limits, LocalView, Phase};
+use kv_service::call::{self, Call, Limits, LocalView, Phase};
+use kv_service::internal::attach::Wish;
 use kv_service::internal::rights::{
     PollTimer, Principal, conclude_poll, ends_poll, first_rights_for, must_ask_all, poll,
-    request_to_forward, with_rights, with_user,
+    request_to_forward, with_user,
 };
 use kv_service::internal::serving::{Event, Record, Serving, State};
 use kv_service::internal::sharding::{
-    Absence, ClientAccess, Finding, Input, Intent, Location, MapChanger, MapFile, MapSync,
-    REVISION_BUMP, Requester, Sender, Step, StoreId, Verdict,
+    ClientAccess, Input, Intent, MapChanger, MapFile, MapSync, REVISION_BUMP, Requester, Step,
+    StoreId,
 };
 use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
 use kv_service::sharding::importer::{self, BatchSizes, Importer};
-use kv_service::sharding::own_urls::Target;
-use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::Reply;
 use kv_service::store::level::encode_raise;
 use kv_service::store::shared::SharedStore;
@@ -34,9 +33,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
 use super::World;
-use super::executor::Checked;
+use super::executor::{Checked, unless};
 use super::restore::restore;
-use crate::observers::marks::AddedMark;
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Within this time, a problem with the map is reported, or its report ends.
@@ -44,6 +42,8 @@ const PROBLEM_TIME: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(25);
 
 pub(super) struct Cluster {
+    /// That of its Raft cluster.
+    pub id: u64,
     pub name: ClusterName,
     pub store: SharedStore,
     pub quota: Meter,
@@ -81,10 +81,10 @@ pub(super) struct Cluster {
     /// How many requests of other clusters have reached it.
     pub asked_count: Cell<u64>,
     pub relies_on_coordinator: Cell<bool>,
-    vouches_until: Cell<Option<Time>>,
+    pub vouches_until: Cell<Option<Time>>,
     applied: Cell<u64>,
     epoch_at_refusal: Cell<u64>,
-    world: Rc<World>,
+    pub world: Rc<World>,
 }
 
 impl Cluster {
@@ -95,11 +95,22 @@ impl Cluster {
         (access, level): (ClientAccess, u32),
         file: Option<MapFile>,
     ) -> Rc<Cluster> {
+        world.last_cluster_id.update(|it| it + 1);
+        Cluster::with_id(world, (name, world.last_cluster_id.get()), (access, level), file)
+    }
+
+    pub fn with_id(
+        world: &Rc<World>,
+        (name, id): (ClusterName, u64),
+        (access, level): (ClientAccess, u32),
+        file: Option<MapFile>,
+    ) -> Rc<Cluster> {
         let (url, elects_until, is_cut_off, problems, applied, epoch_at_refusal) =
             Default::default();
         let (store, world) = (SharedStore::new(), Rc::clone(world));
         let cluster = Cluster {
-            serving: Serving::new(Some(name.clone()), file.clone()).into(),
+            serving: Serving::new(Some(name.clone()), file.is_some()).into(),
+            id,
             name,
             store,
             quota: Meter::new(u64::MAX),
@@ -145,22 +156,31 @@ impl Cluster {
     ) -> Rc<Cluster> {
         let name = backup.ownership().expect("a member has a map").cluster().clone();
         let cluster = Cluster::new(world, name, (access, 0), file);
-        restore(&mut cluster.store.clone(), backup);
-        cluster.store.clone().raise_revisions(REVISION_BUMP);
+        cluster.load(backup);
+        cluster
+    }
+
+    /// Does what `--restore` and `kv recover` do before the cluster has a log.
+    pub fn load(&self, backup: &SharedStore) {
+        let mut store = self.store.clone();
+        restore(&mut store, backup);
+        store.raise_revisions(REVISION_BUMP);
+        store.give_up_place();
+    }
+
+    /// A process that is not started yet, on a copy of this one's directory.
+    pub fn copy_directory(&self) -> Rc<Cluster> {
+        let (name, file) = (self.name.clone(), self.file.borrow().clone());
+        let cluster = Cluster::with_id(&self.world, (name, self.id), (self.access, 0), file);
+        restore(&mut cluster.store.clone(), &self.store);
+        cluster.applied.set(self.applied.get());
+        cluster.record.replace(self.record.borrow().clone());
         cluster
     }
 
     /// Starts a new process on the directory of one that has ended.
     pub fn boot_again(&self) -> Rc<Cluster> {
-        let cluster = Cluster::new(
-            &self.world,
-            self.name.clone(),
-            (self.access, 0),
-            self.file.borrow().clone(),
-        );
-        restore(&mut cluster.store.clone(), &self.store);
-        cluster.applied.set(self.applied.get());
-        cluster.record.replace(self.record.borrow().clone());
+        let cluster = self.copy_directory();
         cluster.start_at(self.address.borrow().clone());
         cluster
     }
@@ -174,11 +194,24 @@ impl Cluster {
         self.move_to(url);
         self.open_directory();
         self.world.clusters.borrow_mut().push(Rc::clone(self));
-        self.world.executor.spawn(Rc::clone(self).sync_maps());
-        self.world.executor.spawn(Rc::clone(self).decide_serving(Rc::clone(&self.world)));
-        self.world.executor.spawn(Rc::clone(self).import());
-        self.world.executor.spawn(Rc::clone(self).keep_up());
-        self.world.executor.spawn(Rc::clone(self).spread_rights());
+        self.spawn(Rc::clone(self).sync_maps());
+        self.spawn(Rc::clone(self).decide_serving());
+        self.spawn(Rc::clone(self).import());
+        self.spawn(Rc::clone(self).keep_up());
+        self.spawn(Rc::clone(self).spread_rights());
+    }
+
+    /// The task ends with this process.
+    pub fn spawn(self: &Rc<Self>, task: impl Future<Output = Checked> + 'static) {
+        let cluster = Rc::clone(self);
+        self.world
+            .executor
+            .spawn(async move { cluster.while_running(task).await.unwrap_or(Ok(())) });
+    }
+
+    /// `None` if the process ends first.
+    pub async fn while_running<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        unless(|| !self.is_running(), work).await
     }
 
     pub fn is_running(&self) -> bool {
@@ -192,7 +225,10 @@ impl Cluster {
     pub fn apply(&self, command: &Bytes) -> (LogPosition, Reply) {
         self.applied.set(self.applied.get() + 1);
         let at = LogPosition { index: Index(self.applied.get()), term: Term(1) };
-        (at, self.store.clone().apply(at, command))
+        let reply = self.store.clone().apply(at, command);
+        let observer = self.world.on_apply.borrow().clone();
+        observer.inspect(|it| it(self));
+        (at, reply)
     }
 
     async fn commit(&self, command: &Bytes) -> (LogPosition, Reply) {
@@ -219,6 +255,7 @@ impl Cluster {
     pub fn admission(&self) -> Admission<'_> {
         Admission {
             store: &self.store,
+            cluster_id: self.id,
             quota: &self.quota,
             answer_bytes_max: u64::MAX,
             is_out_of_memory: false,
@@ -268,10 +305,11 @@ impl Cluster {
                     Some(result) => break result,
                     None => call::Input::WrongCluster,
                 },
-                call::Step::ForwardToCluster { .. } if !self.speaks() => {
-                    call::Input::Forwarded(ForwardResult::NothingSent)
-                }
                 call::Step::ForwardToCluster { cluster, urls, hops } => {
+                    if let Err(reason) = self.verdict().check_speaking_with(store) {
+                        let outcome = call.request().is_write().then_some(Outcome::NotApplied);
+                        break Err(Failure { reason, outcome });
+                    }
                     let (to, request) =
                         (Member::new(cluster, urls), request_to_forward(&call, store).into_owned());
                     call::Input::Forwarded(Box::pin(self.forward(&to, request, hops)).await)
@@ -304,66 +342,6 @@ impl Cluster {
         self.serve(request, 0).await.map_err(|it| format!("{} answers {it:?}", self.name))
     }
 
-    /// Calls `judge` with what a request to `to` says about its sender.
-    fn as_sender<T>(&self, to: &Member, judge: impl FnOnce(Sender<'_>) -> T) -> T {
-        let ownership = self.store.ownership();
-        let map = ownership.as_ref().map(|it| it.shard_map());
-        let map_name = map.filter(|it| it.member(&to.id).is_some()).map(ShardMap::name);
-        judge(Sender::parse(&Sender { map_name, store_id: StoreId::of(&self.store) }.text()))
-    }
-
-    fn reach(&self, member: &Member) -> Option<Rc<Cluster>> {
-        self.world.at(&member.urls[0]).filter(|it| self.is_running() && self.has_link_to(it))
-    }
-
-    fn has_link_to(&self, other: &Cluster) -> bool {
-        let is_blocked =
-            other.url.borrow().as_ref().is_some_and(|it| self.unreachable.borrow().contains(it));
-        !(is_blocked || self.is_cut_off.get() || other.is_cut_off.get())
-    }
-
-    pub async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
-        self.world.delay().await;
-        let Some(other) = self.reach(to) else {
-            return ForwardResult::NothingSent;
-        };
-        other.asked_count.set(other.asked_count.get() + 1);
-        let (_, opened) = Principal::open(request.clone());
-        if Sender::needs_barrier(&opened, &other.store) {
-            self.world.delay().await;
-        }
-        let verdict = self
-            .as_sender(to, |it| it.judge(&opened, &other.store, Some(&other.name), other.speaks()));
-        let result = match verdict {
-            Verdict::Serve => other.serve(request, hops).await,
-            Verdict::Refuse(failure) => Err(failure),
-            Verdict::Misdirected => return ForwardResult::NothingSent,
-        };
-        self.world.delay().await;
-        ForwardResult::Answered(result)
-    }
-
-    async fn ask(&self, to: &Member, request: Request) -> Result<Answer, Failure> {
-        if to.id == self.name {
-            return self.serve(request, 0).await;
-        }
-        match self.forward(to, request, 1).await {
-            ForwardResult::Answered(result) => result,
-            _ => Err(Failure {
-                reason: Reason::Unreachable { cluster: to.id.clone() },
-                outcome: Some(Outcome::NotApplied),
-            }),
-        }
-    }
-
-    pub async fn ask_all(
-        &self,
-        members: &[Member],
-        request: &Request,
-    ) -> Vec<Result<Answer, Failure>> {
-        self.world.executor.join_all(members.iter().map(|it| self.ask(it, request.clone()))).await
-    }
-
     async fn spread_rights(self: Rc<Self>) -> Checked {
         let (mut timer, has_certificates) = (PollTimer::default(), self.world.has_certificates);
         while self.is_running() {
@@ -391,81 +369,6 @@ impl Cluster {
         Ok(())
     }
 
-    pub async fn survey(
-        self: &Rc<Self>,
-        member: &Member,
-        known_epoch: Epoch,
-        timeout: Duration,
-    ) -> Finding {
-        let other = match member.id == self.name {
-            true => Some(Rc::clone(self)),
-            false => self.reach(member),
-        };
-        if other.is_none() && self.world.drops_packets.get() {
-            self.world.sleep(timeout).await;
-            return Finding::absent(Absence::Slow("it is silent".into()));
-        }
-        let Some(other) = other else { return Finding::absent(Absence::Down("it is down".into())) };
-        if let Err(why) = self.as_sender(member, |it| it.check(&other.store)) {
-            self.world.hit(AddedMark::OtherStoreRefused);
-            return Finding::absent(Absence::Stranger(why));
-        }
-        let time_to_elect = other.elects_until.get().since(self.world.now());
-        self.world.sleep(time_to_elect.min(timeout)).await;
-        if timeout < time_to_elect {
-            return Finding::absent(Absence::Slow("it has no leader".into()));
-        }
-        let has_unchecked_slots = other.verdict().has_unchecked_slots;
-        let report = match self.ask(member, ShardRequest::Report { known_epoch }.into()).await {
-            Ok(Answer::Shard(ShardAnswer::Report(report))) => match report {
-                Some(it) if it.cluster != member.id => {
-                    Err(Absence::Stranger(it.cluster.to_string()))
-                }
-                report => Ok(report.map(|it| *it)),
-            },
-            _ => Err(Absence::Down("it has just gone".into())),
-        };
-        let is_for_member =
-            self.as_sender(member, |it| it.map_name.is_some() && it.store_id.is_some());
-        if is_for_member && other.name == member.id && matches!(report, Ok(None)) {
-            other.tell(Event::AskedAsMember(member.id.clone()));
-        }
-        let (store_id, level) = (StoreId::of(&other.store), other.store.cluster_level().into());
-        let has_rights = with_rights(&other.store, |it| it.is_enabled());
-        Finding {
-            report,
-            store_id: self.reported_id.get().or(store_id),
-            level,
-            access: Some(other.access),
-            encrypts: None,
-            has_rights,
-            has_own_quotas: kv_service::internal::rights::has_own_quotas(&other.store),
-            has_unchecked_slots,
-            vouches_for: other.vouches_until.get().unwrap_or_default().since(self.world.now()),
-        }
-    }
-
-    pub fn targets(self: &Rc<Self>, own: &Member) -> Vec<Target> {
-        let is_rival = |other: &Cluster| {
-            other.store.ownership().is_some_and(|it| *it.cluster() == own.id)
-                && self.as_sender(own, |it| it.check(&other.store).is_ok())
-        };
-        let target = |url: &String| match self.world.at(url) {
-            _ if *url == *self.address.borrow() => Target::Node,
-            Some(other) if Rc::ptr_eq(&other, self) => Target::Alias,
-            Some(other) if self.has_link_to(&other) && other.speaks() => {
-                if is_rival(&other) {
-                    Target::Rival
-                } else {
-                    Target::Stranger
-                }
-            }
-            _ if self.serving.borrow().known_addresses().any(|it| it == url) => Target::FormerNode,
-            _ => Target::Nothing,
-        };
-        own.urls.iter().map(target).collect()
-    }
-
     async fn carry_out(self: &Rc<Self>, step: Step) -> Input {
         match step {
             Step::Survey { members, known_epoch, timeout } => {
@@ -473,19 +376,18 @@ impl Cluster {
                 Input::Surveyed(self.world.executor.join_all(surveys).await)
             }
             Step::Send { members, map_json, user, .. } => {
-                let mut results = Vec::new();
-                for member in &members {
+                let sends = members.iter().map(async |member| {
                     let (cluster, map_json) = (member.id.clone(), map_json.clone());
                     let request = Request::SetMap { cluster, map_json };
-                    let request = user.enclose(&request, &self.store).into_owned();
-                    results.push(self.ask(member, request).await.map(drop));
-                }
-                Input::Sent(results)
+                    self.ask(member, user.enclose(&request, &self.store).into_owned())
+                        .await
+                        .map(drop)
+                });
+                Input::Sent(self.world.executor.join_all(sends).await)
             }
-            Step::Locate(own) => {
-                let mut unlisted_nodes = vec![self.address.borrow().clone()];
-                unlisted_nodes.retain(|it| !own.urls.contains(it));
-                Input::Located(Location { targets: self.targets(&own), unlisted_nodes })
+            Step::FillIds => {
+                let attach = self.begin_attach(Principal::Trusted, Wish::default()).finish();
+                Input::Sent(vec![Box::pin(attach).await.map(drop)])
             }
             Step::Wait(pause) => {
                 self.world.sleep(pause).await;
@@ -499,11 +401,8 @@ impl Cluster {
         self: &Rc<Self>,
         intent: Intent,
         first_map: &ShardMap,
-        is_copy: bool,
     ) -> Result<ShardMap, Failure> {
-        let user =
-            if self.world.has_certificates { Principal::Trusted } else { Principal::Anonymous };
-        self.change_map_as(user, intent, first_map, is_copy).await
+        self.change_map_as(self.world.operator(), intent, first_map).await
     }
 
     pub async fn change_map_as(
@@ -511,33 +410,28 @@ impl Cluster {
         user: Principal,
         intent: Intent,
         first_map: &ShardMap,
-        is_copy: bool,
     ) -> Result<ShardMap, Failure> {
         let (world, view) = (&self.world, self.store.view());
+        self.verdict().check_speaking(&view).map_err(Failure::from_reason)?;
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
         let requester = Requester {
             cluster,
             user,
-            is_copy,
+            cluster_id: self.id,
             access,
             encrypts: false,
             clients_use_tls: false,
             deadlines: Deadlines::default(),
         };
-        let times = (world.now(), world.now() + self.change_timeout.get());
+        let deadline = world.now() + self.change_timeout.get();
         let mut changer =
-            MapChanger::new(intent, requester, (&view, map), times, world.below(u64::MAX));
+            MapChanger::new(intent, requester, (&view, map), deadline, world.below(u64::MAX));
         let mut input = Input::Done;
         loop {
             match changer.step(world.now(), &self.store.view(), input) {
                 ControlFlow::Continue(step) => input = self.carry_out(step).await,
-                ControlFlow::Break(result) => {
-                    if is_copy && result.is_ok() {
-                        self.tell(Event::Attached);
-                    }
-                    return result.map(|it| it.map);
-                }
+                ControlFlow::Break(result) => return result.map(|it| it.map),
             }
         }
     }
@@ -549,8 +443,12 @@ impl Cluster {
             self.relies_on_coordinator.set(false);
             self.vouches_until.set(None);
             world.sleep(term_began_at.since(world.now())).await;
-            let mut sync =
-                MapSync::new(self.file.borrow().clone(), self.access, world.below(u64::MAX));
+            let mut sync = MapSync::new(
+                self.file.borrow().clone(),
+                self.id,
+                self.access,
+                world.below(u64::MAX),
+            );
             while self.is_running() && term_began_at == self.elects_until.get() {
                 let is_due =
                     self.speaks() && sync.is_due(world.now(), self.store.ownership().as_deref());
@@ -561,12 +459,12 @@ impl Cluster {
                     let step = sync.step(world.now(), &self.store.view(), last);
                     self.relies_on_coordinator.set(sync.relies_on_coordinator());
                     self.vouches_until.set(sync.vouches_until());
+                    if let Some(map) = sync.take_ousting_map() {
+                        self.tell(Event::Saw(map.into()));
+                    }
                     if let Some(step) = step {
                         input = Some(self.carry_out(step).await);
                     }
-                }
-                if is_due && sync.is_displaced() {
-                    self.tell(Event::Displaced);
                 }
                 // Without an id, it may have met the map of the other store. No story forks the map of one store.
                 if StoreId::of(&self.store).is_none()
@@ -610,7 +508,7 @@ impl Cluster {
         let sizes = BatchSizes { slots_per_move: 1 + world.below(8) as usize, piece_bytes: 200 };
         let (mut importer, mut input) = (Importer::new(sizes), importer::Input::Done);
         while self.is_running() {
-            if !self.speaks() || self.state().doubts_place() {
+            if !self.speaks() || self.state() != State::Member {
                 (importer, input) = (Importer::new(sizes), importer::Input::Done);
                 world.sleep(TICK).await;
                 continue;

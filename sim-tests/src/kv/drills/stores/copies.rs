@@ -1,17 +1,13 @@
-//! A member's backup is restored beside the running store: as a copy, with other URLs, or alone. None of them
-//! passes for the member.
-
-use std::collections::BTreeMap;
+//! A member's backup is restored beside the running store: as a copy, or alone. Neither passes for the member.
 
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::sharding::{Intent, Sender, StoreId, Verdict};
+use kv_service::internal::sharding::{Intent, Receiver, Sender, StoreId, Verdict};
 use kv_service::request::Request;
-use kv_service::store::level::LEVEL_MAX;
 
 use super::client::{KEY_COUNT, get, key};
 use super::cluster::Cluster;
 use super::executor::Checked;
-use super::restore::{copy_of, restore};
+use super::restore::copy_of;
 use super::{Store, expect_failure};
 
 impl Store {
@@ -33,35 +29,20 @@ impl Store {
         }
         ensure!(StoreId::of(&alone).is_none(), "{name} alone has the id of its store");
 
-        let mut relocated = copy_of(&original.store);
-        let urls =
-            map.members().iter().map(|it| (it.id.clone(), vec![format!("http://new-{}:1", it.id)]));
-        relocated.relocate(&BTreeMap::from_iter(urls), Some(self.world.below(u64::MAX)))?;
-        for sender in [
-            Sender { map_name: Some(map.name()), store_id: None },
-            Sender { map_name: None, store_id },
-        ] {
-            ensure!(
-                sender.check(&relocated).is_err(),
-                "a restored store takes {sender:?} for its own"
-            );
-        }
-
-        let copy = Cluster::new(&self.world, name.clone(), (self.access, LEVEL_MAX), None);
-        restore(&mut copy.store.clone(), &original.store);
+        let copy = Cluster::restored(&self.world, &original.store, self.access, None);
+        let receiver = Receiver { name: Some(name), speaks: copy.speaks(), is_mistaken: false };
         for request in
             [get(key(0)), Request::SetMap { cluster: name.clone(), map_json: map.to_json().into() }]
         {
             let verdict = Sender { map_name: Some(map.name()), store_id }.judge(
                 &request,
                 &copy.store,
-                Some(name),
-                false,
+                receiver,
             );
             ensure!(verdict == Verdict::Misdirected, "a copy answers {request:?} with {verdict:?}");
         }
-        copy.move_to(format!("{}copy:1", self.domain));
-        let changed = copy.change_map(Intent::Change(MapChange::LimitCopyRate(1)), map, true).await;
-        expect_failure(changed, "a different Raft cluster serves")
+        expect_failure(copy.serve(get(key(0)), 0).await, "MapMissing")?;
+        let changed = copy.change_map(Intent::Change(MapChange::LimitCopyRate(1)), map).await;
+        expect_failure(changed, "MapMissing")
     }
 }

@@ -1,8 +1,10 @@
 //! Runs futures in simulated time, one step after the other.
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -58,17 +60,35 @@ impl Executor {
 
     /// Runs until `main` has ended, or any task has failed.
     pub fn run(&self, main: impl Future<Output = Checked> + 'static) -> Checked {
-        let mut tasks: Vec<(Time, Task)> = vec![(self.now(), Box::pin(main))];
+        let mut tasks: Vec<Option<Task>> = vec![Some(Box::pin(main))];
+        let mut queue = BinaryHeap::from([Reverse((self.now(), 0))]);
         loop {
-            let next = (0..tasks.len()).min_by_key(|it| tasks[*it].0).expect("main has not ended");
-            self.now.set(tasks[next].0);
-            let polled = tasks[next].1.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-            tasks.extend(self.spawned.take().into_iter().map(|it| (self.now(), it)));
+            let Reverse((now, next)) = queue.pop().expect("main has not ended");
+            self.now.set(now);
+            let task = tasks[next].as_mut().expect("a task in the queue has not ended");
+            let polled = task.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            for task in self.spawned.take() {
+                queue.push(Reverse((now, tasks.len())));
+                tasks.push(Some(task));
+            }
             match polled {
-                Poll::Pending => tasks[next].0 = self.wake_at.get(),
-                Poll::Ready(Ok(())) if next != 0 => drop(tasks.remove(next)),
+                Poll::Pending => queue.push(Reverse((self.wake_at.get(), next))),
+                Poll::Ready(Ok(())) if next != 0 => tasks[next] = None,
                 Poll::Ready(result) => return result,
             }
         }
     }
+}
+
+/// Gives up `work` at its next step once `must_end` holds.
+pub(super) async fn unless<T>(
+    must_end: impl Fn() -> bool,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = pin!(work);
+    poll_fn(|context| match must_end() {
+        true => Poll::Ready(None),
+        false => work.as_mut().poll(context).map(Some),
+    })
+    .await
 }

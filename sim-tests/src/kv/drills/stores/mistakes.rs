@@ -27,7 +27,7 @@ impl Store {
             }
             1 => {
                 fill(&outsider);
-                "the receiving cluster holds"
+                "has had keys"
             }
             2 => {
                 member.id = name("misspelt");
@@ -39,7 +39,7 @@ impl Store {
             }
             _ => {
                 member.urls = self.any_member().member().urls;
-                "start it with empty data directories"
+                "has to lead to a new, empty cluster"
             }
         };
         self.ask_stranger(&outsider)?;
@@ -77,7 +77,7 @@ impl Store {
             }
             Some((twin, _)) if self.world.below(4) != 0 => {
                 own_name = twin.id.clone();
-                "a different Raft cluster"
+                "has no map itself"
             }
             _ if access == ClientAccess::Open => "does not list outsider",
             _ => {

@@ -12,20 +12,22 @@ macro_rules! ensure {
     };
 }
 
+mod attach;
 mod client;
 mod cluster;
 mod copies;
 mod executor;
 mod limits;
-mod lone_backup;
 mod merged_watch;
 mod mistakes;
+mod network;
 mod operator;
 mod quotas;
 mod ranges;
 mod replacement;
 mod restore;
 mod rights;
+mod schedule;
 mod serving;
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ShardMap;
+use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::ClientAccess;
 use raft_core::types::Time;
 
@@ -50,11 +53,20 @@ use crate::observers::marks::AddedMark;
 use crate::rng::Rng;
 use crate::world::Testbed;
 
+type Observer = Rc<dyn Fn(&Cluster)>;
+
+const SCHEDULE_COUNT: u64 = 2;
+
 struct World {
     executor: Executor,
     rng: RefCell<Rng>,
     /// All that have been started.
     clusters: RefCell<Vec<Rc<Cluster>>>,
+    last_cluster_id: Cell<u64>,
+    /// The ids of clusters that do not reach each other, the lower one first.
+    cuts: RefCell<BTreeSet<(u64, u64)>>,
+    /// Is called with each cluster that has just applied a command.
+    on_apply: RefCell<Option<Observer>>,
     marks: RefCell<Vec<AddedMark>>,
     /// Whether its nodes authenticate each other, so that stores can have rights.
     has_certificates: bool,
@@ -87,6 +99,9 @@ struct Store {
 pub(super) fn run(bed: &mut Testbed<'_, Kv>) -> Option<()> {
     run_story(bed, false, |world| async move {
         operator::run(Rc::clone(&world)).await?;
+        for _ in 0..SCHEDULE_COUNT {
+            schedule::run(world.below(u64::MAX))?.into_iter().for_each(|it| world.hit(it));
+        }
         quotas::run(world.below(u64::MAX))?;
         merged_watch::run(world.below(u64::MAX))
     })
@@ -129,6 +144,9 @@ impl World {
             executor,
             rng,
             clusters,
+            last_cluster_id: Cell::new(0),
+            cuts: RefCell::default(),
+            on_apply: RefCell::default(),
             marks,
             has_certificates,
             drops_packets: Cell::new(false),
@@ -140,11 +158,21 @@ impl World {
         let result = self.executor.run(story);
         // The clusters refer to the world.
         self.clusters.take();
+        self.on_apply.take();
         result
     }
 
     fn now(&self) -> Time {
         self.executor.now()
+    }
+
+    fn unix_time(&self) -> Duration {
+        Duration::from_secs(1_800_000_000) + self.now().since(Time::default())
+    }
+
+    /// As whom operators send their commands.
+    fn operator(&self) -> Principal {
+        if self.has_certificates { Principal::Trusted } else { Principal::Anonymous }
     }
 
     async fn sleep(&self, time: Duration) {
@@ -167,6 +195,17 @@ impl World {
 
     fn at(&self, url: &str) -> Option<Rc<Cluster>> {
         self.clusters.borrow().iter().find(|it| it.url.borrow().as_deref() == Some(url)).cloned()
+    }
+
+    /// Also loses the answers that are under way.
+    fn cut(&self, first: &Cluster, second: &Cluster) {
+        if first.id != second.id {
+            self.cuts.borrow_mut().insert((first.id.min(second.id), first.id.max(second.id)));
+        }
+    }
+
+    fn is_cut(&self, first: &Cluster, second: &Cluster) -> bool {
+        self.cuts.borrow().contains(&(first.id.min(second.id), first.id.max(second.id)))
     }
 
     fn hit(&self, mark: AddedMark) {

@@ -4,15 +4,21 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use carp::{Change, ClusterName, Member, MemberState, ShardMap, SlotBits};
+use carp::internal::cluster_id_in;
+use carp::{Change, ClusterName, Member, ShardMap, SlotBits};
 use kv_service::admin::map_change::MapChange;
+use kv_service::internal::attach::Wish;
+use kv_service::internal::has_history;
 use kv_service::internal::sharding::{ClientAccess, Intent, MapFile, StoreId};
 use kv_service::request::Failure;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
+use raft_core::state_machine::StateMachine;
 
+use super::attach::{attaching, forgetting};
 use super::client::{Client, KEY_COUNT, key};
 use super::cluster::Cluster;
 use super::executor::Checked;
+use super::serving::PAUSE_MAX;
 use super::{Store, World, expect_failure};
 use crate::observers::marks::AddedMark;
 
@@ -22,9 +28,6 @@ const TURN_COUNT: u64 = 18;
 pub(super) async fn run(world: Rc<World>) -> Checked {
     super::watchers::run(&world).await?;
     super::limits::run(&world).await?;
-    if world.below(3) == 0 {
-        super::lone_backup::run(&world).await?;
-    }
     // At the floor no cluster can be added, so such a store begins with a file.
     let is_old = world.below(4) == 0;
     let has_file = is_old || world.below(2) == 0;
@@ -205,6 +208,12 @@ impl Store {
                 .all(|it| it.store.ownership().is_none() || id_of(it).is_some())
         };
         self.expect("all clusters have an id", have_ids).await?;
+        let is_listed = |it: &Rc<Cluster>| {
+            let own = it.store.ownership();
+            it.store.cluster_level() < LEVEL_MAX
+                || own.is_some_and(|own| cluster_id_in(own.shard_map(), &it.name) == Some(it.id))
+        };
+        self.expect("the map has the ids of all", || self.members().iter().all(is_listed)).await?;
         let (members, spares) = self.members_and_spares();
         if members.iter().any(|it| id_of(it) != id_of(&members[0])) {
             return Err(format!("the members of {} have different ids", self.domain));
@@ -221,7 +230,12 @@ impl Store {
         let (world, member) = (&self.world, self.any_member().name.clone());
         let spare = world.pick(&self.members_and_spares().1);
         let intent = match (world.below(8), spare) {
-            (0..3, Some(spare)) => {
+            (0..3, Some(mut spare)) => {
+                if has_history(&spare.store) {
+                    self.retire([&spare].into_iter());
+                    let url = spare.address.borrow().clone();
+                    spare = self.start_cluster(spare.name.clone(), url, LEVEL_MAX, false);
+                }
                 spare.elects_until.set(world.now() + Duration::from_millis(world.below(3) * 600));
                 members(Change::Add(spare.member()))
             }
@@ -234,7 +248,9 @@ impl Store {
                     self.members().into_iter().find(is_empty).map_or(member, |it| it.name.clone()),
                 ))
             }
-            (5, _) if world.below(2) == 0 => Intent::Change(MapChange::FollowNodes),
+            (5, _) if world.below(2) == 0 => {
+                return drop(self.any_member().attach(Wish::default()).await);
+            }
             (5, _) => Intent::Change(MapChange::CancelMoves),
             _ => members(Change::Weight(member, 20 + world.below(400) as u32)),
         };
@@ -286,38 +302,29 @@ impl Store {
             self.expect("the map follows the machine", is_listed).await?;
             return self.settle().await;
         }
-        let (attach, is_copy) = (Intent::Change(MapChange::Attach), self.world.below(2) == 0);
-        let result = cluster.change_map(attach, &self.first_map, is_copy).await;
+        let result = cluster.attach(attaching([&cluster])).await;
         result.map_err(|it| format!("{} cannot be attached: {it:?}", cluster.name))?;
         self.settle().await
     }
 
     /// Any members but one are lost at once, and forgotten. Empty clusters take their place.
     async fn lose_clusters(&self) -> Checked {
-        let mut is_at_rest = self.world.below(2) == 0;
-        if is_at_rest {
+        if self.world.below(2) == 0 {
             self.settle().await?;
         }
         let (survivor, mut lost) = (self.any_member(), self.members());
         lost.retain(|it| it.name != survivor.name && self.world.below(3) != 0);
-        let mut lost = self.lose(&lost).await;
-        let (places, deadline) = (lost.clone(), self.world.now() + Duration::from_secs(60));
-        while let Some(next) = self.world.pick(&lost) {
-            let mut names = Vec::from_iter(lost.iter().map(|it| it.id.clone()));
-            if !names.contains(&self.map().coordinator().id) && self.world.below(2) == 0 {
-                names = vec![next.id.clone()];
-            }
-            match self.forget(&names).await {
-                Ok(map) => {
-                    lost.retain(|it| !names.contains(&it.id));
-                    is_at_rest &= map.slots_to_move() == 0;
-                }
-                Err(_) if !is_at_rest && self.world.now() < deadline => self.world.delay().await,
-                Err(failure) => {
-                    return Err(format!("{} cannot be forgotten: {failure:?}", next.id));
-                }
-            }
+        let places = self.lose(&lost).await;
+        let names = Vec::from_iter(places.iter().map(|it| it.id.clone()));
+        if let [_, others @ ..] = &names[..]
+            && !others.is_empty()
+        {
+            expect_failure(
+                survivor.attach(forgetting(others)).await,
+                "has to answer, or be named",
+            )?;
         }
+        self.forget(&names).await?;
         if 1 < places.len() {
             self.world.hit(AddedMark::SeveralClustersForgotten);
         }
@@ -329,7 +336,7 @@ impl Store {
         Ok(())
     }
 
-    /// One cluster misses a change. Then a member is lost, and operators forget it on both sides of the cut.
+    /// One cluster misses a change. Then a member is lost, and neither side of the cut can forget it alone.
     async fn forget_at_two_clusters(&self) -> Checked {
         self.settle().await?;
         let mut clusters = self.members();
@@ -339,24 +346,16 @@ impl Store {
         away.is_cut_off.set(true);
         let coordinator = self.cluster(&self.map().coordinator().id);
         let weight = Change::Weight(other.name.clone(), 20 + self.world.below(400) as u32);
-        drop(coordinator.change_map(members(weight), &self.first_map, false).await);
+        drop(coordinator.change_map(members(weight), &self.first_map).await);
         let mut place = self.lose(std::slice::from_ref(lost)).await.remove(0);
         for cluster in [away, other] {
-            let forget = Intent::Change(MapChange::Forget(place.id.clone()));
-            if cluster.change_map(forget, &self.first_map, false).await.is_err() {
-                self.world.hit(AddedMark::ForgetRefusedInDoubt);
-            }
+            let forget = forgetting(std::slice::from_ref(&place.id));
+            expect_failure(cluster.attach(forget).await, "has to answer, or be named")?;
         }
+        self.world.hit(AddedMark::ForgetRefusedInDoubt);
         self.check_owners()?;
         away.is_cut_off.set(false);
-        let deadline = self.world.now() + Duration::from_secs(60);
-        while self.map().member(&place.id).is_some() {
-            if let Err(failure) = self.forget(std::slice::from_ref(&place.id)).await
-                && deadline < self.world.now()
-            {
-                return Err(format!("{} cannot be forgotten: {failure:?}", place.id));
-            }
-        }
+        self.forget(std::slice::from_ref(&place.id)).await?;
         self.retire_stale_spares().await;
         self.check_keys().await?;
         self.start_cluster(place.id, place.urls.remove(0), LEVEL_MAX, false);
@@ -393,23 +392,20 @@ impl Store {
         let names_remedy =
             |it: &Rc<Cluster>| it.problems.borrow().iter().any(|it| it.contains("kv carp forget"));
         self.expect("an emptied cluster is a problem", || others.iter().all(names_remedy)).await?;
-        self.forget(std::slice::from_ref(&place.id))
-            .await
-            .map_err(|it| format!("an emptied cluster cannot be forgotten: {it:?}"))?;
+        self.forget(std::slice::from_ref(&place.id)).await?;
         self.retire_stale_spares().await;
         self.check_keys().await?;
         self.world.hit(AddedMark::EmptiedClusterForgotten);
         self.must(members(Change::Add(emptied.member()))).await
     }
 
-    async fn forget(&self, lost: &[ClusterName]) -> Result<ShardMap, Failure> {
-        // Some member has to take the slots.
-        let coordinator = self.map().coordinator().clone();
-        let runs = |it: &Rc<Cluster>| it.name == coordinator.id && it.store.ownership().is_some();
-        if coordinator.state == MemberState::Draining && self.members().iter().any(runs) {
-            self.change(members(Change::Weight(coordinator.id, 100))).await?;
-        }
-        self.change(Intent::Forget(lost.to_vec())).await
+    pub(super) async fn forget(&self, lost: &[ClusterName]) -> Checked {
+        self.forget_at(&self.any_member(), lost).await
+    }
+
+    pub(super) async fn forget_at(&self, via: &Cluster, lost: &[ClusterName]) -> Checked {
+        let forgotten = via.attach(forgetting(lost)).await;
+        forgotten.map(drop).map_err(|it| format!("{lost:?} cannot be forgotten: {it:?}"))
     }
 
     /// Returns their entries in the map.
@@ -445,7 +441,12 @@ impl Store {
     }
 
     pub(super) async fn change(&self, intent: Intent) -> Result<ShardMap, Failure> {
-        self.any_member().change_map(intent, &self.first_map, false).await
+        let via = self.any_member();
+        // A cluster that has just been added notices that with its next step.
+        if !via.speaks() {
+            self.world.sleep(PAUSE_MAX).await;
+        }
+        via.change_map(intent, &self.first_map).await
     }
 
     pub(super) async fn must(&self, intent: Intent) -> Checked {

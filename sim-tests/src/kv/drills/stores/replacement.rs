@@ -8,10 +8,11 @@ use bytes::Bytes;
 use carp::Change;
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::serving::State;
-use kv_service::internal::sharding::{Intent, SKIPPED_EPOCHS};
+use kv_service::internal::sharding::{Intent, Seat};
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 
+use super::attach::attaching;
 use super::client::{KEY_COUNT, key, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
@@ -35,10 +36,6 @@ impl Store {
         self.clusters.borrow_mut().push(Rc::clone(&new));
         self.wants_quiet.set(false);
         self.expect("the replacement serves", || new.state() == State::Member).await?;
-        // For a coordinator, to have served is enough.
-        if self.map().coordinator().id != new.name {
-            self.settle().await?;
-        }
         world.sleep(Duration::from_millis(world.below(2) * world.below(2000))).await;
 
         self.bring_back(&lost, &new, own_key).await?;
@@ -51,7 +48,7 @@ impl Store {
             self.cut_one_way(&booted, &new);
             for _ in 0..80 {
                 booted.is_cut_off.set(booted.is_cut_off.get() && world.below(20) != 0);
-                ensure!(booted.state() != State::Member, "the false start of {} serves", new.name);
+                ensure!(!booted.speaks(), "the false start of {} serves", new.name);
                 world.sleep(Duration::from_millis(50)).await;
             }
             booted.url.take();
@@ -87,7 +84,7 @@ impl Store {
             return Ok(());
         }
         self.lose_with_unseen_maps(&lost).await?;
-        self.must(Intent::Forget(vec![lost.name.clone()])).await?;
+        self.forget(std::slice::from_ref(&lost.name)).await?;
         self.wants_quiet.set(false);
         let old = lost.boot_again();
         self.cut_one_way(&old, &self.any_member());
@@ -120,41 +117,36 @@ impl Store {
         let count = if self.map().coordinator().id == lost.name { self.world.below(5) } else { 0 };
         for _ in 0..count {
             let limit = MapChange::LimitCopyRate((1 << 40) + self.world.below(1 << 40));
-            lost.change_map(Intent::Change(limit), &self.first_map, false).await.map_err(text)?;
+            lost.change_map(Intent::Change(limit), &self.first_map).await.map_err(text)?;
         }
         self.retire([lost].into_iter());
         self.loss_count.set(self.loss_count.get() + 1);
         Ok((backup, 0 < count))
     }
 
-    pub(super) async fn attach_backup(&self, backup: &SharedStore) -> Checked<Rc<Cluster>> {
-        let name = backup.ownership().ok_or("a member has a map")?.cluster().clone();
+    /// Starts a cluster with that backup, at a new address.
+    pub(super) fn restore_elsewhere(&self, backup: &SharedStore) -> Rc<Cluster> {
         let new = Cluster::restored(&self.world, backup, self.access, None);
-        new.start_at(format!("{}{name}-{}:1", self.domain, self.world.clusters.borrow().len()));
-        self.world.sleep(Duration::from_millis(self.world.below(2) * 500)).await;
-        let attach = Intent::Change(MapChange::Attach);
-        new.change_map(attach, &self.first_map, !new.speaks()).await.map_err(text)?;
+        new.start_at(format!("{}{}-{}:1", self.domain, new.name, new.id));
+        new
+    }
+
+    async fn attach_backup(&self, backup: &SharedStore) -> Checked<Rc<Cluster>> {
+        let new = self.restore_elsewhere(backup);
+        let via = if self.world.below(2) == 0 { self.any_member() } else { Rc::clone(&new) };
+        via.attach(attaching([&new])).await.map_err(text)?;
         Ok(new)
     }
 
-    /// A backup is attached while another member is away, and its machine is switched off again.
+    /// A backup cannot be attached while another member is away, and its machine is switched off again.
     async fn make_false_start(&self, backup: &SharedStore) -> Checked<Option<Rc<Cluster>>> {
-        let (away, epoch) = (self.any_member(), self.map().epoch().0);
-        if self.world.below(2) == 0 || away.name == self.map().coordinator().id {
+        if self.world.below(2) == 0 {
             return Ok(None);
         }
+        let (away, first) = (self.any_member(), self.restore_elsewhere(backup));
         away.is_cut_off.set(true);
-        let first = self.attach_backup(backup).await?;
-        self.world.sleep(Duration::from_millis(self.world.below(3000))).await;
-        ensure!(first.state() != State::Member, "{} serves without {}", first.name, away.name);
-        ensure!(
-            first.store.map_epoch() < Some(epoch + SKIPPED_EPOCHS),
-            "{} skips without {}",
-            first.name,
-            away.name
-        );
+        expect_failure(first.attach(attaching([&first])).await, "has to answer, or be named")?;
         first.url.take();
-        self.world.sleep(Duration::from_millis(1200)).await;
         away.is_cut_off.set(false);
         Ok(Some(first))
     }
@@ -181,16 +173,17 @@ impl Store {
             old.is_cut_off.set(true);
             self.expect("the old cluster serves alone", || old.state() == State::Member).await?;
             old.is_cut_off.set(false);
-            self.expect("the old cluster has doubts", || old.state().doubts_place()).await?;
+            self.expect("the old cluster has doubts", || old.state() != State::Member).await?;
             self.wants_quiet.set(false);
         }
         let writer = Rc::clone(&old);
-        world.executor.spawn(async move {
+        old.spawn(async move {
             while writer.is_running() {
                 expect_failure(
                     writer.serve(put(own_key.clone(), "lost".into()), 0).await,
                     "MapMissing",
                 )?;
+                writer.world.sleep(Duration::from_millis(100)).await;
             }
             Ok(())
         });
@@ -200,15 +193,14 @@ impl Store {
         world.sleep(Duration::from_millis(world.below(2500))).await;
         old.is_cut_off.set(false);
         old.unreachable.take();
-        let is_recorded =
-            || old.record.borrow().as_ref().is_some_and(|it| it.replaced_at.is_some());
+        let is_recorded = || old.store.view().place().seat == Seat::Lost;
         self.expect("the old cluster knows its rival", is_recorded).await?;
         old.url.take();
         let restarted = old.boot_again();
         restarted.is_cut_off.set(true);
         world.sleep(Duration::from_millis(world.below(3000))).await;
         ensure!(
-            restarted.state().replaced_at().is_some(),
+            restarted.state() == State::NotTheMember,
             "a restart has given {} its place back",
             old.name
         );

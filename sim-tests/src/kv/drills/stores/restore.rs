@@ -1,21 +1,20 @@
-//! A member is backed up, gives slots away, is lost, and is restored while the client is at work.
+//! A member is backed up, gives slots away, is lost, and is restored and attached while the client is at work.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use carp::Change;
-use kv_service::admin::map_change::MapChange;
 use kv_service::call::Phase;
-use kv_service::internal::sharding::Intent;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
+use super::attach::attaching;
 use super::client::{KEY_COUNT, key, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::operator::members;
-use super::{Store, expect_failure};
+use super::{Store, expect_failure, text};
 use crate::observers::marks::AddedMark;
 
 impl Store {
@@ -38,46 +37,19 @@ impl Store {
         }
         world.sleep(Duration::from_millis(world.below(600))).await;
         let mut place = self.lose(&[lost]).await.remove(0);
-        let away = self.any_member();
-        away.is_cut_off.set(true);
-        // It may have started without its disk.
-        let blank = Cluster::new(world, away.name.clone(), (self.access, LEVEL_MAX), None);
-        if world.below(4) == 0 {
-            blank.url.replace(away.url.borrow().clone());
-            world.clusters.borrow_mut().insert(0, Rc::clone(&blank));
-        }
-
         let restored = Cluster::restored(world, &backup, self.access, None);
         restored.start_at(place.urls.remove(0));
         self.clusters.borrow_mut().push(Rc::clone(&restored));
-        let waits = || restored.verdict().has_unchecked_slots;
-        let back_at = world.now() + Duration::from_millis(world.below(4000));
-        let mut remedy_at = is_importing.then(|| back_at + Duration::from_secs(10));
-        while waits() && world.now() < back_at + Duration::from_secs(60) {
-            away.is_cut_off.set(world.now() < back_at);
-            blank.url.borrow_mut().take_if(|_| !away.is_cut_off.get());
-            // As the message of the waiting cluster says.
-            if remedy_at.take_if(|at| *at <= world.now()).is_some() {
-                self.must(Intent::Change(MapChange::SetPaused(true))).await?;
-                self.must(Intent::Change(MapChange::SetPaused(false))).await?;
-            }
-            world.sleep(Duration::from_millis(2)).await;
-        }
-        if waits() {
-            return Err(format!("the restored cluster {} waits for ever", restored.name));
-        }
+        world.sleep(Duration::from_millis(world.below(3000))).await;
+        ensure!(!restored.speaks(), "{} serves before it is attached", restored.name);
+        self.any_member().attach(attaching([&restored])).await.map_err(text)?;
         self.check_owners()?;
-        ensure!(
-            !away.is_cut_off.get(),
-            "{} serves without a report of {}",
-            restored.name,
-            away.name
-        );
-        world.hit(AddedMark::RestoredClusterCheckedSlots);
+        world.hit(AddedMark::RestoredClusterAttached);
         self.check_keys().await?;
         self.settle().await?;
 
         let loading = Cluster::new(world, restored.name.clone(), (self.access, LEVEL_MAX), None);
+        loading.record.replace(restored.record.borrow().clone());
         loading.open_directory();
         loading.phase.set(Phase::Restoring);
         expect_failure(loading.serve(put(key(0), "early".into()), 0).await, "Restoring")

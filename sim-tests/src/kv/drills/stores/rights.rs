@@ -122,7 +122,7 @@ impl Store {
         let [coordinator, other] = [0, 1].map(|it| self.cluster(&map.members()[it].id));
         let limit = async |bytes_per_s| {
             let intent = Intent::Change(MapChange::LimitCopyRate(bytes_per_s));
-            other.change_map_as(admin.clone(), intent, &self.first_map, false).await
+            other.change_map_as(admin.clone(), intent, &self.first_map).await
         };
         let gets_backup = || {
             Viewer { readiness: other.readiness(), user: admin.clone() }.whole(&other.store).is_ok()

@@ -4,27 +4,26 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::Change;
-use kv_service::internal::sharding::Intent;
 use kv_service::key_range::KeyRange;
 use kv_service::request::EventId;
 use kv_service::watch::{Interruption, Watch};
 
 use super::reader::{Reader, Scene};
 use super::{Checked, Store, TAG_COUNT, copy_of, key_of, members, write};
+use crate::kv::drills::stores::expect_failure;
 
 /// What happens to the cluster `x`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     ComesAndGoes,
-    ReturnsEmpty,
-    ReturnsWithHistory,
+    Returns,
     IsForgotten,
 }
 
 pub(super) async fn story(store: Rc<Store>) -> Checked {
     use Fate::*;
-    let fates = [ComesAndGoes, ReturnsEmpty, ReturnsWithHistory, IsForgotten];
-    let fate = fates[store.world.below(4) as usize];
+    let fates = [ComesAndGoes, Returns, IsForgotten];
+    let fate = fates[store.world.below(3) as usize];
     story_of(store, fate).await.map_err(|why| format!("{fate:?}: {why}"))
 }
 
@@ -54,11 +53,9 @@ async fn story_of(store: Rc<Store>, fate: Fate) -> Checked {
     scene.has_leaving_cluster.set(true);
     if fate == Fate::IsForgotten {
         x.is_cut_off.set(true);
-        let forget = a.change_map(Intent::Forget(vec![x.name.clone()]), &store.first_map, false);
-        forget.await.map_err(|it| format!("x cannot be forgotten: {it:?}"))?;
+        store.forget_at(&a, std::slice::from_ref(&x.name)).await?;
         x.is_cut_off.set(false);
-        let has_left = || x.store.ownership().is_some_and(|it| !it.is_member());
-        store.expect("the forgotten cluster has the map", has_left).await?;
+        store.expect("the forgotten cluster has stopped", || !x.speaks()).await?;
         store.settle().await?;
     } else {
         change(Change::Drain(x.name.clone())).await?;
@@ -85,13 +82,10 @@ async fn story_of(store: Rc<Store>, fate: Fate) -> Checked {
             .await?;
     }
     reader.borrow_mut().may_end = true;
-    if fate == Fate::ReturnsEmpty {
+    if fate == Fate::Returns {
+        expect_failure(store.change(members(Change::Add(x.member()))).await, "has had keys")?;
         store.retire([x].iter());
         change(Change::Add(scene.start_cluster("x").member())).await?;
-    } else if fate == Fate::ReturnsWithHistory {
-        // A node that has not heard of the return still has the old changes.
-        scene.replicas.borrow_mut().insert(x.name.clone(), copy_of(&x.store));
-        change(Change::Add(x.member())).await?;
     }
     reader.borrow_mut().is_away = false;
     if world.below(2) == 0 {

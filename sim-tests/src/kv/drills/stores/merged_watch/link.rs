@@ -67,7 +67,7 @@ impl Link {
         let (world, part) = (&scene.store.world, self.part);
         let name = merger.name_of(part).map_or("a", |it| it.as_str());
         let cluster = world.at(&format!("{}{name}:1", scene.store.domain));
-        let Some(cluster) = cluster.filter(|it| !it.is_cut_off.get()) else {
+        let Some(cluster) = cluster.filter(|it| !it.is_cut_off.get() && it.speaks()) else {
             self.stream = None;
             if !merger.has_left(part) {
                 return true;

@@ -7,14 +7,14 @@ use carp::{Change, Member, ShardMap};
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::rights::{self, RightsCommand};
-use kv_service::internal::sharding::{ClientAccess, Intent, Sender, StoreId, Verdict};
+use kv_service::internal::sharding::{Intent, Receiver, Sender, StoreId, Verdict};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::store::level::LEVEL_MAX;
 
+use super::attach::attaching;
 use super::cluster::{Cluster, REQUEST_TIMEOUT, lost_leader};
 use super::executor::Checked;
 use super::operator::{members, name};
-use super::restore::restore;
 use super::{Store, expect_failure, set_map, text, with_two_clusters};
 
 const ANY_CHANGE: Intent = Intent::Change(MapChange::LimitCopyRate(1 << 30));
@@ -27,26 +27,27 @@ fn a_change_that_the_coordinator_cannot_order_fails_with_its_reason() -> Checked
         for (failure, waits) in [(lost_leader(), false), (refusal(), true)] {
             coordinator.map_failure.replace(Some(failure.clone()));
             let late = store.world.now() + LEADER_WAIT_MAX * 9 / 10;
-            let result = via.change_map(ANY_CHANGE, &map, false).await;
+            let result = via.change_map(ANY_CHANGE, &map).await;
             ensure_matches!(text(&failure), result, Err(it) if *it == failure);
             ensure!((late < store.world.now()) == waits, "{failure:?} comes at the wrong time");
         }
         coordinator.map_failure.take();
         via.change_timeout.set(Duration::ZERO);
         let due = Failure { reason: Reason::Deadline, outcome: Some(Outcome::NotApplied) };
-        let result = via.change_map(ANY_CHANGE, &map, false).await;
+        let result = via.change_map(ANY_CHANGE, &map).await;
         ensure_matches!("a change without time", result, Err(it) if *it == due);
         via.change_timeout.set(REQUEST_TIMEOUT);
 
         let foreign = map.to_json().replacen('{', r#"{"store_id":"0000000000000001","#, 1);
         expect_failure(via.serve(set_map(via, foreign), 0).await, "of store")?;
-        let verdict = Sender::default().judge(&set_map(via, "{".into()), &via.store, None, true);
+        let receiver = Receiver { name: None, speaks: true, is_mistaken: false };
+        let verdict = Sender::default().judge(&set_map(via, "{".into()), &via.store, receiver);
         ensure_matches!("a malformed map", verdict, Verdict::Refuse(it) if text(it).contains("in JSON"));
 
         // A change that may be in force is not made again.
         coordinator.loses_map_answers.set(true);
         let change = Intent::Change(MapChange::LimitCopyRate(1 << 29));
-        expect_failure(via.change_map(change, &map, false).await, "Unknown")?;
+        expect_failure(via.change_map(change, &map).await, "Unknown")?;
         coordinator.loses_map_answers.set(false);
         store.settle().await
     })
@@ -112,34 +113,19 @@ fn a_cluster_says_why_it_cannot_take_the_map_of_its_file() -> Checked {
 }
 
 #[test]
-fn a_copy_can_only_take_the_place_of_its_absent_original() -> Checked {
+fn a_change_builds_only_on_a_map_that_is_known_to_be_of_its_store() -> Checked {
     with_two_clusters(async |store, _, original| {
-        let (map, attach) = (store.map(), Intent::Change(MapChange::Attach));
-        let copy_with = |access| {
-            let copy = Cluster::new(&store.world, original.name.clone(), (access, LEVEL_MAX), None);
-            restore(&mut copy.store.clone(), &original.store);
-            copy.move_to(format!("{}copy:1", store.domain));
-            copy
-        };
-        let copy = copy_with(store.access);
-        let moved = format!("{}moved:1", store.domain);
-        original.url.replace(Some(moved.clone()));
-        expect_failure(copy.change_map(ANY_CHANGE, &map, true).await, "is a copy")?;
-        if store.access == ClientAccess::Tokens {
-            let result = copy_with(ClientAccess::Open).change_map(attach.clone(), &map, true).await;
-            expect_failure(result, "requires tokens")?;
-        }
-        original.move_to(moved);
-        let next = original.change_map(attach, &map, false).await.map_err(text)?;
-        let sender = Sender { map_name: None, store_id: StoreId::of(&original.store) };
-        let verdict = sender.judge(&set_map(&copy, next.to_json()), &copy.store, None, false);
-        ensure_matches!("a map with new URLs at a copy", verdict, Verdict::Serve);
-        let follow = Intent::Change(MapChange::FollowNodes);
-        expect_failure(copy.change_map(follow, &map, false).await, "have just changed")?;
+        let (map, stale) = (store.map(), original.copy_directory());
+        stale.move_to(format!("{}stale:1", store.domain));
+        original.move_to(format!("{}moved:1", store.domain));
+        original.attach(attaching([original])).await.map_err(text)?;
+        let listed = map.members()[1].urls.clone();
+        let follow = Intent::FollowNodes { listed, urls: stale.member().urls };
+        expect_failure(stale.change_map(follow, &map).await, "have just changed")?;
 
         // It passes over the newer map if the report names another store, and so builds on its old one.
-        copy.reported_id.set(Some(StoreId::new(1)));
-        expect_failure(copy.change_map(ANY_CHANGE, &map, false).await, "MapRefused")
+        stale.reported_id.set(Some(StoreId::new(1)));
+        expect_failure(stale.change_map(ANY_CHANGE, &map).await, "MapRefused")
     })
 }
 

@@ -5,7 +5,8 @@ use carp::{Change, ShardMap};
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::{ForwardResult, Input, Step};
 use kv_service::internal::history::{Obstacle, UndoPlan, UndoScope, UntouchedKeys};
-use kv_service::internal::sharding::{Intent, REVISION_BUMP};
+use kv_service::internal::serving::Record;
+use kv_service::internal::sharding::REVISION_BUMP;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Condition, LeaseAction, ReadLevel, Request};
 use raft_core::types::NodeId;
@@ -15,12 +16,12 @@ use super::calls::Driver;
 use super::client::{key, on_lease, put};
 use super::cluster::{Cluster, lost_leader};
 use super::executor::Checked;
-use super::{expect_failure, set_map, start_clusters, text, with_store};
+use super::{set_map, start_clusters, text, with_store};
 
 #[test]
-fn a_move_that_is_published_late_holds_back_forgets_and_undos() -> Checked {
+fn a_move_that_is_published_late_holds_back_undos() -> Checked {
     with_store(true, async |store| {
-        let [a, b, c] = start_clusters(store, ["a", "b", "c"], true);
+        let [a, b, _] = start_clusters(store, ["a", "b", "c"], true);
         store.settle().await?;
         store.await_ids().await?;
         store.settle().await?;
@@ -43,10 +44,6 @@ fn a_move_that_is_published_late_holds_back_forgets_and_undos() -> Checked {
         let has_gained =
             || b.store.ownership().is_some_and(|it| !it.unpublished_own_slots().is_empty());
         store.expect("a slot has moved", has_gained).await?;
-        c.is_cut_off.set(true);
-        let forget = Intent::Forget(vec![c.name.clone()]);
-        expect_failure(a.change_map(forget, &next, false).await, "slots have just moved")?;
-        c.is_cut_off.set(false);
         a.map_failure.take();
         store.settle().await?;
         expect_obstacle(&a, &mut undo, Obstacle::Moved).await?;
@@ -55,7 +52,7 @@ fn a_move_that_is_published_late_holds_back_forgets_and_undos() -> Checked {
         revoke_at_follower(&a, &staying)?;
 
         a.store.clone().raise_revisions(REVISION_BUMP);
-        a.record.take();
+        a.record.replace(Some(Record { has_unchecked_slots: true, ..Record::default() }));
         a.open_directory();
         let step = Driver::new(&a, NodeId(2)).begin(put(staying, "v".into())).1;
         ensure_matches!("a write at a restored follower", step, Step::WaitToRetry { .. });

@@ -18,12 +18,12 @@ mod edges;
 mod failed_changes;
 mod first_move;
 mod history;
+mod identity;
 mod late_move;
 mod lone;
 mod polls;
 mod ranges;
 mod refusals;
-mod successors;
 mod undo_leases;
 mod wakeups;
 
@@ -36,6 +36,7 @@ use kv_service::store::command::{Command, Operation};
 use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::level::LEVEL_MAX;
 
+use super::attach;
 use super::client::{self, KEY_COUNT, key, put};
 use super::cluster::{self, Cluster};
 use super::executor::{self, Checked};

@@ -3,12 +3,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use carp::internal::set_cluster_id;
 use carp::{Member, ShardMap, SlotBits};
 use kv_service::internal::rights::{
     Change, Principal, RightsCommand, awaits_rights, prefix_quotas, with_rights,
 };
-use kv_service::internal::sharding::ClientAccess;
+use kv_service::internal::serving::State;
+use kv_service::internal::sharding::{ClientAccess, MapOrder, StoreId};
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::ownership::SetMap;
 
 use super::cluster::Cluster;
 use super::executor::Checked;
@@ -23,12 +26,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const ROUND: Duration = Duration::from_millis(1500);
 
 fn with_forty(test: impl AsyncFnOnce(&Store, &[Rc<Cluster>]) -> Checked + 'static) -> Checked {
-    with_forty_in(World::new(0, true), test)
+    with_forty_in(World::new(0, true), false, test)
 }
 
 /// The test gets the clusters, the coordinator first, once they are idle.
 fn with_forty_in(
     world: Rc<World>,
+    has_file: bool,
     test: impl AsyncFnOnce(&Store, &[Rc<Cluster>]) -> Checked + 'static,
 ) -> Checked {
     run(world, async move |world| {
@@ -38,9 +42,13 @@ fn with_forty_in(
         let (members, bits) = ((0..CLUSTER_COUNT).map(member).collect(), SlotBits::new(7));
         new.first_map =
             ShardMap::with_members("kv", bits.ok_or("no bits")?, 0, members).map_err(text)?;
-        let start =
-            |it: &Member| store.start_cluster(it.id.clone(), it.urls[0].clone(), LEVEL_MAX, true);
+        let start = |it: &Member| {
+            store.start_cluster(it.id.clone(), it.urls[0].clone(), LEVEL_MAX, has_file)
+        };
         let clusters = Vec::from_iter(store.first_map.members().iter().map(start));
+        if !has_file {
+            give_map(&store, &clusters);
+        }
         let is_ready = |it: &Rc<Cluster>| {
             it.store.ownership().is_some() && !awaits_rights(&it.store, world.has_certificates)
         };
@@ -49,6 +57,17 @@ fn with_forty_in(
         world.sleep(3 * ROUND).await;
         test(&store, &clusters).await
     })
+}
+
+/// Spares the clusters the rounds in which they all ask each other for their first map and their ids.
+fn give_map(store: &Store, clusters: &[Rc<Cluster>]) {
+    let mut map = store.first_map.clone();
+    clusters.iter().for_each(|it| set_cluster_id(&mut map, &it.name, it.id));
+    let map_json = MapOrder::follow(&map, Some(StoreId::new(1))).encode();
+    for cluster in clusters {
+        cluster
+            .apply(&SetMap { cluster: cluster.name.clone(), map_json: map_json.clone() }.encode());
+    }
 }
 
 /// How many requests reach a cluster in a second, on average over all.
@@ -102,7 +121,7 @@ fn empty(store: &Store, cluster: &Cluster) -> Rc<Cluster> {
 
 #[test]
 fn an_idle_cluster_asks_only_the_coordinator_unless_that_misses_somebody() -> Checked {
-    with_forty(async |store, clusters| {
+    with_forty_in(World::new(0, true), true, async |store, clusters| {
         // The map and the rights, to the coordinator and from it.
         let idle = requests_per_second(store, clusters).await;
         ensure!(idle <= 6, "{idle} requests a second in an idle store");
@@ -183,12 +202,12 @@ fn an_emptied_cluster_is_contacted_within_a_second_whatever_happens_to_the_coord
 {
     with_forty(async |store, clusters| {
         let emptied = empty(store, &clusters[0]);
-        within(store, INTERVAL, "it knows", || emptied.verdict().is_known_member).await
+        within(store, INTERVAL, "it knows", || emptied.state() == State::NotTheMember).await
     })?;
     with_each_fault(async |store, clusters, strike| {
         let emptied = empty(store, &clusters[9]);
         strike(&emptied);
-        within(store, INTERVAL, "it knows", || emptied.verdict().is_known_member).await
+        within(store, INTERVAL, "it knows", || emptied.state() == State::NotTheMember).await
     })
 }
 
@@ -215,7 +234,7 @@ fn a_map_and_rights_reach_all_in_one_round_whatever_happens_to_the_coordinator()
 
 #[test]
 fn without_certificates_a_first_quota_arrives_although_the_coordinator_only_vouches() -> Checked {
-    with_forty_in(World::new(0, false), async |store, clusters| {
+    with_forty_in(World::new(0, false), true, async |store, clusters| {
         let (coordinator, absent) = (&clusters[0], &clusters[9]);
         let has_quota = |it: &Cluster| !prefix_quotas(&it.store).is_empty();
         let change = Change::SetQuota { prefix: "a/".into(), limit: 1000 };

@@ -2,12 +2,13 @@
 
 use std::ops::ControlFlow::Break;
 
+use carp::Member;
 use kv_service::call::ForwardResult;
 use kv_service::internal::{Fault, PageRequest, RangeDelete, judge_page, page_of_owner};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Failure, ListQuery, Outcome, Reason, Request};
 
-use super::{Checked, text, with_two_clusters};
+use super::{Checked, expect_failure, name, text, with_two_clusters};
 use crate::kv::drills::stores::ranges::{LEVEL, delete_range};
 
 #[test]
@@ -57,15 +58,14 @@ fn a_list_fails_with_a_reason_that_its_client_can_act_on() -> Checked {
         let page = page_of_owner(Err(Reason::TooManyKeys.into()));
         ensure_matches!("a list that exceeds a transaction", page, None);
 
-        let emptied = store.outsider(member.id, store.access, None);
-        let request = PageRequest { remote: Some(emptied.member()), query, revision: None };
-        let page = store.fetch_page(via, request, store.world.now()).await;
-        ensure_matches!(
-            "a list at an emptied cluster",
-            page,
-            Err(Failure { reason: Reason::MapMissing { .. }, .. })
-        );
-        emptied.url.take();
+        // An emptied cluster knows that it is not the member. One with another name has just no map.
+        for (name, why) in [(member.id.clone(), "Unreachable"), (name("other"), "MapMissing")] {
+            let empty = store.outsider(name, store.access, None);
+            let remote = Some(Member::new(member.id.clone(), empty.member().urls));
+            let request = PageRequest { remote, query: query.clone(), revision: None };
+            expect_failure(store.fetch_page(via, request, store.world.now()).await, why)?;
+            empty.url.take();
+        }
         Ok(())
     })
 }

@@ -59,11 +59,13 @@ fn a_member_without_the_id_of_its_store_does_not_change_the_map() -> Checked {
             store.change_everywhere(vec![Change::EnsureRoot, Change::Enable([1; 32])]).await?;
             let map = store.map();
             let name = map.members()[1].id.clone();
-            let behind = Cluster::new(world, name.clone(), (store.access, LEVEL_MAX), None);
+            let id = store.cluster(&name).id;
+            let behind =
+                Cluster::with_id(world, (name.clone(), id), (store.access, LEVEL_MAX), None);
             behind.must(Request::SetMap { cluster: name, map_json: map.to_json().into() }).await?;
             behind.move_to(format!("{}behind:1", store.domain));
             let intent = Intent::Change(MapChange::LimitCopyRate(1 << 29));
-            let result = behind.change_map_as(Principal::Anonymous, intent, &map, false).await;
+            let result = behind.change_map_as(Principal::Anonymous, intent, &map).await;
             expect_failure(result, "Awaited")
         })
     })

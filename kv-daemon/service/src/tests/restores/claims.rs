@@ -1,17 +1,10 @@
-//! When the coordinator `a` counts as restored, and when it skips epochs.
-
-use carp::Epoch;
+//! When the coordinator `a` counts as restored, and how it applies the claims in a log of level 10.
 
 use super::*;
-use crate::internal::sharding::{ClientAccess, Input, MapSync, SKIPPED_EPOCHS, Step, StoreId};
-use crate::sharding::gate::check_new_map;
-use crate::sharding::place::is_forgotten;
-use crate::sharding::restored::{check_slots, members_to_ask};
 use crate::store::command::Reply;
 use crate::store::level::{LINEAGE_LEVEL, encode_raise};
-use crate::store::lineage::{Claim, skipped};
+use crate::store::lineage::{Claim, SKIPPED_EPOCHS, skipped};
 use crate::store::ownership::SetMap;
-use crate::store::store_id::map_json;
 use crate::tests::snapshot::{collect_pieces, restore};
 
 fn raised(mut store: SharedStore) -> SharedStore {
@@ -22,20 +15,20 @@ fn raised(mut store: SharedStore) -> SharedStore {
 /// Returns whether the map is taken.
 fn set(store: &mut SharedStore, map: &ShardMap, claim: Option<Claim>) -> bool {
     let cluster = store.ownership().map_or(name("a"), |it| it.cluster().clone());
-    let command = SetMap { cluster, map_json: map_json(map, None, claim) }.encode();
+    let mut json: Value = serde_json::from_str(&map.to_json()).unwrap();
+    json["claim"] = claim.map(|it| format!("{it:?}").to_lowercase()).into();
+    let command = SetMap { cluster, map_json: json.to_string().into() }.encode();
     matches!(store.apply(position_at(3), &command), Reply::MapSet { .. })
 }
 
 #[test]
 fn from_level_10_on_a_high_revision_is_no_restore() {
-    let foreign = moved("a", "b", 2);
     for (store, is_restored) in
         [(cluster("a", &first_map()), true), (raised(cluster("a", &first_map())), false)]
     {
         let mut store = store.view();
         store.revision = REVISION_BUMP;
-        assert_eq!(store.doubtful_ownership().is_some(), is_restored);
-        assert_eq!(check_new_map(&store, &foreign, None).is_ok(), is_restored);
+        assert_eq!(store.is_restored(), is_restored);
     }
 }
 
@@ -96,64 +89,4 @@ fn a_restored_cluster_that_is_sharded_later_succeeds_nobody() {
     store.raise_revisions(REVISION_BUMP);
     set(&mut store, &first_map(), None);
     assert!(store.view().is_restored() && store.view().due_claim().is_none());
-}
-
-#[test]
-fn a_successor_skips_only_with_all_members_and_before_any_other_map() {
-    let (map, fork) = (paced(&first_map(), 1), paced(&first_map(), 2));
-    let mut store = raised(restored("a", &map)).view();
-    store.store_id = Some(StoreId::new(1));
-    let b = gaining("b", &map, "c");
-    for (c, due) in [
-        (reporting("c", &map), Some(2 + SKIPPED_EPOCHS)),
-        (reporting("c", &first_map()), None),
-        (reporting("c", &fork), None),
-        (silent(), Some(3)),
-    ] {
-        let mut sync = MapSync::new(None, ClientAccess::Open, 1);
-        sync.step(ms(0), &store, Input::Done);
-        let proposed = match sync.step(ms(0), &store, Input::Surveyed(vec![b.clone(), c.clone()])) {
-            Some(Step::Send { map_json, .. }) => {
-                Some(ShardMap::from_json(&map_json).unwrap().epoch())
-            }
-            _ => None,
-        };
-        assert_eq!(proposed, due.map(Epoch), "{c:?}");
-    }
-}
-
-#[test]
-fn a_restored_coordinator_serves_once_all_have_the_skip() {
-    let (map, mut store) = (first_map(), raised(restored("a", &first_map())));
-    let check = |store: &SharedStore, b, c| {
-        check_slots(&store.view(), None, &members_to_ask(&store.view(), None), &[b, c])
-    };
-    assert_refused(check(&store, reporting("b", &map), reporting("c", &map)), "kv carp check");
-    let next = skipped(&map);
-    set(&mut store, &next, Some(Claim::Skips));
-    assert_refused(
-        check(&store, reporting("b", &next), reporting("c", &paced(&map, 1))),
-        "kv carp check",
-    );
-    assert_eq!(check(&store, reporting("b", &next), reporting("c", &next)), Ok(()));
-}
-
-#[test]
-fn a_member_keeps_its_keys_if_a_successor_has_never_heard_of_it() {
-    let store_id = Some(StoreId::new(1));
-    let (ours, unaware) = (paced(&moved("a", "c", 2), 1), paced(&map_of(&["a", "b"]), 1));
-    let later = (1..4).fold(skipped(&without("c")), |map, it| paced(&map, it));
-    for (ours, theirs, is_due) in [
-        (paced(&first_map(), 1), skipped(&without("c")), true),
-        (first_map(), skipped(&without("c")), false),
-        (paced(&first_map(), 1), later, false),
-        (ours.clone(), skipped(&unaware), true),
-        (ours.clone(), (2..6).fold(skipped(&unaware), |map, it| paced(&map, it)), true),
-        (ours, unaware, false),
-    ] {
-        let mut store = cluster("c", &ours).view();
-        store.store_id = store_id;
-        assert_eq!(is_forgotten(&store, &Finding { store_id, ..reporting("a", &theirs) }), is_due);
-        assert_eq!(check_new_map(&store, &theirs, store_id).is_err(), is_due);
-    }
 }
