@@ -149,3 +149,20 @@ fn any_release_answers_for_the_cluster_that_is_named() {
     assert_eq!(send(&store, 0, "DELETE /kv?all&cluster=b").json()["deleted"], 1);
     assert_eq!(keys_in(&send(&store, 0, "GET /kv")), [of_a]);
 }
+
+/// Regression: the watch waited for that revision, and skipped every change until then.
+#[test]
+fn a_watch_of_a_key_refuses_a_revision_that_its_cluster_has_not_reached() {
+    let store = start(2, 0);
+    let keys = [0, 1].map(|it| store.key_of(it, "s/"));
+    for key in &keys {
+        for line in [
+            format!("GET /kv/{key}?wait=1s&index=1000"),
+            format!("HEAD /watch?key={key}&from=1000"),
+        ] {
+            assert_eq!(send(&store, 0, &line).status, 400, "{line}");
+        }
+        let watch = send(&store, 0, &format!("GET /watch?key={key}&from=1000"));
+        assert_refused(watch, "several-clusters", "a read of this key");
+    }
+}

@@ -12,7 +12,7 @@ use kv_service::units::parse_duration;
 use kv_service::watch::{Interruption, Watch};
 
 use super::local::{has_changes, moved_reason};
-use super::{routing_of, wanted};
+use super::{refuse_future_revision, routing_of, wanted};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::node::RequestOrigin;
 use crate::node::access::Modes;
@@ -59,6 +59,7 @@ pub async fn wait_for_change(
         None => known_revision,
     };
     let mut first = EventId { revision: after_revision.saturating_add(1), number: 0 };
+    refuse_future_revision((node, raft), key, first.revision, context.deadline).await?;
     let (until, timeout) =
         (started_at + wait, context.deadline.saturating_duration_since(started_at));
     // Whatever else ends a watch, such as a compaction, also ends the wait.

@@ -23,6 +23,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use http_body_util::BodyExt;
 use kv_client::headers::{CLUSTER_ID, CUT_OFF, EPOCH, OWN_PART, REVISION};
 use kv_client::json::ValueEncoding;
+use kv_service::internal::several_clusters;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId, ReadLevel, Reason};
 use kv_service::store::command::routing_key;
@@ -43,9 +44,9 @@ use super::routes::ResponseFuture;
 use crate::connection::browsers::event_stream;
 use crate::front::shared::Shared;
 use crate::lifecycle::Stage;
-use crate::node::REQUEST_TIMEOUT_DEFAULT;
 use crate::node::access::Modes;
 use crate::node::watches::{FollowedWatch, Start, Wanted};
+use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RunningRaft};
 
 /// How often an idle watch sends a `progress` event with the revision that the watch has reached.
 /// Sending also shows whether the connection still works.
@@ -211,8 +212,12 @@ impl WatchRequest {
             Plan::Followed(start) => start,
             Plan::Local(first) => {
                 let first = first.unwrap_or(EventId { revision: raft.revision() + 1, number: 0 });
+                let key = routing_key(range);
+                if let Some(key) = key {
+                    refuse_future_revision((node, raft), key, first.revision, deadline).await?;
+                }
                 let may_be_elsewhere = self.is_followed()
-                    && routing_key(range).is_some()
+                    && key.is_some()
                     && ownership.is_some_and(|it| it.has_other_clusters());
                 match LocalEvents::open(self, raft, first).await {
                     // A former owner may have the changes from before the slot came here.
@@ -237,6 +242,31 @@ impl WatchRequest {
     fn is_followed(&self) -> bool {
         self.routing.is_followed(&self.wanted.range)
     }
+}
+
+/// One cluster lets a watch wait for a later revision. Among several, that is the revision of a key in another cluster,
+/// and the watch would skip all changes until this one has reached it.
+async fn refuse_future_revision(
+    (node, raft): (&KvNode, &RunningRaft),
+    key: &[u8],
+    first: u64,
+    deadline: Instant,
+) -> Result<(), HttpError> {
+    let is_ahead = || {
+        raft.revision() + 1 < first
+            && raft.ownership().is_some_and(|it| it.has_other_clusters() && it.serves(key))
+    };
+    if is_ahead() {
+        node.barrier(ReadLevel::Linearizable, deadline).await?;
+    }
+    if !is_ahead() {
+        return Ok(());
+    }
+    Err(several_clusters(&format!(
+        "and the one with these keys is only at revision {}: pass the revision of a read of this key or tag",
+        raft.revision()
+    ))
+    .into())
 }
 
 impl Source {
