@@ -51,7 +51,8 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
         answers.iter().flatten().for_each(|it| super::serving::learn_from_peer(&node, it));
         let (mut differences, mut voters) = (Vec::new(), Vec::new());
         for ((id, member), settings) in membership.members().zip(&answers) {
-            let difference = settings.as_ref().and_then(|it| difference(&own, it));
+            let difference =
+                settings.as_ref().and_then(|it| difference(&own, it, node.may_have_rights_on()));
             differences.extend(
                 difference.map(|it| format!("{} differs from this node in {it}", member.name)),
             );
@@ -84,12 +85,13 @@ fn access_of(settings: &Value) -> (bool, TokenGate) {
 }
 
 /// Defaults depend on the machine, so numbers may differ by a tenth.
-fn difference(own: &Value, other: &Value) -> Option<String> {
+fn difference(own: &Value, other: &Value, may_have_rights_on: bool) -> Option<String> {
     let describe = |(name, flag): &(&str, &str)| match (&other[name], &own[name]) {
         (Value::Bool(there), Value::Bool(here)) if there != here => {
             let (with, without) =
                 if *there { ("there", "this node") } else { ("here", "that node") };
-            let is_open = [own, other].iter().all(|it| access_of(it).1 == TokenGate::Open);
+            let is_open = !may_have_rights_on
+                && [own, other].iter().all(|it| access_of(it).1 == TokenGate::Open);
             Some(match *name == "tokens" && is_open {
                 true => {
                     format!("{flag} (only {with}), so {without} serves all keys without a token")

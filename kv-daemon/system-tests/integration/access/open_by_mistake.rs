@@ -71,6 +71,17 @@ fn a_new_node_without_tokens_serves_nothing_until_it_is_allowed_to() {
         problem.contains("node4 differs from this node in --auth-file (only here)"),
         "{problem}"
     );
+
+    let wait_claim = |is_made: bool| {
+        wait_until(&format!("the claim that the node is open is {is_made}"), || {
+            let problem = admin.problems("settings-differ").pop();
+            problem.is_some_and(|it| it.contains("serves all keys without a token") == is_made)
+        });
+    };
+    wait_claim(true);
+    admin.enable();
+    wait_until("the node asks for a token", || cluster.call(3, &requests[0]).status == 401);
+    wait_claim(false);
 }
 
 #[test]
