@@ -73,6 +73,7 @@ impl Undo {
         let mut report = UndoReport { hidden: withheld.has_hidden.into(), ..UndoReport::default() };
         report.items.extend(withheld.denied.iter().map(|key| item_of(key, UndoAction::Denied)));
         (report.unchanged, report.may_lack_ttl) = (plan.unchanged_count, plan.may_lack_ttl);
+        report.exceeds_history = node.current_shares().history < plan.history_bytes;
         report.empty_revisions = Vec::from_iter(plan.empty_revisions);
         report.items.extend(plan.left.iter().map(|(key, obstacle)| left_item(key, *obstacle)));
         let store = &self.node.require_serving()?.store;

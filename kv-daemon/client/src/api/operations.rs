@@ -132,7 +132,7 @@ pub const STREAM_EVENTS: Operation =
 
 pub const GET_HEALTH: Operation =
     Operation::new("GET", "get_health", "Show the health of the node")
-        .with(&[HEALTH])
+        .with(&[HEALTH, OF_CLUSTER])
         .returns(&[(200, json::<HealthReport>()), (503, json::<HealthReport>())]);
 
 pub const CHECK_LIVE: Operation =

@@ -78,6 +78,9 @@ pub struct UndoReport {
     /// In a dry run: why the undo would be refused after the keys in `items`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
+    /// Whether the revisions are larger than the whole history, which then drops them with the next write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exceeds_history: bool,
 }
 
 /// What an undo does with one key.

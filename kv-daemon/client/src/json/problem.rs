@@ -73,6 +73,9 @@ pub struct ProblemFields {
     /// `keys-apart`: the keys of each cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owners: Option<BTreeMap<ClusterName, Vec<String>>>,
+    /// A delete of a range that has failed midway: the revisions at which clusters are known to have deleted keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<String>,
     /// `moved`: the slot of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slot: Option<carp::Slot>,

@@ -252,7 +252,7 @@ impl Change {
         self.after.as_ref().map_or(0, |after| after.value_length() as u64)
     }
 
-    fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         let old_value_len = self.before.as_ref().map_or(0, |before| before.value_length());
         CHANGE_OVERHEAD_BYTES + (self.key.as_bytes().len() + old_value_len) as u64
     }

@@ -106,6 +106,8 @@ pub struct UndoPlan {
     pub may_lack_ttl: bool,
     /// Those of the revisions that have changed no key in the range.
     pub empty_revisions: BTreeSet<u64>,
+    /// What the history needs to keep the revisions, and those between them. 0 for [`UndoScope::After`].
+    pub history_bytes: u64,
 }
 
 impl UndoPlan {
@@ -178,6 +180,7 @@ impl UndoPlan {
         let mut traces = Traces::new();
         let changes = store.history.changes_from(EventId { revision: *first, number: 0 });
         for (id, change) in changes.take_while(|(id, _)| id.revision <= *last) {
+            self.history_bytes += change.bytes();
             if !revisions.contains(&id.revision) {
                 traces.entry(&change.key).and_modify(|it| it.has_other_change = true);
             } else if range.contains(change.key.as_bytes())

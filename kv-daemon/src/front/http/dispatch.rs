@@ -26,7 +26,7 @@ use crate::connection::browsers::NO_CACHE;
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
 use crate::front::cluster_id::{self, Refusal};
 use crate::lifecycle::Stage;
-use crate::node::access::{Denied, Role, Sender};
+use crate::node::access::{Denied, Exemption, Role, Sender};
 use crate::node::admin::upgrade::OWN_ACCORD;
 use crate::node::client::Client;
 use crate::node::observe::status::missing_members;
@@ -130,7 +130,9 @@ async fn handle_request<'a>(
         Some((route, Permission::Role(role))) => {
             match api.shared.node.admit_at_once(sender, role) {
                 Some(known) => Ok(known),
-                None => Box::pin(admit(api, (method, route), (sender, role), &mut client)).await,
+                None => {
+                    Box::pin(admit(api, (method, route, query), (sender, role), &mut client)).await
+                }
             }
         }
         Some((_, Permission::Node)) => admit_peer(api, sender),
@@ -385,11 +387,16 @@ fn check_cluster_id(api: &HttpApi, route: &Route, headers: &HeaderMap) -> Result
 /// Decides about a client that could not be let in at once. One that is refused is left in `refused`.
 async fn admit(
     api: &HttpApi,
-    (method, route): (&Method, &Route),
+    (method, route, query): (&Method, &Route, &str),
     (sender, role): (Sender<'_>, Role),
     refused: &mut Option<Client>,
 ) -> Result<Client, HttpError> {
-    let exemption = route.exemption(method.as_str());
+    let names_cluster = || Params::parse(query).is_ok_and(|mut it| it.take("cluster").is_some());
+    let exemption = match route.exemption(method.as_str()) {
+        // The other cluster may take this node for the client, and tell it more than an outsider may learn.
+        Exemption::TellsWhy if names_cluster() => Exemption::None,
+        exemption => exemption,
+    };
     let admitted = api.shared.node.admit(sender, role, exemption).await;
     admitted.map_err(|denied| match denied {
         Denied::Refused(client, refusal) => {

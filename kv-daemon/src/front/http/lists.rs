@@ -261,7 +261,15 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         let answer = node.serve_request(request, deadline, RequestOrigin { map_epoch, ..origin });
         deleted_count_and_revision(&answer.await?).ok_or_else(internal_error)?
     } else {
-        node.delete_range(&range, request, (deadline, origin), &mut position).await?
+        let result = node.delete_range(&range, request, (deadline, origin), &mut position).await;
+        result.map_err(|fault| {
+            let mut problem = HttpError::from(fault);
+            if !position.is_empty() {
+                problem.extra_fields.get_or_insert_default().position =
+                    Some(format_position(&position));
+            }
+            problem
+        })?
     };
     let position = (!position.is_empty()).then(|| format_position(&position));
     let cluster = own_name_if(is_own_part, node);

@@ -117,6 +117,7 @@ fn without_rights_a_node_serves_keys_only_to_its_own_machine() {
         ("GET", "/events"),
         ("GET", "/config"),
         ("GET", "/carp"),
+        ("GET", "/health?cluster=b"),
         ("DELETE", "/cluster/nodes/node1"),
         ("POST", "/v3/kv/range"),
         ("POST", "/v3/watch"),
