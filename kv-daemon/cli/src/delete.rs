@@ -1,9 +1,11 @@
 //! `kv delete`.
 
-use kv_client::internal::history::locate_write;
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_client::internal::history::{self, UndoScope, locate_write};
 use kv_client::internal::rights::{AuthStatus, read};
 use kv_client::internal::{delete_prefix, format_position};
-use kv_client::{DeleteResult, KeyRange, ListOptions};
+use kv_client::{DeleteResult, Error, KeyRange, ListOptions, Revision};
 use serde_json::json;
 
 use crate::args::{DeleteArgs, Format};
@@ -15,6 +17,7 @@ use crate::list::print_keys;
 use crate::output::{self, count_with_noun, escaped};
 use crate::rights::range_of;
 use crate::session::Session;
+use crate::undo::why_left;
 
 pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError> {
     let key = session.bytes(&args.key)?;
@@ -62,10 +65,19 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
     for step in steps.iter_mut().filter(|it| it.cluster.is_none()) {
         *step = locate_write(&session.client, &KeyRange::with_prefix(&key), step.number).await;
     }
-    let undo = (!steps.is_empty()).then(|| format_position(&steps));
+    let is_shown = !session.quiet || session.format == Format::Json || result.is_err();
+    let Offer { steps: undoable, remarks } =
+        if is_shown { offer_for(session, &steps).await } else { Offer::default() };
+    let position_of = |steps: &[Revision]| (!steps.is_empty()).then(|| format_position(steps));
+    let (position, undo) = (position_of(&steps), position_of(&undoable));
     let response = result.inspect_err(|_| {
-        undo.iter()
-            .for_each(|it| session.print_warning(format!("some keys are deleted: kv undo {it}")));
+        if let Some(position) = &position {
+            session.print_warning(match &undo {
+                Some(undo) => format!("some keys are deleted: kv undo {undo}"),
+                None => format!("some keys are deleted, revision {position}"),
+            });
+            remarks.iter().for_each(|it| session.print_warning(it));
+        }
     })?;
     if session.format == Format::Json {
         let mut json = json!({ "deleted": response.deleted, "revision": response.revision });
@@ -77,16 +89,59 @@ pub async fn delete(session: &Session, args: DeleteArgs) -> Result<(), CliError>
         0 => "the key did not exist".to_owned(),
         _ => "deleted".to_owned(),
     };
-    let revision = undo.clone().unwrap_or(response.revision.to_string());
+    let revision = position.unwrap_or(response.revision.to_string());
     // Without a change, the revision is that of somebody else's write.
     session.print_note(match response.deleted {
         0 => outcome + &hint(0),
         _ => format!("{outcome}, revision {revision}"),
     });
+    remarks.iter().for_each(|it| session.print_note(it));
     if let Some(undo) = undo {
         session.print_note(format!("while the history has it, this takes it back: kv undo {undo}"));
     }
     Ok(())
+}
+
+/// The steps of a delete that an undo can take back, and what it cannot.
+#[derive(Default)]
+struct Offer {
+    steps: Vec<Revision>,
+    remarks: Vec<String>,
+}
+
+/// Asks each cluster for a dry run. The steps of one that does not answer are offered.
+async fn offer_for(session: &Session, steps: &[Revision]) -> Offer {
+    let mut by_cluster = BTreeMap::<_, BTreeSet<u64>>::new();
+    for step in steps {
+        by_cluster.entry(step.cluster.as_ref()).or_default().insert(step.number);
+    }
+    let (mut offer, mut left_count) = (Offer::default(), 0);
+    for (cluster, numbers) in by_cluster {
+        let own = Vec::from_iter(steps.iter().filter(|it| it.cluster.as_ref() == cluster).cloned());
+        let (name, scope) = (format_position(&own), UndoScope::Revisions(numbers));
+        match history::undo(&session.client, (cluster, &scope), &KeyRange::default(), true).await {
+            Ok(plan) if plan.exceeds_history => offer.remarks.push(format!(
+                "revision {name} is larger than the history, so the next write makes it final"
+            )),
+            Ok(plan) => {
+                left_count += plan.items.iter().filter_map(why_left).count() as u64;
+                if plan.restored != 0 {
+                    offer.steps.extend(own);
+                }
+            }
+            Err(Error::InvalidRequest(problem)) if problem.kind == "compacted" => {
+                offer.remarks.push(format!("revision {name} has left the history, so it is final"));
+            }
+            Err(_) => offer.steps.extend(own),
+        }
+    }
+    if left_count != 0 {
+        let keys = count_with_noun(left_count, "key");
+        offer.remarks.push(format!(
+            "an undo leaves out {keys} with a time to live, an ended lease or a later change"
+        ));
+    }
+    offer
 }
 
 /// Fails early, for a command with several steps. Without an answer, each write is still checked by its server.

@@ -211,6 +211,7 @@ fn add(total: &mut UndoReport, report: UndoReport) {
     total.unchanged += report.unchanged;
     total.hidden += report.hidden;
     total.may_lack_ttl |= report.may_lack_ttl;
+    total.exceeds_history |= report.exceeds_history;
     total.first_changed.extend(report.first_changed);
     total.expiring.extend(report.expiring);
     total.refusal = report.refusal.or(total.refusal.take());
@@ -275,7 +276,7 @@ fn print(session: &Session, report: &UndoReport, is_dry_run: bool) -> Result<(),
     Ok(())
 }
 
-fn why_left(item: &UndoItem) -> Option<&'static str> {
+pub fn why_left(item: &UndoItem) -> Option<&'static str> {
     match item.action {
         _ if item.has_moved => {
             Some("moved between clusters, and no cluster that answers knows all changes since")

@@ -103,6 +103,27 @@ fn a_change_has_a_time_until_its_node_restarts() {
 }
 
 #[test]
+fn a_delete_offers_only_an_undo_that_can_work() {
+    let cluster = Cluster::start(1, &["--history-bytes=64KiB"]);
+    let port = cluster.ports()[0];
+    for key in ["expiring/a?ttl=1h", "json/a?ttl=1h", "mixed/a?ttl=1h", "mixed/b"] {
+        cluster.put(0, &format!("/kv/{key}"), b"1");
+    }
+    cluster.put(0, "/kv/large/a", &vec![0; 70_000]);
+    for (prefix, remark, has_offer) in [
+        ("mixed/", "an undo leaves out 1 key", true),
+        ("expiring/", "an undo leaves out 1 key", false),
+        ("large/", "is larger than the history", false),
+    ] {
+        let note = kv_ok(port, &format!("delete {prefix} --prefix"), "").stderr;
+        assert!(note.contains(remark), "{note}");
+        assert_eq!(note.contains("takes it back"), has_offer, "{note}");
+    }
+    let deleted = kv_ok(port, "delete json/ --prefix --format json", "").json();
+    assert_eq!((&deleted["deleted"], deleted.get("undo")), (&json!(1), None));
+}
+
+#[test]
 fn a_team_sees_and_takes_back_only_its_own_keys() {
     let node = OneNode::start("");
     let (port, root) = (node.port(), Caller::nobody(node.port()).enable());
