@@ -86,7 +86,8 @@ function report({ token, unreached }, note) {
   readCaller().then(update);
   if (!token && !note && !unreached.length) return;
   inform(token ? "The new token" : "The rights have changed",
-    token && [el("p", "Save it now. It cannot be shown again."), el("code.secret", token)],
+    token && [el("p", "Save it now. It cannot be shown again."), el("textarea.secret",
+      { readonly: true, "aria-label": "Token", onfocus: event => event.target.select() }, token)],
     note && el("p", note), 0 < unreached.length && el("p.warn", "These clusters were not reached, "
       + `and go by the old rights until they reach another one: ${unreached.join(", ")}.`));
 }

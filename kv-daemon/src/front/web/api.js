@@ -61,6 +61,7 @@ export async function* events(path, signal) {
 
 export const hex = byte => byte.toString(16).padStart(2, "0");
 export const keyOfText = text => String.fromCharCode(...new TextEncoder().encode(text));
+export const bytesOf = key => Uint8Array.from(key, byte => byte.charCodeAt(0));
 export const keyOfItem = item => (item.key_b64 ? atob(item.key_b64) : keyOfText(item.key));
 export const encodeKey = key => key.replace(/[^\w.-]/g, byte => `%${hex(byte.charCodeAt(0))}`);
 
@@ -84,7 +85,7 @@ export function decode(bytes) {
 /** Formats a key. Invisible characters are escaped, so that they cannot disguise a key. */
 export function keyText(key) {
   const escaped = bytes => bytes.replace(/[^ -~]/g, byte => `\\x${hex(byte.charCodeAt(0))}`);
-  const text = decode(Uint8Array.from(key, byte => byte.charCodeAt(0)));
+  const text = decode(bytesOf(key));
   return text?.replace(/\p{C}/gu, hidden => escaped(keyOfText(hidden))) ?? escaped(key);
 }
 

@@ -1,8 +1,9 @@
 // The recent revisions of the open key or folder, or of all keys. Each can be taken back.
 
 import { encodeKey, keyOfItem, keyText, request, urlOf } from "./api.js";
-import { getFromAll, inCluster } from "./clusters.js";
-import { button, confirm, confirmDanger, count, el, inform, show, size, table } from "./dom.js";
+import { failureIn, getFromEach, inCluster } from "./clusters.js";
+import { button, confirm, confirmDanger, count, el, inform, shorten, show, size, table, warnings }
+  from "./dom.js";
 import { storeVersion } from "./live.js";
 import { mayReadAll, mayWrite, mayWriteSome } from "./rights.js";
 
@@ -46,10 +47,10 @@ export async function update() {
   if (!element.open) return;
   draw();
   if (shown.version === storeVersion() || Date.now() < shown.nextRead) return;
-  Object.assign(shown, { version: storeVersion(), nextRead: Infinity, problem: null });
+  Object.assign(shown, { version: storeVersion(), nextRead: Infinity });
   const before = name => (shown.before ? `&before=${shown.before.get(name) ?? 0}` : "");
-  shown.pages = await getFromAll(name => `history?limit=${PAGE_REVISIONS}${shown.query}${before(name)}`)
-    .catch(problem => void Object.assign(shown, { problem, version: null }));
+  [shown.pages, shown.failures] = await getFromEach(name => `history?limit=${PAGE_REVISIONS}${shown.query}${before(name)}`);
+  if (shown.failures.length) shown.version = null;
   shown.nextRead = Date.now() + REFRESH_MS;
   draw();
 }
@@ -63,13 +64,13 @@ const describe = (item, isOne) => ["created", "replaced", "deleted"].filter(verb
   .map(verb => (isOne ? verb : `${verb} ${count(item[verb], "key")}`)).join(", ");
 
 function draw() {
-  const { name, query, pages, problem, before } = scope;
+  const { name, query, pages, failures = [], before } = scope;
   const rows = (pages ?? []).flatMap(({ cluster, items }) => items.map(item => {
     const key = keyOfItem(item);
     const isOne = item.created + item.replaced + item.deleted === 1;
     return [cluster ? `${cluster}=${item.revision}` : item.revision,
       [`${describe(item, isOne)} `, isOne ? el("a", { href: urlOf("key", key) }, keyText(key)) : key && `in ${keyText(key)}\u2026`,
-        item.bytes != null && el("div.dim", item.value?.slice(0, 60) ?? size(item.bytes)),
+        item.bytes != null && el("div.dim", shorten(item.value) ?? size(item.bytes)),
         item.made_at != null && el("div.dim", el("small", `about ${when(item.made_at)}`))],
       (isOne ? mayWrite : mayWriteSome)(key)
         && button("Undo", () => confirmUndo(actionOf(cluster, item.revision), query))];
@@ -78,40 +79,43 @@ function draw() {
   show(content,
     el("div.bar", el("span.grow.dim", `Of ${name}.`), query && button("All keys", () => follow()),
       before && button("Newest", () => turnTo()), 0 < older.size && button("Older", () => turnTo(older))),
-    problem ? el("p.warn", problem.message) : rows.length ? table(["revision", "change", ""], rows)
-      : el("p.dim", !pages ? "Loading\u2026" : older.size ? "None so far." : "The history has none."),
+    warnings(failures), rows.length ? table(["revision", "change", ""], rows)
+      : el("p.dim", !pages ? "Loading\u2026" : older.size || failures.length ? "None so far." : "The history has none."),
     pages?.some(it => it.moved_at)
       && el("p.dim", "Keys have moved. What a cluster that has left the store did to them is not known."));
 }
 
-/** Shows what taking back these pairs of a cluster and a revision would do, and then does it. */
-export async function confirmUndo(revisions, query = "") {
-  async function undo(more) {
-    const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, items: [], first_changed: [],
-      refusal: [], expiring: [] };
-    for (const [cluster, revision] of revisions) {
-      const path = `undo?rev=${revision}${query}${inCluster(cluster)}${more}`;
-      const report = await request("POST", path).then(it => it.json(), problem => {
-        if (!more && total.restored + total.removed) problem.message += " A part is undone: try again for the rest.";
-        throw problem;
-      });
-      for (const [field, sum] of Object.entries(total)) {
-        total[field] = sum.concat?.(report[field] ?? []) ?? sum + report[field];
-      }
+/** Takes back pairs of a cluster and a revision, and adds up the reports. It goes on after a failure. */
+export async function undo(revisions, query) {
+  const total = { restored: 0, removed: 0, unchanged: 0, hidden: 0, may_lack_ttl: 0, exceeds_history: 0,
+    items: [], first_changed: [], refusal: [], expiring: [], failures: [] };
+  for (const [cluster, revision] of revisions) {
+    const report = await request("POST", `undo?rev=${revision}${query}${inCluster(cluster)}`)
+      .then(it => it.json()).catch(problem => ({ failures: failureIn(cluster, problem) }));
+    for (const [field, sum] of Object.entries(total)) {
+      total[field] = sum.concat?.(report[field] ?? []) ?? sum + (report[field] ?? 0);
     }
-    return total;
   }
-  const plan = await undo("&dry_run").catch(problem => inform("Undo", el("p.bad", problem.message)));
-  if (!plan) return;
-  if (!plan.restored && !plan.removed) return inform("Nothing to undo", remarks(plan));
+  return total;
+}
+
+/** Shows what an undo would do, and then does it. */
+export async function confirmUndo(revisions, query = "") {
+  const tell = (title, ...parts) => {
+    inform(title, ...parts);
+    element.dispatchEvent(new CustomEvent("undone", { detail: title === "Undone" && !query && revisions }));
+  };
+  const plan = await undo(revisions, `${query}&dry_run`);
+  if (!plan.restored && !plan.removed) return tell(plan.failures.length ? "Cannot undo" : "Nothing to undo", remarks(plan));
   const keys = it => `${count(it.restored, "key")}${it.removed ? `, and removes ${count(it.removed, "key")}` : ""}`;
   const named = revisions.map(pair => pair.filter(Boolean).join("=")).join(",");
   const ask = plan.removed ? confirmDanger : confirm;
   ask("Undo", `This takes back revision ${named}. It restores ${keys(plan)}.`, async () => {
-    const done = await undo("");
-    inform("Undone", el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done),
-      whatRemains(revisions));
-    element.dispatchEvent(new CustomEvent("undone", { detail: { revisions } }));
+    const done = await undo(revisions, query);
+    if (done.failures.length === revisions.length) throw new Error(done.failures.join(" "));
+    tell(done.failures.length ? "Undone in part" : "Undone",
+      el("p.good", `Restored ${keys(done).replace("removes", "removed")}.`), remarks(done),
+      0 < done.failures.length && el("p", "For the rest, undo it again."), whatRemains(revisions));
   }, remarks(plan), whatRemains(revisions));
 }
 
@@ -125,14 +129,15 @@ function whatRemains(revisions) {
     others.map(({ cluster, items: [item] }) => `${cluster}=${item.revision} ${describe(item, false)}`).join("; "), ".");
 }
 
-function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed, refusal, expiring }) {
+function remarks({ items, unchanged, hidden, may_lack_ttl, first_changed, restored, removed, refusal, expiring,
+  failures }) {
   const warn = (action, text) => {
     const keys = expiring.filter(it => it.action === action).map(it => keyText(keyOfItem(it)));
     return 0 < keys.length && el("p.warn", `${text} ${count(keys.length, "expiring key")}: `,
       keys.slice(0, NAMED_KEYS_MAX).join(", "));
   };
   const left = items.filter(it => it.action in REASONS);
-  return el("div",
+  return el("div", failures.map(why => el("p.bad", why)),
     first_changed.map(it => el("div", `${it.action} `, el("code", keyText(keyOfItem(it))))),
     first_changed.length < restored + removed && el("div", "\u2026"),
     0 < unchanged && el("p", `Already as before: ${count(unchanged, "key")}.`),

@@ -76,10 +76,12 @@ function describeQuorumAfter(change, answering) {
 }
 
 function add() {
-  const text = "The node must be running. It gets a copy of all data, and votes when it has "
-    + `caught up. ${describeQuorumAfter(1, 1)} A read replica never votes.`;
+  const text = ["First start the node with ", el("code", "kv-daemon --id NAME --port PORT --form-after 10m"),
+    ", an empty data directory, and the other flags of the members, but no --peers. It gets a copy ",
+    `of all data, and votes when it has caught up. ${describeQuorumAfter(1, 1)} A read replica never votes.`];
   confirm("Add the node", text,
-    ({ address, replica }) => send("POST", "cluster/nodes", { address, voter: !replica }),
+    ({ address, replica }) => send("POST", "cluster/nodes",
+      { address: address.replace(/https?:\/\/([^/]*).*/i, "$1"), voter: !replica }),
     field("Address", "address", { placeholder: "localhost:8004" }),
     field("As a read replica ", "replica", { type: "checkbox", required: false }));
 }

@@ -1,10 +1,7 @@
 // Asks each cluster of the store a question that is about one cluster, through the node of the page.
 
 import { get } from "./api.js";
-import { sleep } from "./dom.js";
 import { isSharded, live } from "./live.js";
-
-const POLL_MS = 3000;
 
 let [names, namesEpoch] = [[], null];
 
@@ -23,19 +20,13 @@ async function clusterNames() {
 export const askAll = async ask => Promise.all((await clusterNames()).map(ask));
 export const getFromAll = pathFor => askAll(name => get(pathFor(name) + inCluster(name)));
 
-/** Keeps `live.clusterNotes` up to date. */
-export async function followClusters(changed) {
-  for (; ; await sleep(live.clusterNotes ? POLL_MS : 200)) {
-    if (document.hidden || live.problem || !live.status || !isSharded()) continue;
-    const notes = await askAll(notesOn).catch(it => [it.message]);
-    const before = live.clusterNotes?.join();
-    live.clusterNotes = notes.flat();
-    if (live.clusterNotes.join() !== before) changed();
-  }
-}
+export const failureIn = (name, problem) => `${name ? `Cluster ${name}: ` : ""}${problem.message}`;
 
-const notesOn = name => get(`cluster/status?timeout=3s${inCluster(name)}`).then(({ cluster, leader, members }) => {
-  if (cluster === live.status.cluster) return [];
-  if (!leader) return [`Cluster ${name} has no leader, so its keys are not served.`];
-  return members.filter(it => it.problem).map(it => `Cluster ${name} has a problem with ${it.id}: ${it.problem}`);
-}, problem => [`The keys of cluster ${name} are not served. ${problem.message}`]);
+/** Like `getFromAll`, but goes on without the clusters that fail. Returns the answers, and what has failed. */
+export async function getFromEach(pathFor) {
+  const failures = [];
+  const fail = name => problem => void failures.push(failureIn(name, problem));
+  const answers = await askAll(cluster => get(pathFor(cluster) + inCluster(cluster))
+    .then(it => Object.assign(it, { cluster }), fail(cluster))).catch(fail());
+  return [answers?.filter(Boolean) ?? [], failures.sort()];
+}

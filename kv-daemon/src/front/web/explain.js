@@ -1,6 +1,7 @@
 // Says in plain words how the cluster is doing, and explains Raft using the cluster's live data.
 
-import { count, el, names } from "./dom.js";
+import { clock, count, el, names } from "./dom.js";
+import { isFinding } from "./health.js";
 import { committed, isSharded, live, majority } from "./live.js";
 
 /** The one-line summary of the cluster's health at the top of every panel. */
@@ -9,7 +10,8 @@ export function verdict() {
   if (live.problem) {
     const others = live.status?.members.filter(member => member.id !== live.status.id) ?? [];
     return line("bad", "No current data.", live.problem.message, 0 < others.length && " Try",
-      others.map(({ id, url }) => [" ", el("a", { href: `${url}/ui` }, id)]));
+      others.map(({ id, url }) => [" ", el("a", { href: `${url}/ui` }, id)]),
+      live.status && el("div", `The panels are old: ${live.status.id} last answered at ${clock(live.statusAt)}.`));
   }
   const { leader } = live.status;
   const { voters, up, down, quorum, spare } = majority();
@@ -29,10 +31,9 @@ export function verdict() {
   const text = voters.length === 1 ? `${leader} is the only voting node, so it must not fail.`
     : `${leader} leads. ${answer} ${reserve}`;
   if (down.length) return line("warn", `Working without ${names(down)}.`, text);
-  // A follower may be far away on purpose.
-  const hasProblem = live.health?.problems?.some(({ code }) => !["slow-follower", "restore-flag"].includes(code));
-  if (hasProblem || live.clusterNotes?.length) return line("warn", "Needs attention: see below.", text);
-  return isSharded() && !live.clusterNotes ? line("warn", "Asking the other clusters.", text)
+  const hasProblem = live.health?.problems.some(isFinding) || live.clusterNotes?.length;
+  if (hasProblem) return line("warn", "Needs attention: see below.", text);
+  return !live.health || (isSharded() && !live.clusterNotes) ? line("warn", "Asking for problems.", text)
     : line("good", "Healthy.", text);
 }
 

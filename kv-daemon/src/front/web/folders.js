@@ -1,8 +1,9 @@
-// Lists, counts and deletes the keys of a folder, in all clusters, and shows the folder that is open.
+// Lists and counts the keys of a folder, in all clusters, and shows the folder that is open.
 
-import { encodeKey, get, getOwnPart, keyOfItem, keyText, request } from "./api.js";
-import { confirmUndo, element as changes, rememberAction } from "./changes.js";
+import { encodeKey, get, getOwnPart, keyOfItem, keyText } from "./api.js";
+import { element as changes } from "./changes.js";
 import { getFromAll } from "./clusters.js";
+import { deleteFolder } from "./deletion.js";
 import { button, confirmDanger, count, DANGER, el, show, size, sum } from "./dom.js";
 import { isSharded, live } from "./live.js";
 import { caller, endsAfter, followCaller, isKey, isPrefix, mayReadAll, mayWriteAll, partsBelow } from "./rights.js";
@@ -11,15 +12,10 @@ const [RANGE_KEYS, RANGE_ROUNDS_MAX, COUNT_MS, PAGE_PARTS] = [500, 20, 5000, 100
 
 export const element = el("section.card.folder", { hidden: true });
 
-/** The open folder: its `prefix`, its `keyCount` and `bytes`, when those were read, and a `message`. */
+/** The open folder: its `prefix`, its `keyCount` and `bytes`, when those were read, and a `problem`. */
 let current = null;
 
-changes.addEventListener("undone", ({ detail }) => {
-  if (!current) return;
-  if (current.steps === detail.revisions) current.steps = null;
-  Object.assign(current, { countedAt: 0, message: null });
-  update();
-});
+changes.addEventListener("undone", () => open(current?.prefix));
 
 const itemOf = listed => ({ key: keyOfItem(listed), revision: listed.revision });
 
@@ -93,48 +89,39 @@ export async function update() {
   if (!folder || Date.now() < folder.countedAt + COUNT_MS) return;
   draw();
   if (!mayReadAll(folder.prefix)) return;
-  await recount(folder).catch(problem => { folder.message = ["bad", problem.message]; });
-  draw();
+  await recount(folder);
 }
 
 async function recount(folder) {
   folder.countedAt = Infinity;
   const stale = live.status.leader ? "" : "&stale";
   const pages = await getFromAll(() => `usage?limit=1&prefix=${encodeKey(folder.prefix)}${stale}`)
-    .finally(() => { folder.countedAt = Date.now(); });
-  [folder.keyCount, folder.bytes] = ["keys", "bytes"].map(field => sum(pages.map(it => it[field])));
-  if (folder.message?.[0] === "bad") folder.message = null;
+    .catch(problem => void (folder.problem = problem));
+  const [keyCount, bytes] = pages ? ["keys", "bytes"].map(field => sum(pages.map(it => it[field]))) : [];
+  Object.assign(folder, { keyCount, bytes, countedAt: Date.now() }, pages && { problem: null });
+  draw();
 }
 
 async function confirmDelete(folder) {
-  await recount(folder).catch(problem => { folder.message = ["bad", problem.message]; });
-  draw();
-  if (folder.message?.[0] === "bad") return;
+  await recount(folder);
+  if (folder.problem) return;
   const text = `All keys that begin with ${keyText(folder.prefix)} will be deleted, also those in `
-    + `its subfolders. That is ${count(folder.keyCount, "key")} now. It can be undone while the history has them.`;
-  confirmDanger("Delete the folder", text, async () => {
-    const response = await request("DELETE", `kv?prefix=${encodeKey(folder.prefix)}`);
-    const { deleted, revision, position = `${revision}` } = await response.json();
-    const steps = position.split(",").map(it => (it.includes("=") ? it.split("=") : [null, it]));
-    if (deleted) rememberAction(steps);
-    const message = ["good", `Deleted ${count(deleted, "key")}.`];
-    Object.assign(folder, { countedAt: 0, message, steps: deleted && steps });
-    update();
-  });
+    + `its subfolders. That is ${count(folder.keyCount, "key")} now. Keys that expire, and a delete `
+    + "larger than the history, cannot be undone.";
+  confirmDanger("Delete the folder", text, () => deleteFolder(folder.prefix).finally(() => open(current?.prefix)));
 }
 
 function draw() {
   const folder = current;
   if (!folder) return;
-  const { prefix, keyCount, bytes, message, steps } = folder;
+  const { prefix, keyCount, bytes, problem } = folder;
   if (!mayReadAll(prefix)) {
     return show(element, el("h2", keyText(prefix)),
       el("p", "You may not read all of this folder, so it cannot be counted or deleted here."));
   }
   show(element, el("h2", keyText(prefix)),
-    el("p", keyCount == null ? "Counting\u2026" : `This folder has ${count(keyCount, "key")}, with ${size(bytes)}.`),
+    el("p", keyCount == null ? !problem && "Counting\u2026" : `This folder has ${count(keyCount, "key")}, with ${size(bytes)}.`),
     mayWriteAll(prefix) && el("div.bar",
-      button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount, ...DANGER }),
-      !!steps && button("Undo the delete", () => confirmUndo(steps))),
-    el("div", { role: "status" }, message && el(`p.${message[0]}`, message[1])));
+      button("Delete folder", () => confirmDelete(folder), { disabled: !keyCount, ...DANGER })),
+    el("p.bad", { role: "status" }, problem?.message));
 }

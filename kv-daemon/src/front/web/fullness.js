@@ -1,9 +1,10 @@
 // How much of each quota is used: those of the caller's prefixes, and those of each cluster.
 
 import { encodeKey, keyOfItem, keyText } from "./api.js";
-import { getFromAll } from "./clusters.js";
-import { card, el, number, show, size } from "./dom.js";
-import { live, percentOf, WARN_PERCENT } from "./live.js";
+import { getFromEach } from "./clusters.js";
+import { card, el, number, show, size, warnings } from "./dom.js";
+import { percentOf, WARN_PERCENT } from "./health.js";
+import { live } from "./live.js";
 import { caller, followCaller, mayReadAll } from "./rights.js";
 
 const [REFRESH_MS, PREFIXES_MAX] = [3000, 12];
@@ -23,25 +24,24 @@ export function update() {
   });
 }
 
-const explain = problem => el("p.dim", problem.message);
-
 async function readPrefixes() {
   if (!live.status.leader) return;
-  const content = await getFromAll(() => "quotas?").then(pages => {
-    const all = pages.flat().sort((a, b) => percentOf(b) - percentOf(a));
-    const name = it => keyText(keyOfItem(it)) + (it.enforced ? "" : ", not enforced");
-    return 0 < all.length && [el("div.columns", all.slice(0, PREFIXES_MAX).map(it => drawBar(name(it), it))),
-      PREFIXES_MAX < all.length && el("p.dim", `These are the fullest of ${number(all.length)}; kv quota list shows all.`)];
-  }, problem => prefixes.firstChild && explain(problem));
-  show(prefixes, content && card(caller.isAdmin ? "Quotas of prefixes" : "Your quotas", content));
+  const [pages, failures] = await getFromEach(() => "quotas?");
+  const all = pages.flat().sort((a, b) => percentOf(b) - percentOf(a));
+  const name = it => keyText(keyOfItem(it)) + (it.enforced ? "" : ", not enforced");
+  const isShown = 0 < all.length || (0 < failures.length && prefixes.firstChild);
+  show(prefixes, isShown && card(caller.isAdmin ? "Quotas of prefixes" : "Your quotas",
+    el("div.columns", all.slice(0, PREFIXES_MAX).map(it => drawBar(name(it), it))), warnings(failures),
+    PREFIXES_MAX < all.length && el("p.dim", `These are the fullest of ${number(all.length)}; kv quota list shows all.`)));
 }
 
 async function readStore() {
   // The usage of any prefix that the caller may read comes with the quotas.
-  const prefix = caller.readable.map(it => `${it.start}\0`).find(mayReadAll);
+  const prefix = caller.status && caller.readable.map(it => `${it.start}\0`).find(mayReadAll);
   const draw = ({ cluster, quotas }) => el("div.columns", quotas.map(it => drawBar(it.flag, { ...it, cluster })));
-  show(store, prefix && card("How full the store is",
-    await getFromAll(() => `usage?stale&limit=1&prefix=${encodeKey(prefix)}`).then(all => all.map(draw), explain)));
+  if (!prefix) return show(store);
+  const [pages, failures] = await getFromEach(() => `usage?stale&limit=1&prefix=${encodeKey(prefix)}`);
+  show(store, card("How full the store is", pages.map(draw), warnings(failures)));
 }
 
 function drawBar(name, { cluster, used, limit }) {

@@ -1,8 +1,9 @@
 // The Keys panel: the keys as a tree. Only the visible rows are drawn, and reloaded when the store
 // changes. So the cost does not grow with the number of keys or writes.
 
-import { keyOfText, keyText, parseUrl, urlOf } from "./api.js";
+import { bytesOf, decode, keyOfText, keyText, parseUrl, urlOf } from "./api.js";
 import * as changes from "./changes.js";
+import * as deletion from "./deletion.js";
 import { button, confirm, el, field, show } from "./dom.js";
 import * as editor from "./editor.js";
 import * as folders from "./folders.js";
@@ -20,11 +21,12 @@ const separator = el("input", { value: "/", maxlength: 1, style: "width: 2.2rem"
 const [content, note, newKey] = [el("div"), el("p.dim"), button("New key", create, { hidden: true })];
 const tree = el("div.tree", { role: "tree", tabindex: 0, "aria-label": "Keys",
   onkeydown: move, onscroll: () => { readRevision = null; draw(); } }, content);
+const details = [deletion, folders, editor, changes, space, leases];
 export const element = el("div.columns",
   el("section.card",
     el("div.bar", prefix, el("label.dim", "split at ", separator), newKey),
     note, tree),
-  el("div.detail", folders.element, editor.element, changes.element, space.element, leases.element));
+  el("div.detail", details.map(part => part.element)));
 
 /**
  * A folder has the `items` read so far. An item has a `revision`, or it is a subfolder. A `range` that
@@ -57,13 +59,14 @@ export async function update() {
     [readRevision, readAt] = [revision, Date.now()];
     refresh();
   }
-  for (const part of [editor, folders, changes, space, leases]) part.update();
+  for (const part of details) part.update();
   draw();
 }
 
 /** Shows a key or a folder beside the tree, and gives the page its address. */
-function select(kind, key) {
+function select(kind, key, item = selected) {
   const showIt = () => {
+    selected = item;
     shownHash = urlOf(kind, key);
     if (location.hash !== shownHash) history.pushState(null, "", shownHash);
     folders.open(kind === "folder" && key);
@@ -113,8 +116,12 @@ function search() {
 }
 
 function create() {
-  confirm("New key", "The key is created when you save its value.",
-    ({ key }) => select("key", keyOfText(key)), field("Key", "key", { value: prefix.value }));
+  const [kind, key] = parseUrl(shownHash);
+  const folder = kind === "folder" ? key : key.slice(0, key.lastIndexOf(separator.value || "/") + 1);
+  const value = (folder.startsWith(root.prefix) && decode(bytesOf(folder))) || prefix.value;
+  const name = field("Key", "key", { value });
+  confirm("New key", "The key is created when you save its value.", ({ key }) => select("key", keyOfText(key)), name);
+  name.control.selectionStart = value.length;
 }
 
 /** Reads the visible part of each folder again. */
@@ -133,17 +140,21 @@ function refresh() {
 async function read(folder, start, limit, isRefresh) {
   if (folder.isReading) return void (readRevision = null);
   folder.isReading = true;
-  const ofRoot = root;
-  let failure = null;
+  const [ofRoot, itemCount] = [root, folder.items.length];
+  let [failure, before] = [null, []];
   try {
     const page = await folders.list(folder, keyOfText(separator.value), start, limit);
     merge(folder, start, page, isRefresh && folder.wasRead);
     clusterProblem = page.problem;
+    if (page.items[0]?.key !== start) before = folder.items.filter(item => item.key < start);
   } catch (refusal) {
     failure = refusal;
   }
   folder.isReading = false;
   if (ofRoot !== root) return;
+  // The key at `start` is gone, so those before it may be too. And other rows come into view.
+  if (before.length) return read(folder, before.at(-PAGE_ITEMS)?.key ?? "", PAGE_ITEMS, isRefresh);
+  if (folder.items.length < itemCount) readRevision = null;
   problem = failure;
   layOut();
 }
@@ -220,8 +231,9 @@ function activate(item) {
   if (!item.revision && (!item.folder || item === selected)) {
     item.folder = item.folder ? null : subfolderOf(item);
   }
-  [selected, sought] = [item, null];
-  if (!item.range) select(item.revision ? "key" : "folder", item.key);
+  sought = null;
+  if (item.range) selected = item;
+  else select(item.revision ? "key" : "folder", item.key, item);
   layOut();
 }
 

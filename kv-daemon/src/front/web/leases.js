@@ -2,8 +2,8 @@
 // request to its leader, so they are read only while the card is open, and a page at a time.
 
 import { get, keyOfItem, keyText, nameText, urlOf } from "./api.js";
-import { askAll, inCluster } from "./clusters.js";
-import { button, count, duration, el, number, show, table } from "./dom.js";
+import { getFromEach, inCluster } from "./clusters.js";
+import { button, count, duration, el, number, show, table, warnings } from "./dom.js";
 import { followCaller, mayReadAll } from "./rights.js";
 
 const [PAGE_LEASES, SHOWN_KEYS_MAX, REFRESH_MS] = [20, 5, 3000];
@@ -13,7 +13,7 @@ export const element = el("details.card.leases", { ontoggle: update },
   el("summary", el("h2", "Leases")), content);
 
 /** `leases` is the shown page of `all`. */
-let [all, leases, first, problem, nextRead] = [null, [], 0, null, 0];
+let [all, leases, first, problem, failures, nextRead] = [null, [], 0, null, [], 0];
 
 export async function update() {
   if (!element.open) return;
@@ -31,7 +31,9 @@ export async function update() {
 }
 
 async function read() {
-  const pages = await askAll(async cluster => ({ ...await get(`leases?${inCluster(cluster)}`), cluster }));
+  const [pages, failed] = await getFromEach(() => "leases?");
+  failures = failed;
+  if (!pages.length) return void ([all, leases] = [null, []]);
   all = pages.flatMap(({ leases, cluster, next }) => leases.map(id => ({ id, cluster, isCut: !!next })));
   if (all.length <= first) first = 0;
   const details = all.slice(first, first + PAGE_LEASES).map(async lease => {
@@ -64,7 +66,8 @@ function drawLease({ id, cluster, user, endsAt, ttl_ms, keys, key_count }) {
 function draw() {
   const total = all && `${all.some(lease => lease.isCut) ? "More than " : ""}`
     + `${count(all.length, "lease")}.`;
-  show(content, el(problem ? "p.bad" : "p.dim", problem?.message ?? total ?? "Loading\u2026"),
+  show(content, warnings(failures),
+    el(problem ? "p.bad" : "p.dim", problem?.message ?? total ?? (!failures.length && "Loading\u2026")),
     0 < leases.length && table(["id", "time left", "keys"], leases.map(drawLease)),
     PAGE_LEASES < all?.length && el("div.bar",
       button("Previous", () => turnTo(first - PAGE_LEASES), { disabled: !first }),

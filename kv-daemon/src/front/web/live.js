@@ -1,10 +1,9 @@
 // What the page knows about the cluster. `follow` keeps it up to date from `GET /events`.
 
-import { credentials, events, getOwnPart } from "./api.js";
+import { events } from "./api.js";
 import { sleep } from "./dom.js";
 
-const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS] = [16, 64, 5000];
-const [HEALTH_INTERVAL_MS, POLL_CLUSTERS_MS] = [3000, 2000];
+const [ENTRIES_MAX, ROLES_MAX, SILENCE_MAX_MS, POLL_CLUSTERS_MS] = [16, 64, 5000, 2000];
 
 export const live = {
   status: null,
@@ -34,15 +33,15 @@ const handlers = {
     const known = member => (member.match_index == null
       ? live.lastKnown.get(member.node_id) : { ...member, at: Date.now() });
     live.lastKnown = new Map(status.members.map(member => [member.node_id, known(member)]));
-    Object.assign(live, { status, problem: null });
+    Object.assign(live, { status, statusAt: Date.now(), problem: null });
   },
 };
 
-/** Calls `changed` after each change. Reconnects until the token is refused. */
+/** Calls `changed` after each change. Reconnects, except while the token is refused. */
 export async function follow(changed) {
-  while (live.problem?.status !== 401) {
+  for (;;) {
     // A browser opens only six connections to a node, so a hidden tab stays disconnected.
-    while (document.hidden) await sleep(200);
+    while (document.hidden || live.problem?.status === 401) await sleep(200);
     const stop = new AbortController();
     const stopIfSilent = () => setTimeout(() => stop.abort(), SILENCE_MAX_MS);
     let [timer, roles] = [stopIfSilent(), []];
@@ -63,35 +62,6 @@ export async function follow(changed) {
     stop.abort();
     await sleep(live.problem ? 1000 : 100);
   }
-}
-
-/** Polls `/health`, which also answers while the node waits for a repair. */
-export async function followHealth(changed) {
-  for (; ; await sleep(HEALTH_INTERVAL_MS)) {
-    if (document.hidden) continue;
-    const before = healthNotes().join();
-    live.health = await fetch("health", { cache: "no-store", headers: credentials() })
-      .then(it => it.json()).then(withoutQuotasOfOthers).catch(() => null);
-    if (healthNotes().join() !== before) changed();
-  }
-}
-
-/** A full prefix needs the attention only of those who see its quota. */
-async function withoutQuotasOfOthers(health) {
-  const problems = health.problems?.filter(it => it.code !== "prefix-quota");
-  const isOfOthers = problems?.length < health.problems?.length && live.status?.leader
-    && await getOwnPart("quotas").then(all => all.every(it => percentOf(it) < WARN_PERCENT), () => false);
-  return isOfOthers ? { ...health, problems } : health;
-}
-
-export const WARN_PERCENT = 80;
-export const percentOf = ({ used, limit }) => 100 * used / (limit || 1);
-
-/** The node's problems, the damage that it has found, and the problems of other clusters. */
-export function healthNotes() {
-  const { problems = [], damage } = live.health ?? {};
-  return [...problems.map(({ message, advice }) => `${message}; ${advice}`), damage, ...live.clusterNotes ?? []]
-    .filter(Boolean);
 }
 
 /** The voters, split into `up` and `down`, the quorum, and `spare`: how many more may fail. */

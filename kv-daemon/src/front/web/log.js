@@ -1,7 +1,7 @@
 // The Log panel: the end of each node's log, a test write, and the elections.
 
 import { keyOfItem, keyText, request } from "./api.js";
-import { button, card, clock, duration, el, show, size, sleep, table } from "./dom.js";
+import { button, card, clock, duration, el, shorten, show, size, sleep, table } from "./dom.js";
 import { drawLegend, drawLogs } from "./drawing.js";
 import { raftInSteps, whyWritesWait } from "./explain.js";
 import { committed, live, majority, roleOf } from "./live.js";
@@ -68,7 +68,7 @@ function drawCopies(index) {
 }
 
 function describe(entry) {
-  const key = (entry.key ?? entry.key_b64) && keyText(keyOfItem(entry)).slice(0, 80);
+  const key = (entry.key ?? entry.key_b64) && shorten(keyText(keyOfItem(entry)));
   return [KINDS[entry.kind] ?? entry.kind, key && [" ", el("code", key)],
     entry.bytes && el("span.dim", ` ${size(entry.bytes)}`)].flat();
 }

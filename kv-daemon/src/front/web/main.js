@@ -2,13 +2,14 @@
 // A panel is a module with an `element`, and a function `update` that is called while it is shown.
 
 import * as access from "./access.js";
-import { nameText } from "./api.js";
+import { get, nameText } from "./api.js";
 import * as cluster from "./cluster.js";
-import { followClusters } from "./clusters.js";
 import { confirm, el, field, show } from "./dom.js";
+import { isEdited } from "./editor.js";
 import { verdict } from "./explain.js";
+import { followClusters, followHealth, healthNotes } from "./health.js";
 import * as keys from "./keys.js";
-import { follow, followHealth, healthNotes, live } from "./live.js";
+import { follow, live } from "./live.js";
 import * as log from "./log.js";
 import * as rates from "./rates.js";
 import { caller, followCaller } from "./rights.js";
@@ -27,7 +28,7 @@ function update() {
   }
   if (problem?.status === 401) {
     const text = sessionStorage.token ? "The token was refused." : "This cluster needs a token.";
-    show(find("verdict"), el("p.verdict.bad", el("b", text)));
+    show(find("verdict"), el("p.verdict.bad", el("b", text), isEdited() && "Sign in again to get back to your changes."));
     find("panel").replaceChildren();
     drawCaller();
     return askForToken(text);
@@ -36,7 +37,8 @@ function update() {
   if (status || problem) show(find("verdict"), verdict(), notes);
   if (!status) return;
   document.title = `${status.id} - raft-kv`;
-  find("node").textContent = `as seen by ${status.id}`;
+  find("node").textContent = `as ${problem ? "last " : ""}seen by ${status.id}`;
+  find("panel").className = problem ? "old" : "";
   // The first answer decides which buttons there are.
   const known = caller.status;
   followCaller().then(() => (known === caller.status ? drawCaller() : update()));
@@ -51,19 +53,26 @@ function drawCaller() {
     : name != null ? ["signed in as ", el("b", nameText(name))] : caller.status && "no sign-in needed");
 }
 
+/** Whether a reload would lose an edit, the fields of a dialog, or a token that is shown once. */
+const hasUnsaved = () => isEdited() || !!document.querySelector("dialog :is(input:not([name=token]), .secret)");
+
 function askForToken(why = "") {
   if (document.querySelector("dialog [name=token]")) return;
   const text = `${why} Enter a token from "kv user token" or "kv token new", or leave this empty `
     + "to sign out. It is kept until this tab is closed.";
-  // Reloading discards everything that was read with the previous token.
-  confirm("Use token", text, ({ token }) => {
+  const name = caller.status?.name;
+  confirm("Use token", text, async ({ token }) => {
     sessionStorage.token = token.trim();
-    location.reload();
+    // Reloading discards everything that was read with the previous token. Only its user may keep that.
+    const mayStay = sessionStorage.token && hasUnsaved() && await get("auth").then(it => it.name === (name ?? it.name));
+    if (!mayStay) location.reload();
+    live.problem = null;
   }, field("Token", "token", { type: "password", required: false, pattern: "[ -~]*" }));
 }
 
 find("token").onclick = () => askForToken();
 onhashchange = update;
+onbeforeunload = event => { if (hasUnsaved()) event.preventDefault(); };
 follow(update);
 followHealth(update);
 followClusters(update);

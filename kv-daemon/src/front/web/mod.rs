@@ -30,6 +30,7 @@ pub static FILES: &[File] = &[
     embed!("changes.js"),
     embed!("cluster.js"),
     embed!("clusters.js"),
+    embed!("deletion.js"),
     embed!("dom.js"),
     embed!("drawing.css"),
     embed!("drawing.js"),
@@ -37,6 +38,7 @@ pub static FILES: &[File] = &[
     embed!("explain.js"),
     embed!("folders.js"),
     embed!("fullness.js"),
+    embed!("health.js"),
     embed!("icon.svg"),
     embed!("keys.js"),
     embed!("leases.js"),
@@ -67,9 +69,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_together_have_less_than_125_kb() {
+    fn all_files_together_have_less_than_135_kb() {
         let bytes: usize = FILES.iter().chain([&PAGE]).map(|file| file.text.len()).sum();
-        assert!(bytes < 125_000, "{bytes} bytes");
+        assert!(bytes < 135_000, "{bytes} bytes");
     }
 
     /// Not every browser enforces Trusted Types, so the scripts must avoid these functions anyway.

@@ -7,7 +7,7 @@ const REFRESH_MS = 3000;
 
 const ALL = [{ start: "", end: "" }];
 
-/** The last answer, and why there is no newer one. If none can be had, the page tries everything. */
+/** The last answer, and why there is no newer one. Without one, the page offers only to read. */
 export const caller = { status: null, problem: null, readable: ALL, writable: [], isAdmin: false };
 let [firstRead, nextRead] = [null, 0];
 
@@ -18,7 +18,7 @@ export async function readCaller() {
     Object.assign(caller, { status, problem: null, isAdmin: status.root,
       readable: status.read.map(rangeOfKeys), writable: status.write.map(rangeOfKeys) });
   } catch (problem) {
-    Object.assign(caller, { problem }, !caller.status && { writable: ALL, isAdmin: true });
+    caller.problem = problem;
   }
   nextRead = Date.now() + REFRESH_MS;
 }

@@ -6,7 +6,7 @@ import { button, card, confirm, count, duration, el, field, number, show, size, 
 import { live } from "./live.js";
 import { caller } from "./rights.js";
 
-const [POLL_MS, SAMPLES_MAX, MAP_PIXELS] = [1000, 20, 512];
+const [POLL_MS, STILL_MS, SAMPLES_MAX, MAP_PIXELS] = [1000, 5000, 20, 512];
 /** The Okabe-Ito palette, whose colors color-blind people can tell apart. */
 const COLORS = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#f0e442"];
 const colorOf = member => COLORS[member] ?? `hsl(${member * 137.5 % 360} 50% 45%)`;
@@ -36,7 +36,10 @@ export async function update() {
     }
     // `GET /carp/moves` queries every cluster, so it is sent only while slots have to move.
     if (map.slot_targets) {
-      samples = [...samples, { ...await get("carp/moves"), at: Date.now() }].slice(-SAMPLES_MAX);
+      // The time of a standstill does not count towards the speed.
+      const earlier = samples.filter(it => !standstill(it));
+      const now = { ...await get("carp/moves"), at: Date.now() };
+      samples = [...standstill(now) ? [] : earlier, now].slice(-SAMPLES_MAX);
     } else samples = [];
     problem = null;
   } catch (refusal) {
@@ -60,14 +63,20 @@ function draw() {
   show(moving, map && card("Moves", samples.length ? drawMoves() : "No slots are moving."));
 }
 
+/** Why no slots move, if that is known. A cluster that neither gives nor gets slots is no obstacle. */
+const standstill = ({ paused, clusters, moves }) => (paused ? "paused" : clusters.some(({ id, error, problem }) =>
+  (error ?? problem) && moves.some(it => [it.from, it.to].includes(id))) && "stuck");
+
 function drawMoves() {
   const [first, now] = [samples[0], samples.at(-1)];
   const { slots_planned: planned, slots_left: left, limit_bytes_per_s: limit, paused } = now;
   const imported = sample => sum(sample.clusters.map(cluster => cluster.imported_bytes ?? 0));
   const [ms, moved] = [now.at - first.at, first.slots_left - left];
   const rate = Math.max(0, imported(now) - imported(first)) / (ms || 1) * 1000;
-  const pace = paused ? "paused"
-    : `${size(rate)}/s${0 < moved ? `, about ${duration(left * ms / moved)} left` : ""}`;
+  const stillSince = samples.find(it => it.slots_left === left && imported(it) === imported(now)).at;
+  const pace = problem ? "when last seen" : standstill(now)
+    || (STILL_MS < now.at - stillSince ? "but nothing is moving now"
+      : `${size(rate)}/s${0 < moved ? `, about ${duration(left * ms / moved)} left` : ""}`);
   const action = (name, text) => button(name, () =>
     confirm(`${name} moves`, text, () => send("POST", `carp/moves/${name.toLowerCase()}`)));
   return [

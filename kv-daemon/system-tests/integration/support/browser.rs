@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::sandbox::Sandbox;
-use super::{TIMEOUT, budget, poll, print_end_of_log};
+use super::{TIMEOUT, budget, poll, print_end_of_log, wait_for};
 
 const CHROMIUM_FLAGS: &str = "--headless --remote-debugging-pipe --no-first-run --no-startup-window \
     --disable-gpu --disable-background-networking --disable-component-update --disable-sync \
@@ -207,6 +207,24 @@ impl Tab<'_> {
         self.wait_for(&format!("!!{}", find_expression(selector, text)));
     }
 
+    /// Waits until the first field that matches the selector has this value.
+    pub fn wait_value(&self, selector: &str, value: &str) {
+        self.wait_for(&format!(
+            "document.querySelector({}).value == {}",
+            json!(selector),
+            json!(value)
+        ));
+    }
+
+    /// Waits until these are the texts of all buttons that are shown within the selector.
+    pub fn wait_buttons(&self, selector: &str, texts: &[&str]) {
+        self.wait_for(&format!(
+            "[...new Set([...document.querySelectorAll('{selector} button')]
+                .filter(it => it.checkVisibility()).map(it => it.innerText))].join() == {}",
+            json!(texts.join(","))
+        ));
+    }
+
     /// Waits until exactly this many elements match the selector.
     pub fn wait_count(&self, selector: &str, count: usize) {
         self.wait_for(&format!("document.querySelectorAll({}).length == {count}", json!(selector)));
@@ -276,6 +294,18 @@ impl Tab<'_> {
         }
     }
 
+    /// Begins a reload, waits for the browser's question whether to leave the page, and says no.
+    pub fn reload_and_choose_to_stay(&self) {
+        self.call("Page.enable", json!({}));
+        self.call("Page.reload", json!({}));
+        let refuse = json!({"accept": false});
+        wait_for("the browser asks before it reloads", || {
+            self.browser
+                .try_call(&self.session_id, "Page.handleJavaScriptDialog", refuse.clone())
+                .ok()
+        });
+    }
+
     /// Selects a file in the page's only file input.
     pub fn choose_file(&self, path: &Path) {
         let expression = json!({"expression": "document.querySelector('[type=file]')"});
@@ -293,6 +323,22 @@ impl Tab<'_> {
     pub fn set_color_scheme(&self, scheme: &str) {
         let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
         self.call("Emulation.setEmulatedMedia", json!({ "features": features }));
+    }
+
+    /// Checks that the page fits on a small phone whose text has twice the size.
+    pub fn check_width_with_large_text(&self) {
+        let size: [u32; 2] =
+            serde_json::from_value(self.wait_for("[innerWidth, innerHeight]")).unwrap();
+        self.resize(320, 600);
+        let width = self.evaluate(
+            "{ const parts = [document.documentElement, document.body];
+                parts.forEach(it => it.style.fontSize = '28px');
+                const width = document.documentElement.scrollWidth;
+                parts.forEach(it => it.style.fontSize = '');
+                width }",
+        );
+        assert_eq!(width, 320, "{}", self.text("body"));
+        self.resize(size[0], size[1]);
     }
 
     /// Checks that the page fits the width of its window. With `UPDATE=1`, also saves a picture of

@@ -1,6 +1,6 @@
 //! A port that leads to another one, like a forwarded port or an address that has changed hands.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +21,20 @@ impl ForwardedPort {
 
     /// Passes the connections whose first bytes it `admits`, and closes the others.
     pub fn open_for(port: u16, target: u16, admits: fn(&str) -> bool) -> ForwardedPort {
+        ForwardedPort::listen(port, target, admits, |_| false)
+    }
+
+    /// Closes a connection instead of passing on the bytes of a caller that it `breaks_at`.
+    pub fn open_until(port: u16, target: u16, breaks_at: fn(&[u8]) -> bool) -> ForwardedPort {
+        ForwardedPort::listen(port, target, |_| true, breaks_at)
+    }
+
+    fn listen(
+        port: u16,
+        target: u16,
+        admits: fn(&str) -> bool,
+        breaks_at: fn(&[u8]) -> bool,
+    ) -> ForwardedPort {
         let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         let call_count = Arc::new(AtomicUsize::new(0));
         let counter = Arc::downgrade(&call_count);
@@ -28,7 +42,7 @@ impl ForwardedPort {
             for caller in listener.incoming().map_while(Result::ok) {
                 let Some(count) = counter.upgrade() else { return };
                 count.fetch_add(1, Ordering::Relaxed);
-                thread::spawn(move || pass(caller, target, admits));
+                thread::spawn(move || pass(caller, target, admits, breaks_at));
             }
         });
         ForwardedPort { port, call_count, listener: Some(listener) }
@@ -49,14 +63,23 @@ impl Drop for ForwardedPort {
     }
 }
 
-fn pass(mut caller: TcpStream, target: u16, admits: fn(&str) -> bool) -> io::Result<()> {
+fn pass(
+    mut caller: TcpStream,
+    target: u16,
+    admits: fn(&str) -> bool,
+    breaks_at: fn(&[u8]) -> bool,
+) -> io::Result<()> {
     let mut head = [0; 1024];
     let length = caller.peek(&mut head)?;
     if admits(&String::from_utf8_lossy(&head[..length])) {
         let mut server = TcpStream::connect(("127.0.0.1", target))?;
         let (mut from, mut to) = (server.try_clone()?, caller.try_clone()?);
         thread::spawn(move || (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
-        drop(io::copy(&mut caller, &mut server));
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(length @ 1..) = caller.read(&mut buffer)
+            && !breaks_at(&buffer[..length])
+            && server.write_all(&buffer[..length]).is_ok()
+        {}
         server.shutdown(Shutdown::Both)?;
     }
     Ok(())

@@ -2,6 +2,8 @@
 
 mod web_access;
 mod web_cluster;
+mod web_failures;
 mod web_keys;
 mod web_shards;
 mod web_simulation;
+mod web_unsaved;

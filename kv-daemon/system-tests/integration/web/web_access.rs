@@ -30,7 +30,8 @@ fn submit(tab: &Tab<'_>) {
 /// Reads the dialog that tells the result of a change, and closes it.
 fn take_text(tab: &Tab<'_>, selector: &str) -> String {
     tab.wait_text(selector, "");
-    let text = tab.text(selector);
+    let value = tab.evaluate(&format!("document.querySelector('{selector}').value"));
+    let text = value.as_str().map_or_else(|| tab.text(selector), str::to_owned);
     tab.click("dialog button", "Close");
     tab.wait_count("dialog", 0);
     text
@@ -105,6 +106,7 @@ fn root_manages_the_rights_and_is_never_locked_out() {
         tab.resize(width, 700);
         tab.check_width_and_screenshot(name);
     }
+    tab.check_width_with_large_text();
 
     tab.click("nav a", "Rates");
     tab.click("summary", "Heaviest clients");
@@ -216,15 +218,6 @@ fn the_tree_begins_at_what_the_client_may_read() {
     browser.assert_clean_console(&["401"]);
 }
 
-/// Waits until these are the texts of all buttons that are shown within the selector.
-fn wait_buttons(tab: &Tab<'_>, selector: &str, texts: &[&str]) {
-    tab.wait_for(&format!(
-        "[...new Set([...document.querySelectorAll('{selector} button')]
-            .filter(it => it.checkVisibility()).map(it => it.innerText))].join() == {}",
-        json!(texts.join(","))
-    ));
-}
-
 #[test]
 fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
     let Some(browser) = Browser::start() else { return };
@@ -251,7 +244,7 @@ fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
     tab.wait_text(".quotas label.warn:first-child", full);
     tab.wait_text(".quotas label:not(.warn)", empty);
     tab.wait_text("#verdict", "kv quota");
-    wait_buttons(&tab, "main", &["Remove", "Add a node"]);
+    tab.wait_buttons("main", &["Remove", "Add a node"]);
     tab.click("nav a", "Keys");
     tab.click("summary", "Leases");
     tab.wait_text(".leases td", "user pay");
@@ -262,6 +255,12 @@ fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
     // The node already reports the problem, as the administrator has seen.
     tab.wait_for("import('./ui/live.js').then(it => it.live.health)");
     tab.wait_for("!document.getElementById('verdict').innerText.includes('kv quota')");
+    // A team that has a warning of its own gets no other, even about keys that it may read.
+    root.change_role("shop", "grant", "pay/", "read");
+    tab.wait_for("import('./ui/rights.js').then(it => it.mayReadAll('pay/'))");
+    shop.expect(201, &format!("PUT /kv/shop/a {}", "x".repeat(8500)));
+    tab.wait_text("#verdict", "\"shop/\"");
+    assert_eq!(tab.text("#verdict").matches("kv quota").count(), 1);
 
     let tab = open(&pay, "pay");
     tab.wait_text(".quotas label.warn", full);
@@ -270,7 +269,7 @@ fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
     for (panel, title) in [("Cluster", "node1"), ("Log", "Elections"), ("Shards", "Clusters")] {
         tab.click("nav a", panel);
         tab.wait_text("main h2", title);
-        wait_buttons(&tab, "main", &[]);
+        tab.wait_buttons("main", &[]);
     }
     tab.click("nav a", "Keys");
     tab.click("summary", "Recent changes");
@@ -283,16 +282,25 @@ fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
         tab.evaluate(&format!("location.hash = '#keys?folder={folder}'"));
         tab.wait_text(".folder h2", folder);
         tab.wait_text(".folder", "This folder has 1 key");
-        wait_buttons(&tab, ".folder", of_folder);
+        tab.wait_buttons(".folder", of_folder);
         tab.evaluate(&format!("location.hash = '#keys?key={folder}a'"));
         tab.wait_text(".editor h2", &format!("{folder}a"));
-        wait_buttons(&tab, ".editor", of_key);
+        tab.wait_text(".editor", "version 1");
+        tab.wait_buttons(".editor", of_key);
         assert_eq!(tab.evaluate("document.querySelector('textarea').readOnly"), folder == "docs/");
         tab.wait_text(".changes td", &format!("created {folder}a"));
-        wait_buttons(&tab, ".changes", of_changes);
+        tab.wait_buttons(".changes", of_changes);
     }
     tab.wait_text("button", "New key");
     root.change_role("pay", "revoke", "pay/", "write");
-    wait_buttons(&tab, "main", &[&reads[..], &["All keys"]].concat());
+    tab.wait_buttons("main", &[&reads[..], &["All keys"]].concat());
+
+    // Without an answer to `GET /auth`, the page does not take its user for an administrator.
+    tab.call("Network.enable", json!({}));
+    tab.call("Network.setBlockedURLs", json!({"urls": ["*/auth"]}));
+    tab.evaluate("location.hash = '#cluster'; location.reload()");
+    tab.wait_text("#verdict", "Your rights are not known");
+    tab.wait_text("main h2", "node1");
+    tab.wait_buttons("main", &[]);
     browser.assert_clean_console(&["401"]);
 }

@@ -51,7 +51,8 @@ fn members_are_added_promoted_and_removed_and_leadership_is_handed_over() {
     tab.click("button", "Add a node");
     tab.wait_text("dialog", "A write then needs 3 of 4 voters");
     tab.wait_red_buttons("dialog", &[]);
-    tab.fill("[name=address]", &fourth_address);
+    tab.wait_text("dialog", "kv-daemon --id");
+    tab.fill("[name=address]", &format!("http://{fourth_address}/"));
     tab.click("[name=replica]", "");
     tab.press("Enter");
     tab.wait_text("dialog .bad", &format!("No node answers at {fourth_address}"));
@@ -141,8 +142,13 @@ fn the_log_and_rates_panels_keep_updating_when_the_leader_is_killed() {
     // The page keeps working after the node that served it is killed.
     cluster.kill(follower);
     tab.wait_text(".verdict", "The node does not answer. Try node");
+    tab.click("nav a", "Cluster");
+    tab.wait_text(".verdict", "The panels are old");
+    tab.wait_count(".member", 3);
+    tab.wait_buttons("main", &[]);
     cluster.start_all();
     tab.wait_text(".verdict", "Healthy.");
+    tab.wait_text("button", "Add a node");
     browser.assert_clean_console(&["net::ERR_", "503"]);
 }
 

@@ -14,10 +14,6 @@ use crate::support::wait_until;
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
-fn wait_for_editor_value(tab: &Tab<'_>, value: &str) {
-    tab.wait_for(&format!("document.querySelector('textarea').value == {}", json!(value)));
-}
-
 /// Writes `key` until the page highlights its row. One write may not be enough: on a busy machine
 /// the test can miss the brief highlight.
 fn write_until_highlighted(cluster: &Cluster, tab: &Tab<'_>, key: &str) {
@@ -49,7 +45,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 
     // Markup in keys and values is shown as plain text.
     tab.click(".row", MARKUP);
-    wait_for_editor_value(&tab, MARKUP);
+    tab.wait_value("textarea", MARKUP);
     tab.wait_text(".editor h2", MARKUP);
     assert_eq!(tab.evaluate("document.images.length"), 0);
 
@@ -72,6 +68,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
     tab.wait_text("td", r#"{"retries":1}"#);
     write_until_highlighted(&cluster, &tab, "app/flags/beta");
     tab.check_width_and_screenshot("keys");
+    tab.check_width_with_large_text();
     tab.click("td button", "Edit");
     tab.click("button", "Save");
     // Saving must keep the key's time to live.
@@ -81,7 +78,7 @@ fn keys_are_browsed_edited_uploaded_and_downloaded() {
 
     // The editor shows changes from the store, as long as the user has not edited the value.
     cluster.put(2, "/kv/app/config", b"theirs");
-    wait_for_editor_value(&tab, "theirs");
+    tab.wait_value("textarea", "theirs");
 
     tab.click("button", "New key");
     tab.fill("[name=key]", "photo");
@@ -119,7 +116,7 @@ fn only_one_of_two_concurrent_edits_is_written() {
     let tabs = [0, 1].map(|node| {
         let tab = browser.open_panel(cluster.ports()[node], "keys");
         tab.click(".row", "color");
-        wait_for_editor_value(&tab, "blue");
+        tab.wait_value("textarea", "blue");
         tab.fill("textarea", values[node]);
         tab
     });
@@ -131,11 +128,12 @@ fn only_one_of_two_concurrent_edits_is_written() {
     let loser = usize::from(has_won[0]);
     assert_eq!(cluster.get(2, "/kv/color"), values[1 - loser].as_bytes());
 
-    tabs[loser].wait_text(".editor", "Somebody else has written revision");
-    wait_for_editor_value(&tabs[loser], values[loser]);
-    tabs[loser].wait_red_buttons(".editor .warn", &["Load theirs", "Overwrite it"]);
+    tabs[loser].wait_text(".editor", "The key has changed in the store");
+    tabs[loser].wait_text(".conflict pre", values[1 - loser]);
+    tabs[loser].wait_value("textarea", values[loser]);
+    tabs[loser].wait_red_buttons(".conflict", &["Discard mine", "Overwrite it"]);
     tabs[loser].click("button", "Overwrite it");
-    wait_for_editor_value(&tabs[1 - loser], values[loser]);
+    tabs[1 - loser].wait_value("textarea", values[loser]);
     // Regression: "Overwrite it" made the key permanent.
     let overwritten = cluster.call(2, &Request::get("/kv/color?timeout=100s"));
     assert_eq!(overwritten.header("kv-ttl-ms"), "3600000");
@@ -172,6 +170,12 @@ fn ten_thousand_keys_can_be_scrolled_and_only_the_visible_ones_are_drawn() {
     assert_eq!(tab.evaluate("document.querySelector('.tree').scrollHeight"), 10_001 * 28);
     assert_eq!(tab.evaluate("document.querySelectorAll('.row').length < 50"), true);
     write_until_highlighted(&cluster, &tab, "user/09998");
+
+    // Regression: the rows above the visible ones went only a few at a time.
+    tab.evaluate("document.querySelector('.tree').scrollTop = 7000 * 28");
+    tab.wait_text(".row", "07000");
+    kv_ok(cluster.ports()[0], "delete user/ --prefix", "");
+    tab.wait_text("p", "No keys here.");
     browser.assert_clean_console(&[]);
 }
 
@@ -200,10 +204,10 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
     }
 
     let tab = browser.open_panel(port, "keys?key=user/2999");
-    wait_for_editor_value(&tab, "2999");
+    tab.wait_value("textarea", "2999");
     tab.wait_text(".row[aria-selected=true]", "2999");
     tab.evaluate("location.hash = '#keys?key=zone/a b/\u{e4}'");
-    wait_for_editor_value(&tab, "found");
+    tab.wait_value("textarea", "found");
 
     tab.click("summary", "Leases");
     tab.wait_text(".leases", "6 leases");
@@ -211,7 +215,7 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
     tab.click(".leases a", "services/web/5");
     tab.wait_text(".editor", "ends with lease");
     tab.evaluate("history.back()");
-    wait_for_editor_value(&tab, "found");
+    tab.wait_value("textarea", "found");
 
     tab.evaluate("location.hash = '#keys?folder=services/'");
     tab.wait_text(".folder", "6 keys");
@@ -229,7 +233,7 @@ fn folders_keys_and_leases_of_all_clusters_have_addresses() {
     tab.click("button", "Delete folder");
     tab.wait_text("dialog", "3,000 keys");
     tab.click("dialog .primary", "Delete");
-    tab.wait_text(".folder", "Deleted 3,000 keys");
+    tab.wait_text(".deletion", "Deleted 3,000 keys");
     assert_eq!(run("list user --keys", ""), "user0");
     tab.wait_for("!document.querySelector('.tree').innerText.includes('user/')");
     tab.click("button", "Undo the delete");
@@ -274,7 +278,7 @@ fn changes_are_shown_and_undone_also_for_deleted_keys_and_the_largest_folders_co
     tab.wait_text("dialog", "app/flags/beta: changed since");
     tab.click("dialog .primary", "Undo");
     tab.wait_text("dialog", "Restored 1 key.");
-    wait_for_editor_value(&tab, "blue");
+    tab.wait_value("textarea", "blue");
     tab.wait_text(".changes td", "about ");
     assert_eq!(
         (run("get app/flags/beta"), tab.evaluate("document.images.length")),
@@ -305,7 +309,7 @@ fn one_undo_takes_back_a_delete_in_two_clusters_or_says_what_remains() {
     tab.wait_text(".folder", "40 keys");
     tab.click("button", "Delete folder");
     tab.click("dialog .primary", "Delete");
-    tab.wait_text(".folder", "Deleted 40 keys");
+    tab.wait_text(".deletion", "Deleted 40 keys");
     tab.click("summary", "Recent changes");
     tab.wait_text(".changes td", "deleted");
     tab.click(".changes td button", "Undo");
@@ -313,7 +317,7 @@ fn one_undo_takes_back_a_delete_in_two_clusters_or_says_what_remains() {
     tab.wait_text("dialog", "Restored");
     assert_eq!(kv_ok(port, "list", "").text(), lines);
     tab.click("dialog button", "Close");
-    tab.wait_for("!document.querySelector('.folder').innerText.includes('Deleted')");
+    tab.wait_count(".deletion button", 0);
 
     // The page has not made these revisions as one action.
     tab.wait_text(".changes tr:nth-child(2)", "created");
@@ -322,7 +326,7 @@ fn one_undo_takes_back_a_delete_in_two_clusters_or_says_what_remains() {
     tab.click("dialog button", "Cancel");
 
     tab.evaluate("location.hash = '#keys?key=app/10'");
-    wait_for_editor_value(&tab, "first");
+    tab.wait_value("textarea", "first");
     tab.click("button", "History");
     tab.wait_text(".editor td", "first");
     browser.assert_clean_console(&[]);

@@ -75,8 +75,11 @@ fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
     tab.fill("[name=limit]", "0.03125");
     confirm_dialog();
     tab.wait_text("button", "Limit: 32 KiB/s");
+    drop(new_cluster);
     tab.click("button", "Resume");
     confirm_dialog();
+    tab.wait_text("p", "0 of 4,096 slots moved, stuck.");
+    let _new_cluster = setup.start();
     tab.wait_for(r"/\n[12],\d+ of 4,096.*left|No slots are moving/.test(document.body.innerText)");
     tab.check_width_and_screenshot("shards");
     send_successfully(Request::put("/carp/limit?timeout=100s", br#"{"bytes_per_s":0}"#));
@@ -91,5 +94,5 @@ fn a_cluster_is_added_and_the_page_shows_the_slots_moving_to_it() {
     tab.click("button", "Cancel");
     confirm_dialog();
     tab.wait_text("section", "No slots are moving.");
-    browser.assert_clean_console(&[]);
+    browser.assert_clean_console(&["503"]);
 }
