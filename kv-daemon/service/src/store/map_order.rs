@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::level::MEMBER_ID_LEVEL;
 use super::store_id::StoreId;
 
-/// See [`super::place`] for what each one does.
+/// The module `place` says what each one does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MapOrder {
     /// Take this map, and the id of its store.

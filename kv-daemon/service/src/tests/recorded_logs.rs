@@ -81,7 +81,8 @@ fn replay(level: u32, level_max: u32, restores_after: impl Fn(usize) -> bool) {
     }
     assert!(completed.lines().eq(recording.lines()), "save this as level {level}:\n{completed}");
     let levels = Vec::from_iter(stores.values().map(SharedStore::cluster_level));
-    assert_eq!(levels, [level; 2], "both sides of the move must reach the level");
+    assert!(2 <= levels.len(), "a move has two sides");
+    assert_eq!(levels, vec![level; levels.len()], "every store must reach the level");
 }
 
 #[test]
