@@ -10,6 +10,7 @@ use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::{Exit, Setup};
 use crate::support::etcd::GrpcClient;
+use crate::support::forwarded_port::ForwardedPort;
 use crate::support::kv::{KvOutput, kv, kv_at, kv_ok, spawn_kv};
 use crate::support::restores::NOT_THE_MEMBER;
 use crate::support::rights::Caller;
@@ -93,6 +94,26 @@ fn a_cluster_that_was_added_after_the_set_stays_if_it_runs_and_stops_if_it_was_a
     assert_eq!(kept.matches(r#""value":"new""#).count(), of_c.len(), "{kept}");
     assert_eq!(shard_map_at(store.port(A)), map);
     assert_values(&store, &[]);
+}
+
+/// Regression: behind a load balancer, only the node that `c` had called knew of it.
+#[test]
+fn a_later_cluster_stays_although_it_calls_another_node_than_the_command_asks() {
+    budget::reserve(5);
+    let mut store = ShardedClusters::of_single_nodes(2, 1);
+    write_all(&store, "old");
+    let set = store.back_up("set");
+    kv_ok(store.port(A), &format!("carp add c --url {}", store.member(C).urls[0]), "");
+    write_all(&store, "new");
+    let of_c = keys_of(&store, C);
+
+    [A, B].into_iter().for_each(|it| store.clusters[it].kill(0));
+    let old = [store.replace(A, &set, 2), store.replace(B, &set, 1)];
+    let ([called, asked], b) = ([0, 1].map(|it| store.clusters[A].ports()[it]), store.port(B));
+    let balancer = ForwardedPort::open(old[A].ports()[0], called);
+    wait_until("c has called", || 0 < balancer.call_count());
+    kv_ok(asked, &format!("carp attach a=127.0.0.1:{asked} b=127.0.0.1:{b}"), "");
+    assert_values(&store, &of_c);
 }
 
 #[test]

@@ -137,6 +137,9 @@ impl Roll {
                 ));
             }
         }
+        if !wish.makes_new_store {
+            check_callers(&witnesses, newest, answers)?;
+        }
         let (mut members, mut missing) = (Vec::new(), Vec::new());
         for listed in newest.members() {
             match Roll::seat(wish, listed, newest, answers, &witnesses)? {
@@ -342,6 +345,26 @@ impl Roll {
             self.newest.owner(*slot).expect("the map has the slot").id
         ))
     }
+}
+
+/// A cluster that has just called a newcomer runs. If `newest` lacks it, it may have a newer map, and slots.
+fn check_callers(
+    witnesses: &[(&Address, &Cluster)],
+    newest: &ShardMap,
+    answers: &Answers,
+) -> Result<(), String> {
+    let newcomers = witnesses.iter().filter(|(_, it)| !it.holdings.is_member);
+    let callers = newcomers.flat_map(|(_, it)| it.holdings.callers.iter().flatten());
+    for (name, urls) in callers.filter(|(name, _)| newest.member(name).is_none()) {
+        if let Some(Err(silence)) = answers.get(&Address::At(name.clone(), urls.clone())) {
+            return Err(format!(
+                "cluster {name} has just called as a member, but {}. Let it answer. If it has stopped for good, try \
+                 again in ten seconds",
+                silence.why()
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn explain_absence(listed: &Member, answers: &Answers) -> String {

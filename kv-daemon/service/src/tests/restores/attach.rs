@@ -22,11 +22,11 @@ use crate::store::ownership::SetMap;
 use crate::tests::snapshot::{collect_pieces, restore};
 
 /// The cluster ids are the first bytes of the names.
-fn id_of(cluster: &str) -> u64 {
+pub(super) fn id_of(cluster: &str) -> u64 {
     cluster.as_bytes()[0].into()
 }
 
-fn member(own: &str, map: &ShardMap, level: u32) -> SharedStore {
+pub(super) fn member(own: &str, map: &ShardMap, level: u32) -> SharedStore {
     let mut store = SharedStore::new();
     store.apply(position_at(1), &encode_raise(level));
     let with_ids = edited(map, |it| {

@@ -1,6 +1,7 @@
 //! The rules for clusters that are restored, replaced or forgotten, on a map of `a`, `b` and `c` with 16 slots.
 
 mod attach;
+mod attach_mistakes;
 mod changes;
 mod claims;
 mod forks;

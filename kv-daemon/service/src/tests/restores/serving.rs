@@ -189,3 +189,14 @@ fn a_node_beside_its_twin_neither_speaks_nor_serves() {
     assert_eq!(settle(&mut serving, &store), State::NotTheMember);
     assert!(serving.problem(ms(0), Duration::ZERO).unwrap().contains("copy of the directory"));
 }
+
+/// Regression: a node that joined later had no such file, and served the keys of the backup.
+#[test]
+fn the_other_nodes_learn_that_restored_data_has_never_served() {
+    let store = restored("b", &first_map()).view();
+    let mut old = started(Record { has_unchecked_slots: true, ..Record::default() }, false);
+    settle(&mut old, &store);
+    let mut new = started(Record::default(), true);
+    new.on(Event::PeerIsReplaced(old.replaced_at().expect("it tells its peers")));
+    assert_eq!(settle(&mut new, &store), State::NotTheMember);
+}
