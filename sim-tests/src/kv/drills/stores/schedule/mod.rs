@@ -186,7 +186,12 @@ impl Schedule {
         self.running().iter().filter(|it| !self.is_present(it)).for_each(|it| drop(it.url.take()));
         self.judge.borrow_mut().on_network_change();
         let wish = Wish { accepts_data_loss: true, ..attaching(&present) };
-        let result = self.attach(&present[0], wish, false).await;
+        let mut result = self.attach(&present[0], wish.clone(), false).await;
+        // A cluster that was just switched off may have called a newcomer. The operator does as the refusal says.
+        if result.as_ref().is_err_and(|it| text(it).contains("try again in ten seconds")) {
+            self.world.sleep(Duration::from_secs(10)).await;
+            result = self.attach(&present[0], wish, false).await;
+        }
         self.judge.borrow().verdict()?;
         result.map_err(|it| format!("the last attach fails: {it:?}"))?;
         for _ in 0..100 {
