@@ -196,7 +196,7 @@ impl LogWriter {
     /// Returns when to try again.
     fn note_refusal(&mut self, now: Time, error: &StorageError) -> Time {
         log::debug!("the log cannot grow, trying again later: {error}");
-        self.space.refusal = error.shortage();
+        self.space.note_refusal(error.shortage());
         now + RETRY_DELAY
     }
 

@@ -37,7 +37,12 @@ pub(super) struct SpaceKeeper {
     /// Since when the disk refuses to let the log grow.
     failing_since: Option<Time>,
     /// The cause of the last refusal, until the log grows again.
-    pub(super) refusal: Option<Shortage>,
+    refusal: Option<Shortage>,
+    /// Whether the last measurement has found room for all that the node needs.
+    has_seen_room: bool,
+    /// Whether the disk has refused since. An earlier refusal proves no hidden limit, because the
+    /// disk may have been freed after it.
+    has_refused_room: bool,
     /// What the file systems reported to lack at the last measurement.
     measured_shortage: Option<Shortage>,
     /// The capacity at which the disk has refused although it reports free space, and until when.
@@ -51,6 +56,10 @@ impl SpaceKeeper {
     pub(super) fn deadline(&self) -> Option<Time> {
         self.usage
             .map(|_| if self.is_idle { self.measure_at + IDLE_DELAY } else { self.measure_at })
+    }
+
+    pub(super) fn note_refusal(&mut self, cause: Option<Shortage>) {
+        (self.refusal, self.has_refused_room) = (cause, self.has_seen_room);
     }
 
     fn publish_shortage(&self, usage: Option<DiskUsage>) {
@@ -160,7 +169,9 @@ impl LogWriter {
                     space.measured_shortage = self.storage.measure_shortage();
                     // Smaller files would only need more inodes.
                     let is_limit_known = now < space.hidden_limit.1 || lacks_files;
-                    if has_failed && !is_limit_known && 2 * usage.demanded_bytes() < free_bytes {
+                    space.has_seen_room = 2 * usage.demanded_bytes() < free_bytes;
+                    space.has_refused_room &= space.has_seen_room;
+                    if has_failed && !is_limit_known && space.has_refused_room {
                         space.hidden_limit = (used_bytes, now + HIDDEN_LIMIT_LIFETIME);
                         space.hidden_limit_cause =
                             space.refusal.or(Some(Shortage::UnreportedBytes));

@@ -8,8 +8,10 @@ use raft_core::internal::{
 };
 use raft_core::storage::simulated_disk::OpKind;
 
-use super::{Checked, contents, expect_failure, restored, text};
+use super::{Checked, Directory, Node, contents, expect_failure, restored, text};
 use crate::disk::mounts::Quota;
+
+const ROOM_BYTES: u64 = 64 << 20;
 
 /// A start has no room to copy a torn log.
 #[test]
@@ -85,5 +87,48 @@ fn an_idle_node_measures_its_disk_rarely_only_with_its_reserve_and_ample_room() 
             node.idle()?;
         }
     }
+    Ok(())
+}
+
+/// Returns a node whose log has not been able to grow for two seconds.
+fn blocked(dir: &Directory, block: impl FnOnce()) -> Checked<Node> {
+    dir.disk.resize(ROOM_BYTES);
+    let mut node = dir.start()?;
+    node.idle()?;
+    node.append_put(101, vec![101; 300_000].into()).map_err(text)?;
+    block();
+    node.idle()?;
+    let usage = node.log.space_gauge().usage();
+    ensure!(usage.is_some_and(|it| it.report().is_full()), "the log has found room");
+    Ok(node)
+}
+
+fn has_limit(node: &Node) -> bool {
+    node.log.space_gauge().usage().is_some_and(|it| it.capacity_bytes() < it.free_bytes())
+}
+
+/// The disk is freed at each point between two measurements and two attempts.
+#[test]
+fn a_disk_that_is_freed_is_not_taken_for_one_with_a_hidden_limit() -> Checked {
+    let (original, _) = &restored()?;
+    for pass_count in 0..6 {
+        let dir = original.copy();
+        let mut node = blocked(&dir, || dir.disk.resize(0))?;
+        (0..pass_count).try_for_each(|_| node.pass().map(drop)).map_err(text)?;
+        dir.disk.resize(ROOM_BYTES);
+        for _ in 0..10 {
+            node.pass().map_err(text)?;
+            ensure!(!has_limit(&node), "a limit is assumed, {pass_count} passes later");
+        }
+        node.put(102, "fits".into())?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_disk_that_refuses_although_it_reports_room_has_a_hidden_limit() -> Checked {
+    let (dir, _) = &restored()?;
+    let node = blocked(dir, || dir.mounts.use_up(Quota::Bytes))?;
+    ensure!(has_limit(&node), "the reported room is trusted");
     Ok(())
 }
