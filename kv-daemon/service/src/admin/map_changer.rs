@@ -221,7 +221,7 @@ impl MapChanger {
         let (joining, leaving) = (only_in(&next, &current), only_in(&current, &next));
         joining.iter().try_for_each(|member| self.check_new_member(now, member))?;
         if !joining.is_empty() {
-            self.require_all_members(now)?;
+            self.require_all_members(now, "a cluster is added")?;
         }
         if !joining.is_empty() || !leaving.is_empty() {
             self.check_levels(store)?;
@@ -234,8 +234,7 @@ impl MapChanger {
         }
         // A cluster that has never answered may still run a program that drops pins.
         if !store.carries_users() && current.pinned_slots().len() < next.pinned_slots().len() {
-            let why = "slots can be pinned only once all clusters have answered each other; see kv carp check";
-            return Err(why.to_owned().into());
+            self.require_all_members(now, "a slot is pinned")?;
         }
         // A change that is refused leaves a cluster without a map as it is.
         if self.is_first {
@@ -313,12 +312,12 @@ impl MapChanger {
     }
 
     /// A member that does not learn of a new cluster could later attach or forget others without it.
-    fn require_all_members(&mut self, now: Time) -> Progress {
+    fn require_all_members(&mut self, now: Time, change: &str) -> Progress {
         let others = self.other_members();
         self.patient_survey(now, &others)?;
         match others.iter().find(|it| !self.has_map(it)) {
             Some(Member { id, .. }) => Err(format!(
-                "a cluster is added only while all members answer, and {id} does not. Start it, attach its \
+                "{change} only while all members answer, and {id} does not. Start it, attach its \
                  replacement, or give up its keys with kv carp forget"
             )
             .into()),

@@ -228,6 +228,16 @@ fn a_cluster_is_added_only_with_all_members_and_without_a_history() {
 }
 
 #[test]
+fn a_store_without_an_id_pins_a_slot_once_all_members_answer() {
+    let pin = || Intent::Pin(b"tag"[..].into(), name("c"));
+    let done = run_with_late(pin(), reporting("c", &first_map())).unwrap();
+    assert_eq!(done.changed.map.pinned_slots().len(), 1);
+    for c in [silent(), emptied()] {
+        assert_refused(run_with_late(pin(), c), "only while all members answer");
+    }
+}
+
+#[test]
 fn a_member_without_an_id_keeps_one_of_its_urls() {
     let change = |urls: &[&str]| {
         let urls = urls.iter().map(|it| it.to_string()).collect();
