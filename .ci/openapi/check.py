@@ -196,6 +196,7 @@ def check_examples(document, url, other_url, joining_url, rights_url):
         time.sleep(0.1)
     for operation in ["list_keys", "delete_keys"]:
         assert call(operation, query={"prefix": "none/", "cluster": "b"}).json()["cluster"] == "b"
+    call("attach_cluster", body={"clusters": {"b": [other_url]}})
     call("adopt_map", 404, body={"from": "missing"})
     call("ask_cluster", 400, headers={"KV-Time-Left-Ms": "1000"}, body=b"")
     call("check_departed_keys", body=b"[]")
