@@ -327,7 +327,12 @@ fn a_watch_of_other_clusters_has_the_rights_of_its_client() {
     keys.iter().for_each(|key| _ = put(&pay, key, "1"));
     assert_eq!(watches[0].next_keys(2), keys);
     watches[1..].iter_mut().for_each(|it| assert_eq!(it.next_keys(1), [foreign.as_str()]));
-    let mut poll = holder.begin(&format!("GET /kv/{foreign}?wait=10m&index=999"), &[]);
+    let index = pay.expect(200, &format!("GET /kv/{foreign}")).header("kv-revision").to_owned();
+    let mut poll = holder.begin(&format!("GET /kv/{foreign}?wait=10m&index={index}"), &[]);
+    let owner = root.at(store.port(1));
+    wait_until("the poll waits beside the watches", || {
+        owner.expect(200, "GET /metrics").metric("kv_watchers") == 4
+    });
     root.expect(200, &revocation);
     put(&pay, &foreign, "2");
     watches.iter_mut().for_each(Stream::read_to_end);
