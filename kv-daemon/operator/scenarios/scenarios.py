@@ -249,9 +249,7 @@ def backup(stage):
         kubectl("create", "secret", "generic", name, *flags)
     stage.use_credentials("backup-certs/ca.pem", token)
     secrets = {"tlsSecret": "tls", "tokensSecret": "tokens", "encryptionSecret": "disk"}
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    kind = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
-    stage.apply(kind | {"metadata": {"name": "backups"}, "spec": spec})
+    create_backup_claim(stage)
     stage.create(**secrets, backups={"schedule": "* * * * *", "claim": "backups", "keep": 2})
     stage.expect("backups.plain: true", "BackedUp")
     stage.change(backups={"plain": True})
@@ -284,6 +282,49 @@ def backup(stage):
     stage.settle()
     stage.check_keys(saved)
     assert '"backups"' not in json.dumps(stage.objects("pods"))
+
+
+def sharded_restore(stage):
+    """Both clusters of a store are lost, restored under other names, and attached by one command."""
+    create_backup_claim(stage)
+    stage.create(backups={"schedule": "0 0 29 2 *", "claim": "backups", "keep": 2})
+    stage.stop_writing()
+    stage.unwatch()
+
+    def urls():
+        return [f"http://{it.host}:8001" for it in stage.nodes()]
+
+    kv = ["kv", "--server", ",".join(urls())]
+    stage.name = "more"
+    stage.apply(stage.manifest())
+    stage.settle()
+    run(*kv, "carp", "add", "more", *[f"--url={it}" for it in urls()])
+    stage.name = "kv"
+    stage.start_writing()
+    wait_until("there are keys for both clusters", lambda: len(stage.acknowledged) > 40)
+    stage.stop_writing()
+    kubectl("create", "job", "set", "--from=cronjob/kv-backup")
+    manifest = wait_until("the status has it", lambda: stage.status().get("lastBackup"))["file"]
+    kubectl("delete", "kvclusters", "--all", "--cascade=foreground")
+
+    restored = {}
+    for member in ["cluster-1", "more"]:
+        stage.name = f"new-{member}"
+        stage.apply(stage.manifest(restore={"claim": "backups", "file": f"{manifest}.{member}"}))
+        stage.expect("up to date", status="True")
+        stage.expect("", "Ready")
+        for node in stage.nodes():
+            status, text = stage.ask(node, "/kv/1")
+            assert status == 503 and "kv carp attach" in text, (status, text)
+        restored[member] = ",".join(urls())
+
+    clusters = [f"{member}={it}" for member, it in restored.items()]
+    run("kv", "--server", restored["more"], "carp", "attach", *clusters)
+    for member in restored:
+        stage.name = f"new-{member}"
+        stage.expect("", "Ready", "True")
+        stage.settle()
+        stage.check_keys(stage.acknowledged)
 
 
 def larger_volume(stage):
@@ -446,6 +487,12 @@ def create_manifest_secrets(stage, token_file="app-token"):
     stage.use_credentials(directory / "certs/ca.pem", token, ".cluster.local")
 
 
+def create_backup_claim(stage):
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    kind = {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}
+    stage.apply(kind | {"metadata": {"name": "backups"}, "spec": spec})
+
+
 def old_deploy_file(name):
     """The file as it was in 0.7.0."""
     return run("git", "-C", ROOT, "show", f"cf140012:kv-daemon/deploy/{name}")
@@ -485,6 +532,7 @@ SCENARIOS = [
     less_room,
     upgrade,
     backup,
+    sharded_restore,
     larger_volume,
     change_of_mind,
     docs,
