@@ -171,8 +171,10 @@ pub fn run_page(path: &Path) {
 /// The variables with which a page begins. Commands without a port use `default_port`, which stands
 /// in for 8001.
 fn initial_environment(default_port: u16) -> BTreeMap<OsString, OsString> {
+    // With cargo's description of this package, a page's `cargo run` would run build scripts again.
+    let hidden = ["KV_", "RUST_LOG", "CARGO_PKG_", "CARGO_MANIFEST_"];
     let mut environment: BTreeMap<_, _> = std::env::vars_os()
-        .filter(|(name, _)| !name.as_bytes().starts_with(b"KV_") && name != "RUST_LOG")
+        .filter(|(name, _)| !hidden.iter().any(|it| name.as_bytes().starts_with(it.as_bytes())))
         .collect();
     // Find the programs as if they were installed.
     let binary_dir = Path::new(kv_program()).parent().unwrap().to_owned();
