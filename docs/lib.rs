@@ -1,5 +1,5 @@
 //! Includes every Markdown page of this directory, so that `cargo test -p docs` compiles and runs
-//! the Rust code blocks in the pages. `kv-daemon/test-support/src/pages.rs` runs the shell code
+//! the Rust code blocks in the pages. `kv-daemon/testing/support/src/pages.rs` runs the shell code
 //! blocks, and `tests/pages.rs` checks the links.
 
 // Only the code blocks use this. As a plain dependency it gives `cargo run` the features of the tests.

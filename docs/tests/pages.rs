@@ -1,5 +1,5 @@
 //! Checks the documentation against the repository: link targets exist, and so do the files and
-//! functions named in `docs/tour.md`. `kv-daemon/test-support/src/pages.rs` runs the commands in
+//! functions named in `docs/tour.md`. `kv-daemon/testing/support/src/pages.rs` runs the commands in
 //! the pages.
 
 use std::collections::BTreeSet;
@@ -214,20 +214,21 @@ fn every_page_is_listed() {
 /// in some file, except for the few words listed below.
 #[test]
 fn the_files_and_functions_in_the_tour_exist() {
-    let sources: Vec<(String, String)> =
-        ["kv-daemon/src", "kv-daemon/service/src", "raft-core/src", "kv-daemon/system-tests"]
-            .iter()
-            .flat_map(|folder| files_below(&repository_root().join(folder), "rs"))
-            .map(|path| {
-                let text = fs::read_to_string(&path).expect("the source file is readable");
-                let path = path
-                    .strip_prefix(repository_root())
-                    .expect("not below the root")
-                    .display()
-                    .to_string();
-                (path, text)
-            })
-            .collect();
+    let sources: Vec<(String, String)> = [
+        "kv-daemon/src",
+        "kv-daemon/service/src",
+        "raft-core/src",
+        "kv-daemon/testing/system-tests",
+    ]
+    .iter()
+    .flat_map(|folder| files_below(&repository_root().join(folder), "rs"))
+    .map(|path| {
+        let text = fs::read_to_string(&path).expect("the source file is readable");
+        let path =
+            path.strip_prefix(repository_root()).expect("not below the root").display().to_string();
+        (path, text)
+    })
+    .collect();
     let defines_function = |text: &str, name: &str| {
         text.contains(&format!("fn {name}(")) || text.contains(&format!("fn {name}<"))
     };
@@ -269,7 +270,7 @@ fn the_files_and_functions_in_the_tour_exist() {
 
 #[test]
 fn every_promise_names_a_test_that_exists() {
-    let sources: String = ["kv-daemon/tests", "kv-daemon/system-tests", "raft-core/tests"]
+    let sources: String = ["kv-daemon/tests", "kv-daemon/testing/system-tests", "raft-core/tests"]
         .iter()
         .flat_map(|folder| files_below(&repository_root().join(folder), "rs"))
         .map(|path| fs::read_to_string(path).unwrap())

@@ -352,15 +352,15 @@ fn only_codecs_use_bincode() {
 
 /// A test that decides or reports its own skip would pass in CI without running.
 #[test]
-fn only_the_harness_skips_tests() {
+fn only_the_test_support_skips_tests() {
     for dir in ["carp", "docs", "kv-daemon", "raft-core", "sim-tests"] {
         for file in rust_files(&workspace_root().join(dir)) {
             let code = fs::read_to_string(&file).unwrap().to_lowercase();
             let code: String = code.split_whitespace().collect();
             let skips = ["(\"no_skips\")", "println!(\"skip"].iter().any(|it| code.contains(it));
             assert!(
-                !skips || file.ends_with("harness/src/internal/skip.rs"),
-                "{}: call `skip` of kv-harness",
+                !skips || file.ends_with("testing/support/src/skip.rs"),
+                "{}: call `skip` of kv-test-support",
                 file.display()
             );
         }

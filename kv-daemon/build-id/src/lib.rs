@@ -5,9 +5,9 @@
 //! so a commit rebuilds nothing else.
 
 mod checkout;
-// As a dependency of a macro's tests, `kv-harness` and its crates would be compiled a second time.
+// As a dependency of a macro's tests, `kv-test-support` and its crates would be compiled a second time.
 #[cfg(test)]
-#[path = "../../harness/src/internal/skip.rs"]
+#[path = "../../testing/support/src/skip.rs"]
 mod skip;
 
 use std::path::PathBuf;

@@ -3,9 +3,9 @@
 
 use std::process::{Command, Output, Stdio};
 
-use kv_harness::internal::process::Process;
-use kv_harness::internal::sandbox::Sandbox;
-use kv_harness::internal::wait::poll;
+use kv_test_support::poll;
+use kv_test_support::process::Process;
+use kv_test_support::sandbox::Sandbox;
 
 /// Runs command lines in a temporary directory. Dropping it kills the servers that it started.
 struct Shell {
