@@ -847,7 +847,8 @@ fn a_lease_that_ends_too_early_is_caught() {
             LeaseCommand::Grant { id: 7, ttl_ms: 1000, key: Bytes::new() },
         );
         writer.answer(grant, Answer::LeaseGranted { id: 7, ttl_ms: 1000 }, 1);
-        let renew = writer.history.begin(ms(500), 0, lease(LeaseAction::Renew { id: 7 }));
+        let renew =
+            writer.history.begin(ms(500), 0, lease(LeaseAction::Renew { id: 7, with_keys: true }));
         let info =
             LeaseInfo { id: 7, ttl_ms: 1000, left_ms: Some(1000), keys: vec![], key_count: 0 };
         writer.answer(renew, Answer::Lease(info), 1);

@@ -37,7 +37,7 @@ use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::fault::Fault;
+use crate::request::Failure;
 use crate::request::Reason;
 use crate::store::Store;
 use crate::store::files::Layout;
@@ -208,8 +208,8 @@ impl BackupEncoder {
 }
 
 /// Like [`BackupEncoder::read_next_piece`], with the key of a damaged value.
-pub(crate) fn next_piece_or_fault(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Fault> {
-    encoder.read_next_piece().map_err(|_| Fault::damaged(encoder.snapshot.last_key()))
+pub(crate) fn next_piece_or_failure(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Failure> {
+    encoder.read_next_piece().map_err(|_| Failure::damaged(encoder.snapshot.last_key()))
 }
 
 /// Appends a block to `out`, which begins at byte `out_offset` of the file.

@@ -8,11 +8,15 @@
 //! holds all other fields, followed by the length of each value. Values never pass through bincode:
 //! they follow the head as raw bytes. So decoding never copies a value, and encoding copies values
 //! only if there are several. Integers are little-endian and of fixed width. The order of variants
-//! and fields in [`crate::request`] is part of the format.
+//! and fields in [`crate::request`] is part of the format. What the last release has no variant for is
+//! sent in another one, which only `wire_request` and `wire_reason` know.
 //!
 //! Decoding never panics; it returns [`Malformed`] for bytes that are not a valid message. Decoding
 //! allocates at most 64 MiB at a time (`HEAD_BYTES_MAX`). The transport limits the size of the
 //! whole message.
+
+mod wire_reason;
+mod wire_request;
 
 #[cfg(test)]
 #[path = "../../tests/wire/requests.rs"]
@@ -27,7 +31,9 @@ use raft_core::state_machine::Malformed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::request::{Answer, Failure, LIST_ITEMS_MAX, ListResult, OperationResult, Request};
+use self::wire_request::WireRequest;
+use crate::request::{Answer, Failure, LIST_ITEMS_MAX, ListResult, OperationResult};
+use crate::rights::{Envelope, Principal};
 use crate::shard_messages::ShardAnswer;
 
 /// The only version of the format that this program reads and writes.
@@ -67,47 +73,49 @@ impl EncodedMessage {
     }
 }
 
-/// Encodes a request.
-pub fn encode_request(request: &Request) -> EncodedMessage {
-    encode(request.clone(), request_values)
+/// Encodes a request, with its user if it has one.
+pub fn encode_request(envelope: impl Into<Envelope>) -> EncodedMessage {
+    let Envelope { user, request } = envelope.into();
+    let only_reads = !request.is_write();
+    let message = encode(WireRequest::of(request), WireRequest::values);
+    let Some(user) = user else { return message };
+    let command = user.guard(&[&message.head, &message.values]);
+    encode(
+        WireRequest::Transaction { command, only_reads, idempotency_key: None },
+        WireRequest::values,
+    )
 }
 
-/// Decodes a request and checks it with [`Request::validate`].
-pub fn decode_request(bytes: &Bytes) -> Result<Request, Malformed> {
-    let request: Request = decode("request", bytes, request_values)?;
+/// Decodes a request and checks it with [`Request::validate`](crate::request::Request::validate).
+pub fn decode_request(bytes: &Bytes) -> Result<Envelope, Malformed> {
+    let (mut wire, mut user) = (decode("request", bytes, WireRequest::values)?, None);
+    if let WireRequest::Transaction { command, .. } = &wire
+        && let Some((guard, rest)) = Principal::unguard(command).transpose()?
+    {
+        (wire, user) = (decode("request", &rest, WireRequest::values)?, Some(guard));
+    }
+    let request = wire.into_request()?;
     request.validate().map_err(|why| malformed("request", why))?;
-    Ok(request)
+    Ok(Envelope { user, request })
 }
 
 /// Encodes the result of a request.
 pub fn encode_result(result: &Result<Answer, Failure>) -> EncodedMessage {
-    encode(result.clone(), result_values)
+    let result =
+        result.clone().map_err(|it| Failure { reason: wire_reason::encode(it.reason), ..it });
+    encode(result, result_values)
 }
 
 /// Decodes the result of a request.
 pub fn decode_result(bytes: &Bytes) -> Result<Result<Answer, Failure>, Malformed> {
     let result = decode("result", bytes, result_values)?;
+    let result = result.map_err(|it| Failure { reason: wire_reason::decode(it.reason), ..it });
     match &result {
         Ok(Answer::Listed(listed)) if (LIST_ITEMS_MAX as usize) < listed.items.len() => {
             let count = listed.items.len();
             Err(malformed("result", format_args!("{count} items, at most {LIST_ITEMS_MAX}")))
         }
         _ => Ok(result),
-    }
-}
-
-/// The fields of a request that are sent as raw bytes.
-fn request_values(request: &mut Request) -> Vec<&mut Bytes> {
-    match request {
-        Request::Put { value, .. } => vec![value],
-        Request::Transaction { command, .. } => vec![command],
-        Request::SetMap { map_json, .. } => vec![map_json],
-        Request::Get { .. }
-        | Request::Shard(_)
-        | Request::Delete { .. }
-        | Request::Lease { .. }
-        | Request::List { .. }
-        | Request::Compact { .. } => Vec::new(),
     }
 }
 

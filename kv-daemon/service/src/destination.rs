@@ -11,14 +11,9 @@ use bytes::Bytes;
 use carp::{ClusterName, Moved, Ownership, SlotState};
 
 use crate::request::{Reason, Request};
-use crate::rights::RightsCommand;
 use crate::rights::spread::other_coordinator;
 use crate::store::command::Command;
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
-
-/// Nodes recognize this refusal by its text, also in the answers of other releases.
-pub const RANGE_NEEDS_TAG: &str =
-    "a range in a transaction needs a {tag} in its prefix if there are several clusters";
 
 /// Where to serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,14 +57,14 @@ pub(crate) fn destination(
 ) -> Destination {
     let transaction_key;
     let key = match request {
-        _ if request.is_part_of_upload() => return Destination::ThisCluster,
-        Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
+        Request::Upload { .. } => return Destination::ThisCluster,
+        Request::Rights(_) => {
             return match other_coordinator(ownership).filter(|_| !request.is_between_nodes()) {
                 Some(it) => Destination::Forward { cluster: it.id.clone(), urls: it.urls.clone() },
                 None => Destination::ThisCluster,
             };
         }
-        Request::Transaction { command, idempotency_key, .. } => {
+        Request::Transaction { command, idempotency_key } => {
             match transaction_routing_key(ownership, command, idempotency_key.is_some()) {
                 Ok(Some(key)) => transaction_key = key,
                 Ok(None) => return Destination::ThisCluster,
@@ -123,12 +118,11 @@ pub(crate) fn is_served_here(ownership: &Ownership, request: &Request) -> bool {
 /// now. The error says why no cluster can serve it.
 fn transaction_routing_key(
     ownership: &Ownership,
-    command: &Bytes,
+    command: &Command,
     has_idempotency_key: bool,
 ) -> Result<Option<Bytes>, Reason> {
-    let command = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
     if command.may_span_clusters(ownership) {
-        return Err(Reason::invalid(RANGE_NEEDS_TAG));
+        return Err(Reason::RangeNeedsTag);
     }
     let keys = command.routing_keys();
     let first_key_where = |is_wanted: fn(SlotState) -> bool| {

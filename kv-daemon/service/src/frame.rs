@@ -178,7 +178,7 @@ mod tests {
         assert_eq!((request.link, request.id, request.hops), (link(), 7, 2));
         assert_eq!(request.time_left, Duration::from_secs(3600));
         let request = crate::codec::decode_request(&request.request);
-        assert_eq!(request, Ok(put(b"value")));
+        assert_eq!(request, Ok(put(b"value").into()));
 
         let result = Ok(Answer::Put { revision: 9, created: true, version: 1 });
         let mut buffer = BytesMut::new();

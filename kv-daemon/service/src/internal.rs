@@ -14,17 +14,19 @@ use crate::backup::set::MANIFEST_START;
 use crate::backup::{BackupEncoder, BackupInfo, FORMAT_VERSION, MAGIC};
 pub use crate::call::admission::Admission;
 pub use crate::call::kind::needs_upload;
-pub use crate::call::read::{failure_of_loading, read_answer, renewal_without_keys};
-pub use crate::call::readiness::{Purpose, Readiness, Unready};
+pub use crate::call::read::failure_of_loading;
+pub use crate::call::readiness::{Purpose, Readiness};
 pub use crate::call::relay::needs_current_store;
 pub use crate::call::view::{Changes, LeasesOfOwner, View, Viewer, barrier};
-pub use crate::destination::RANGE_NEEDS_TAG;
-pub use crate::fault::{Fault, ResultOf};
+pub use crate::request::Unready;
+
 use crate::key_range::KeyRange;
+pub use crate::reference::ResultOf;
+use crate::request::Failure;
 pub use crate::sharding::scatter::{
-    ListStep, Listing, PageRequest, Position, RangeDelete, SEVERAL_CLUSTERS,
-    deleted_count_and_revision, has_whole_range, judge_page, list_at_owner, page_of, page_of_owner,
-    pause_before_restart, several_clusters, whole_or_refused,
+    ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision,
+    has_whole_range, judge_page, list_at_owner, page_of, page_of_owner, pause_before_restart,
+    several_clusters, whole_or_refused,
 };
 pub use crate::shared_limit::SharedLimit;
 use crate::store::Store;
@@ -52,8 +54,8 @@ pub fn awaits_vote(committed: &Membership, id: NodeId) -> bool {
 }
 
 /// The next bytes of a backup. May wait for the disk, and can be called again after an error.
-pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Fault> {
-    crate::backup::next_piece_or_fault(encoder)
+pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Failure> {
+    crate::backup::next_piece_or_failure(encoder)
 }
 
 /// Whether a file begins like a backup, or like the manifest of a set.

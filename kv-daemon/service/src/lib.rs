@@ -34,7 +34,7 @@ pub mod call;
 #[doc(hidden)]
 pub mod codec;
 mod destination;
-mod fault;
+
 #[doc(hidden)]
 pub mod frame;
 #[doc(hidden)]

@@ -317,7 +317,7 @@ impl Contender {
         let key = Bytes::from([&self.name[..], suffix.as_bytes()].concat());
         if KEY_BYTES_MAX < key.len() {
             let reason = Reason::invalid("a key is at most 4096 bytes long");
-            return fail(LockError::Failed(Failure::from_reason(reason)));
+            return fail(LockError::Failed(Failure::from(reason)));
         }
         let mut then = vec![Operation::Get(key.clone())];
         then.extend(put(&key, mem::take(&mut self.value), self.lease));
@@ -430,6 +430,7 @@ fn is_transient(failure: &Failure) -> bool {
                 | Reason::Deadline
                 | Reason::Unreachable { .. }
                 | Reason::MapMissing { .. }
+                | Reason::Unready(_)
                 | Reason::Moving
                 | Reason::MapBehind { .. }
         )

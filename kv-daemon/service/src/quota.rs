@@ -16,6 +16,7 @@ pub(crate) mod report;
 mod reserve;
 mod staging;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,12 +25,11 @@ use bytes::Bytes;
 
 use crate::request::{Expiry, LeaseAction, Request};
 use crate::rights::Principal;
+use crate::store::Store;
 use crate::store::command::{Command, KeyOrRange, Operation};
-use crate::store::entry::Entry;
 use crate::store::files::{FileCommand, Filed, Layout};
 use crate::store::prefix_usage::{Held, KEY_OVERHEAD_BYTES};
 use crate::store::shared::SharedStore;
-use crate::store::{LogCommand, Store};
 
 /// The memory that a chunk in a file takes: its id, and its place.
 const CHUNK_OVERHEAD_BYTES: u64 = 200;
@@ -185,7 +185,7 @@ impl Meter {
         let of_disk = self.disk().map_or(Ok(None), |disk| disk.reserve(request, who, store))?;
         let mut bytes = written_bytes_max(request);
         match file_command_of(request) {
-            Some(FileCommand::Stage { upload, .. }) => {
+            Some(&FileCommand::Stage { upload, .. }) => {
                 let has_turn = self.has_turn(upload, bytes, who, store);
                 return if has_turn { Ok(of_disk) } else { Err(Shortage::Taken) };
             }
@@ -331,13 +331,10 @@ impl Store {
     }
 
     /// The transaction of a request that may add keys, and the length of a value that was sent ahead.
-    pub(crate) fn command_of(&self, request: &Request) -> Option<(Command, usize)> {
+    pub(crate) fn command_of<'r>(&self, request: &'r Request) -> Option<(Cow<'r, Command>, usize)> {
         let command = match request {
-            Request::Put { .. } => Command::from_request(request),
-            Request::Transaction { command, only_reads: false, .. } => {
-                Command::decode_within_upload(command)
-            }
-            _ => None,
+            Request::Put { .. } => Command::from_request(request).map(Cow::Owned),
+            _ => request.transaction().filter(|_| request.is_write()),
         };
         let staged_bytes = || match file_command_of(request) {
             Some(FileCommand::Finish(it)) => self.staged_bytes_of(it.upload) as usize,
@@ -415,7 +412,8 @@ pub(crate) fn charges(key: &[u8], value_length: usize) -> [u64; 3] {
 pub fn written_bytes_max(request: &Request) -> u64 {
     match request {
         Request::Put { value, .. } => value.len() as u64,
-        Request::Transaction { command, .. } => command.len() as u64,
+        Request::Transaction { command, .. } => command.encoded_length() as u64,
+        Request::Upload { part, .. } => part.encoded_length() as u64,
         _ => 0,
     }
 }
@@ -426,9 +424,8 @@ pub fn needs_more_memory(request: &Request, store: &SharedStore) -> bool {
     added_bytes_if_growing(request, store, Measure::All).is_some()
 }
 
-fn file_command_of(request: &Request) -> Option<FileCommand> {
-    let Request::Transaction { command, .. } = request else { return None };
-    FileCommand::decode(command)?.ok()
+fn file_command_of(request: &Request) -> Option<&FileCommand> {
+    if let Request::Upload { part, .. } = request { Some(part) } else { None }
 }
 
 fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measure) -> Option<u64> {
@@ -441,40 +438,20 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
         Request::Put { key, value, .. } => {
             store.with_store(|store| store.growth(&[put_operation(key, value)], 0, measure))
         }
-        Request::Transaction { command, only_reads: false, .. } => {
-            match Entry::decode(command).ok()? {
-                Entry::Command(LogCommand::Transaction(command, _)) => {
-                    store.with_store(|store| store.growth_of_either_branch(&command, 0, measure))
-                }
-                Entry::File(FileCommand::Finish(finish)) => {
-                    let mut command = LogCommand::decode(&finish.command).ok()?;
-                    let command = command.transaction_mut()?;
-                    store.with_store(|store| {
-                        let staged = store.staged_bytes_of(finish.upload) as usize;
-                        store.growth_of_either_branch(command, staged, measure)
-                    })
-                }
-                Entry::File(FileCommand::Stage { .. }) => {
-                    Some(measure.of_value(command.len(), store.layout()))
-                }
-                Entry::Legacy
-                | Entry::Command(_)
-                | Entry::Raise { .. }
-                | Entry::Control(_)
-                | Entry::File(_)
-                | Entry::Reservation(_)
-                | Entry::Compare(_)
-                | Entry::Rights(_)
-                | Entry::Guarded(..) => None,
-            }
+        Request::Upload { part, .. } if let FileCommand::Stage { .. } = **part => {
+            Some(measure.of_value(part.encoded_length(), store.layout()))
         }
+        Request::Transaction { .. } | Request::Upload { .. } => store.with_store(|store| {
+            let (command, staged) = store.command_of(request)?;
+            store.growth_of_either_branch(&command, staged, measure)
+        }),
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => {
             (measure != Measure::Files).then_some(KEY_OVERHEAD_BYTES)
         }
         Request::Get { .. }
         | Request::List { .. }
         | Request::Delete { .. }
-        | Request::Transaction { .. }
+        | Request::Rights(_)
         | Request::Lease { .. }
         | Request::SetMap { .. }
         | Request::Shard(_)

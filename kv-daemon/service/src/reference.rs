@@ -11,29 +11,13 @@ use bytes::Bytes;
 use raft_core::internal::prefetch_values;
 use raft_core::values::{ValueId, ValueStore};
 
+use crate::request::Request;
 use crate::request::{
     Answer, Event, ListResult, OperationResult, Reason, Record, TransactionResult,
 };
+use crate::store::command::{Command, Operation};
 
 pub(crate) const REFERENCE_BIT: u64 = 1 << 63;
-
-const DAMAGED_VALUE: &str = "a value is damaged on this node, and no member has sent a good copy: \
-                             try again later, or write the key anew";
-
-impl Reason {
-    /// How a value that cannot be read is reported to programs and to other nodes. Inside a node
-    /// it is a `Fault`.
-    #[doc(hidden)]
-    pub fn damaged_value() -> Reason {
-        Reason::invalid(DAMAGED_VALUE)
-    }
-
-    /// Whether this is [`Reason::damaged_value`].
-    #[doc(hidden)]
-    pub fn is_damaged_value(&self) -> bool {
-        matches!(self, Reason::Invalid { why } if why == DAMAGED_VALUE)
-    }
-}
 
 #[doc(hidden)]
 impl Record {
@@ -80,7 +64,7 @@ pub fn first_chunk_in(reference: &[u8], range: &Range<usize>) -> Option<(ValueId
 
 /// Reads a chunk. May wait for the disk.
 pub fn read_chunk(values: &ValueStore, id: ValueId) -> Result<Bytes, Reason> {
-    values.read(id).map_err(|_| Reason::damaged_value())
+    values.read(id).map_err(|_| Reason::DamagedValue { key: None })
 }
 
 /// Reads the whole value of a reference. May wait for the disk.
@@ -128,7 +112,7 @@ pub trait Records {
     /// Replaces all references by their values. May wait for the disk.
     ///
     /// # Errors
-    /// [`Reason::damaged_value`]. The node repairs the value if it can, so try again for a while.
+    /// [`Reason::DamagedValue`]. The node repairs the value if it can, so try again for a while.
     fn load(&mut self, values: &ValueStore) -> Result<(), Reason> {
         let mut ids = Vec::new();
         self.for_each_record(&mut |record| {
@@ -219,5 +203,33 @@ impl Records for Answer {
 
     fn first_unloaded_key(&self) -> Option<Bytes> {
         if let Answer::Listed(listed) = self { listed.first_unloaded_key() } else { None }
+    }
+}
+
+/// The result of a transaction, and its request. Only both together tell the key of a damaged value.
+pub struct ResultOf(pub Request, pub TransactionResult);
+
+impl Records for ResultOf {
+    fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record)) {
+        self.1.for_each_record(visit);
+    }
+
+    fn first_unloaded_key(&self) -> Option<Bytes> {
+        let ResultOf(Request::Transaction { command, .. }, result) = self else { return None };
+        let branch = |command: Command, succeeded| {
+            (if succeeded { command.then } else { command.otherwise }).into_iter().rev()
+        };
+        let mut pending = Vec::from_iter(branch(Command::clone(command), result.succeeded));
+        result.operations.iter().find_map(|result| match (pending.pop()?, result) {
+            (Operation::Transaction(inner), OperationResult::Transaction { succeeded, .. }) => {
+                pending.extend(branch(*inner, *succeeded));
+                None
+            }
+            (Operation::Get(key), OperationResult::Got(Some(it))) => {
+                it.is_reference().then_some(key)
+            }
+            (_, OperationResult::Listed(listed)) => listed.first_unloaded_key(),
+            _ => None,
+        })
     }
 }

@@ -7,19 +7,30 @@
 //! The store's *revision* is a counter of its changes. Several clusters can share a *shard map*,
 //! which assigns each *slot* (a group of keys) to one of them.
 
-use std::collections::BTreeMap;
+mod denial;
+mod failure;
+mod unready;
+
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use carp::ClusterName;
 use carp::json::JSON_BYTES_MAX;
-use carp::{ClusterName, Moved};
 use serde::{Deserialize, Serialize};
 
+pub use self::denial::{Denial, OverQuota};
+pub use self::failure::{DAMAGED_VALUE, Failure, Outcome, Reason, SEVERAL_CLUSTERS};
+pub use self::unready::Unready;
 use crate::key_range::KeyRange;
 use crate::legacy_map;
+use crate::rights::RightsCommand;
 use crate::shard_messages::{ShardAnswer, ShardRequest};
+use crate::store::command::Command;
+use crate::store::files::FileCommand;
 
 /// The longest key, in bytes. The shortest is 1.
 pub const KEY_BYTES_MAX: usize = 4096;
@@ -37,7 +48,7 @@ pub const TTL_MS_RANGE: std::ops::RangeInclusive<u64> = 1000..=315_360_000_000;
 pub const LIST_ITEMS_MAX: u32 = 10_000;
 
 /// A request to the store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Reads the value of a key.
     Get {
@@ -64,17 +75,22 @@ pub enum Request {
         /// The key is deleted only if this condition holds.
         condition: Condition,
     },
-    /// Reads and writes several keys in one atomic step. Create this request with
-    /// [`Command::into_request`](crate::store::command::Command::into_request).
+    /// Reads and writes several keys in one atomic step. One that only reads needs no log entry.
     Transaction {
-        /// The encoded [`Command`](crate::store::command::Command). The server also uses this field for a command
-        /// about rights, a step of an upload, or another request together with its user. The first byte says which.
-        command: Bytes,
-        /// Whether the transaction only reads. A read-only transaction needs no log entry.
-        only_reads: bool,
+        /// The transaction.
+        command: Arc<Command>,
         /// See [`Condition::idempotency_key`].
         idempotency_key: Option<Bytes>,
     },
+    /// Brings a part of a streamed put to the leader.
+    Upload {
+        /// Chunks, or what ends the upload.
+        part: Arc<FileCommand>,
+        /// That of the put, with its last part.
+        idempotency_key: Option<Bytes>,
+    },
+    /// Changes users, roles and tokens, or passes them from cluster to cluster.
+    Rights(Arc<RightsCommand>),
     /// Grants, renews or ends a lease, or shows leases.
     Lease {
         /// What to do.
@@ -131,6 +147,9 @@ pub enum LeaseAction {
     Renew {
         /// The id of the lease.
         id: u64,
+        /// Whether the answer has to name and count the keys of the lease.
+        #[serde(skip)]
+        with_keys: bool,
     },
     /// Shows a lease, with the time that it has left.
     Show {
@@ -440,162 +459,6 @@ pub struct ListResult {
     pub slots_digest: u64,
 }
 
-/// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
-    /// What went wrong.
-    pub reason: Reason,
-    /// Whether a failed write may still have been applied; `None` for reads.
-    pub outcome: Option<Outcome>,
-}
-
-impl Failure {
-    /// A failure whose `outcome` is `None`. Use it where no write is in doubt, such as for a read.
-    pub fn from_reason(reason: Reason) -> Failure {
-        Failure { reason, outcome: None }
-    }
-}
-
-/// Whether a failed write may have been applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The write was not applied and never will be.
-    NotApplied,
-    /// The write may have been applied, or may be applied later.
-    Unknown,
-}
-
-/// What went wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reason {
-    /// No leader could be found in time.
-    NoLeader,
-    /// The leader changed or became unreachable while the write was in progress.
-    LeaderLost,
-    /// The node has too many requests in progress; the client can retry after a moment.
-    Busy,
-    /// The request's deadline passed.
-    Deadline,
-    /// The disk is full. Reads still work.
-    NoSpace,
-    /// The store has reached its quota, and the write needs more memory.
-    Quota,
-    /// The value is larger than this node allows.
-    TooLarge {
-        /// The limit, in bytes.
-        bytes_max: u64,
-    },
-    /// A read with `max_stale` reached a node that has not heard from the leader for longer than
-    /// that.
-    TooStale {
-        /// The time since the last contact with a leader; `None` if there was none.
-        last_contact: Option<Duration>,
-    },
-    /// The requested revision is so old that the store has discarded it from its history.
-    Compacted {
-        /// The oldest revision that can be read.
-        oldest: u64,
-    },
-    /// The store of this node has not reached the requested revision.
-    FutureRevision {
-        /// The revision of the store.
-        current: u64,
-    },
-    /// There is no such lease, or it has just ended.
-    NoLease {
-        /// The id of the lease.
-        id: u64,
-    },
-    /// There is a lease with this id already.
-    LeaseExists {
-        /// The id of the lease.
-        id: u64,
-    },
-    /// The idempotency key was already used for a different write.
-    IdempotencyKeyReused,
-    /// The write has an idempotency key, so its answer must be saved for retries, but the store has
-    /// no room for more saved answers.
-    TooManyIdempotencyKeys,
-    /// The request was forwarded too many times, because nodes disagreed about the leader, or
-    /// clusters disagreed about the owner of the key.
-    TooManyHops,
-    /// This node is stopping.
-    ShuttingDown,
-    /// This node has not formed or joined a cluster yet.
-    Forming,
-    /// This node is restoring its state from its log or a snapshot, and cannot serve the request
-    /// yet.
-    Restoring,
-    /// The request breaks a rule of the store, or another node sent something that this version
-    /// cannot read.
-    Invalid {
-        /// The rule, as a sentence for the client.
-        why: String,
-    },
-    /// The ranges of a transaction cover too many keys for one atomic step, or a lease would get
-    /// too many keys.
-    TooManyKeys,
-    /// The key belongs to another cluster. This reason is sent to clients that keep their own shard
-    /// map, so that they can correct that map.
-    Moved(#[serde(with = "moved_as_json")] Box<Moved>),
-    /// The keys of the request belong to more than one cluster.
-    SeveralClusters {
-        /// The keys of each cluster.
-        owners: BTreeMap<ClusterName, Vec<Bytes>>,
-    },
-    /// The key is moving to another cluster, and the request could not wait any longer for the last
-    /// step of that move.
-    Moving,
-    /// No node of the cluster that owns the key could be reached.
-    Unreachable {
-        /// The name of that cluster.
-        cluster: ClusterName,
-    },
-    /// Another cluster has a newer shard map. This cluster must get that map before it can answer.
-    MapBehind {
-        /// The epoch of the newer map.
-        epoch: u64,
-    },
-    /// A cluster that is listed in the shard map has no shard map itself, so it may hold keys that
-    /// belong to other clusters.
-    MapMissing {
-        /// The name of that cluster.
-        cluster: ClusterName,
-    },
-    /// The shard map was rejected; the previous one stays in use.
-    MapRefused {
-        /// The reason, as a sentence for the client.
-        why: String,
-    },
-    /// This node started with an empty disk and formed a cluster of its own, but another cluster
-    /// expects a member at this node's address. This node is probably that member and has lost its
-    /// disk, so it refuses to answer from its own store.
-    ExpectedByOtherCluster {
-        /// The id of the other cluster.
-        cluster: String,
-    },
-    /// This node was removed from its cluster.
-    Removed {
-        /// The URLs of the other members at the time of the removal.
-        others: Vec<String>,
-    },
-    /// A transaction has a `PutKeepingExpiry` operation for a key that does not exist. That
-    /// operation can only update an existing key.
-    KeyNotFound,
-    /// A transaction puts a key more than once.
-    DuplicateKey {
-        /// The key.
-        key: Bytes,
-    },
-}
-
-impl Reason {
-    /// Creates a [`Reason::Invalid`]. `why` states the rule that the request breaks.
-    pub fn invalid(why: impl Into<String>) -> Reason {
-        Reason::Invalid { why: why.into() }
-    }
-}
-
 impl From<ShardRequest> for Request {
     fn from(request: ShardRequest) -> Request {
         Request::Shard(Box::new(request))
@@ -621,21 +484,20 @@ impl ShardRequest {
 impl Request {
     /// Whether the request can change the store.
     pub fn is_write(&self) -> bool {
-        if let Request::Shard(request) = self {
-            return matches!(**request, ShardRequest::Export(..));
+        match self {
+            Request::Get { .. } | Request::List { .. } => false,
+            Request::Transaction { command, .. } => !command.only_reads(),
+            Request::Rights(command) => !matches!(**command, RightsCommand::Fetch { .. }),
+            Request::Lease { action, .. } => {
+                matches!(action, LeaseAction::Grant { .. } | LeaseAction::Revoke { .. })
+            }
+            Request::Shard(request) => matches!(**request, ShardRequest::Export(..)),
+            Request::Put { .. }
+            | Request::Delete { .. }
+            | Request::Upload { .. }
+            | Request::SetMap { .. }
+            | Request::Compact { .. } => true,
         }
-        !matches!(
-            self,
-            Request::Get { .. }
-                | Request::List { .. }
-                | Request::Transaction { only_reads: true, .. }
-                | Request::Lease {
-                    action: LeaseAction::Renew { .. }
-                        | LeaseAction::Show { .. }
-                        | LeaseAction::List { .. },
-                    ..
-                }
-        )
     }
 
     /// The consistency that a read needs. Gets and lists choose it themselves, and for a shard
@@ -664,11 +526,13 @@ impl Request {
                 condition.idempotency_key = key;
             }
             Request::Transaction { idempotency_key, .. }
+            | Request::Upload { idempotency_key, .. }
             | Request::Lease { idempotency_key, .. } => {
                 *idempotency_key = key;
             }
             Request::Get { .. }
             | Request::List { .. }
+            | Request::Rights(_)
             | Request::SetMap { .. }
             | Request::Shard(_)
             | Request::Compact { .. } => {}
@@ -683,12 +547,40 @@ impl Request {
                 condition.idempotency_key.as_ref()
             }
             Request::Transaction { idempotency_key, .. }
+            | Request::Upload { idempotency_key, .. }
             | Request::Lease { idempotency_key, .. } => idempotency_key.as_ref(),
             Request::Get { .. }
+            | Request::Rights(_)
             | Request::List { .. }
             | Request::SetMap { .. }
             | Request::Shard(_)
             | Request::Compact { .. } => None,
+        }
+    }
+
+    /// Whether only nodes make such a request, and it neither reads nor changes a key for a client.
+    pub(crate) fn is_between_nodes(&self) -> bool {
+        match self {
+            Request::Shard(_) => true,
+            Request::Rights(command) => !matches!(**command, RightsCommand::Change(_)),
+            Request::Upload { part, .. } => {
+                matches!(**part, FileCommand::Stage { .. } | FileCommand::Abandon(_))
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether this is a [`Request::Upload`].
+    pub fn is_part_of_upload(&self) -> bool {
+        matches!(self, Request::Upload { .. })
+    }
+
+    /// The transaction of the request, also if it finishes an upload.
+    pub(crate) fn transaction(&self) -> Option<Cow<'_, Command>> {
+        match self {
+            Request::Transaction { command, .. } => Some(Cow::Borrowed(command)),
+            Request::Upload { part, .. } => part.transaction().map(Cow::Owned),
+            _ => None,
         }
     }
 
@@ -700,6 +592,8 @@ impl Request {
             }
             Request::Lease { key, .. } => key.as_ref(),
             Request::Transaction { .. }
+            | Request::Upload { .. }
+            | Request::Rights(_)
             | Request::List { .. }
             | Request::SetMap { .. }
             | Request::Shard(_)
@@ -731,11 +625,15 @@ impl Request {
                     require(TTL_MS_RANGE.contains(ttl_ms), rule)
                 }
                 LeaseAction::Revoke { id }
-                | LeaseAction::Renew { id }
+                | LeaseAction::Renew { id, .. }
                 | LeaseAction::Show { id } => require(*id != 0, "a lease id must not be 0"),
                 LeaseAction::List { .. } => Ok(()),
             },
-            Request::Transaction { .. } | Request::Compact { .. } | Request::Shard(_) => Ok(()),
+            Request::Transaction { .. }
+            | Request::Upload { .. }
+            | Request::Rights(_)
+            | Request::Compact { .. }
+            | Request::Shard(_) => Ok(()),
             Request::List { query, .. } => query.validate(),
             Request::SetMap { map_json, .. } => {
                 require(map_json.len() <= JSON_BYTES_MAX, "a shard map must not exceed 4 MiB")?;
@@ -752,23 +650,5 @@ impl ListQuery {
             true => Ok(()),
             false => Err("the limit of a list must be between 1 and 10000"),
         }
-    }
-}
-
-/// Encodes a [`carp::Moved`] (a redirect to the cluster that owns a key) as the same JSON that
-/// clients get. JSON is used here because its parser also validates the redirect.
-mod moved_as_json {
-    use carp::Moved;
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub fn serialize<S: Serializer>(moved: &Moved, serializer: S) -> Result<S::Ok, S::Error> {
-        moved.to_json().serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Moved>, D::Error> {
-        let json = String::deserialize(deserializer)?;
-        let moved = Moved::from_json(json.as_bytes());
-        moved.map(Box::new).ok_or_else(|| D::Error::custom("not a valid redirect"))
     }
 }

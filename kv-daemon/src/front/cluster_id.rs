@@ -10,7 +10,7 @@ use kv_client::headers::{
 use kv_service::internal::sharding::Sender;
 
 /// Why a request is not for this node.
-pub enum Refusal {
+pub enum IdMismatch {
     /// The node belongs to no cluster yet, and might form a new one while the request waits.
     Forming,
     /// The text names both clusters.
@@ -23,18 +23,18 @@ pub fn expected(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.iter().find_map(|(name, value)| (name == CLUSTER_ID).then_some(value))
 }
 
-pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), Refusal> {
+pub fn check(node: &KvNode, expected: Option<&HeaderValue>) -> Result<(), IdMismatch> {
     let Some(expected) = expected.filter(|it| *it != ANY_CLUSTER) else { return Ok(()) };
     match node.cluster() {
         Some(id) if Some(id.0) == parse_cluster_id(expected) => Ok(()),
         // Only a node that has started knows its name in the shard map.
         Some(id) if node.raft().is_some() && !node.doubts_cluster() => {
-            Err(Refusal::AnotherCluster(format!(
+            Err(IdMismatch::AnotherCluster(format!(
                 "The request is meant for cluster {}, but this is cluster {id}.",
                 String::from_utf8_lossy(expected.as_bytes())
             )))
         }
-        _ => Err(Refusal::Forming),
+        _ => Err(IdMismatch::Forming),
     }
 }
 

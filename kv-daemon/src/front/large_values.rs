@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use kv_service::internal::Fault;
 use kv_service::reference::{Records, first_chunk_in};
 use kv_service::request::{Reason, Record};
 use kv_service::store::pins::PinGuard;
@@ -19,6 +18,7 @@ use super::shared::cancelled;
 use crate::connection::body::SMALL_BODY_BYTES;
 use crate::node::value_reader::ValueReader;
 use crate::node::{KvNode, RunningRaft};
+use kv_service::request::Failure;
 
 /// No piece of a value is longer than this when it is encoded. Values up to this size are loaded.
 pub const PIECE_BYTES: usize = SMALL_BODY_BYTES as usize;
@@ -74,7 +74,7 @@ impl LargeValues {
         node: &KvNode,
         mut result: T,
         form: Form,
-    ) -> Result<(T, LargeValues), Fault> {
+    ) -> Result<(T, LargeValues), Failure> {
         let (raft, mut taken) = (node.raft().ok_or(Reason::Restoring)?, LargeValues::default());
         result.for_each_record(&mut |record| {
             taken.values.extend(is_large(record).then(|| LargeValue::new(raft, record, form)));
@@ -82,8 +82,8 @@ impl LargeValues {
         if !taken.is_empty() {
             for (number, value) in taken.values.iter_mut().enumerate() {
                 match Box::pin(value.measure()).await {
-                    Err(Fault::DamagedValue { .. }) => {
-                        return Err(Fault::damaged(key_of_large(result, number)));
+                    Err(Failure { reason: Reason::DamagedValue { .. }, .. }) => {
+                        return Err(Failure::damaged(key_of_large(result, number)));
                     }
                     measured => measured?,
                 }
@@ -157,7 +157,7 @@ impl Pieces {
     }
 
     /// `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         match self.0.pop_front() {
             None => Ok(None),
             Some(Part::Encoded(bytes)) => Ok(Some(bytes)),
@@ -188,7 +188,7 @@ impl LargeValue {
     }
 
     /// Finds the form and the length of the encoded value.
-    async fn measure(&mut self) -> Result<(), Fault> {
+    async fn measure(&mut self) -> Result<(), Failure> {
         let (length, mut text_length) = (self.unsent.end, 0);
         while self.form == Form::Text && !self.unsent.is_empty() {
             let bytes = self.read(PIECE_BYTES).await?;
@@ -212,7 +212,7 @@ impl LargeValue {
         Ok(())
     }
 
-    async fn next_piece(&mut self) -> Result<Vec<u8>, Fault> {
+    async fn next_piece(&mut self) -> Result<Vec<u8>, Failure> {
         let bytes = self
             .read(if self.form == Form::Raw { PIECE_BYTES } else { PIECE_BYTES / 4 * 3 })
             .await?;
@@ -232,7 +232,7 @@ impl LargeValue {
         Ok(piece)
     }
 
-    fn reference(&self) -> Result<Bytes, Fault> {
+    fn reference(&self) -> Result<Bytes, Failure> {
         let reference = self.reference.lock().unwrap_or_else(PoisonError::into_inner).clone();
         reference.ok_or_else(|| {
             drop(cancelled("a response"));
@@ -241,7 +241,7 @@ impl LargeValue {
     }
 
     /// A copy of the first unsent bytes. A slice would keep its whole chunk in memory.
-    async fn read(&self, bytes_max: usize) -> Result<Vec<u8>, Fault> {
+    async fn read(&self, bytes_max: usize) -> Result<Vec<u8>, Failure> {
         tokio::task::yield_now().await;
         let range = self.unsent.start..self.unsent.end.min(self.unsent.start + bytes_max);
         self.reader.part(&self.reference()?, range).await

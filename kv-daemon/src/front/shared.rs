@@ -25,7 +25,7 @@ use crate::node::rights::unix_time;
 use crate::spawn;
 use crate::telemetry::prometheus::MetricsWriter;
 use kv_service::internal::several_clusters;
-use kv_service::internal::{Fault, first_damaged_key, next_backup_piece};
+use kv_service::internal::{first_damaged_key, next_backup_piece};
 use kv_service::request::{Failure, ReadLevel, Reason};
 
 /// The maximum number of backups that are sent at a time. Each holds a read-only copy of the store,
@@ -100,9 +100,9 @@ impl Shared {
         client: &Client,
         (set, wants_part): (Option<u64>, bool),
         deadline: Instant,
-    ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Fault> {
+    ) -> Result<(u64, Option<Index>, impl Stream<Item = io::Result<Bytes>> + use<>), Failure> {
         let permit = Arc::clone(&self.backup_permits).try_acquire_owned();
-        let permit = permit.map_err(|_| Failure::from_reason(Reason::Busy))?;
+        let permit = permit.map_err(|_| Failure::from(Reason::Busy))?;
         let store = self.node.whole_store(client, ReadLevel::Linearizable, deadline).await?;
         if set.is_none()
             && !wants_part
@@ -113,19 +113,21 @@ impl Shared {
             )
             .into());
         }
-        let raft = self.node.require_serving().map_err(Failure::from_reason)?;
+        let raft = self.node.require_serving().map_err(Failure::from)?;
         // Damage that is known gets its own error, instead of a connection that breaks off.
         if raft.has_damaged_values() {
             let view = store.clone();
-            let check =
-                move || first_damaged_key(&view).map_or(Ok(()), |it| Err(Fault::damaged(Some(it))));
+            let check = move || {
+                first_damaged_key(&view).map_or(Ok(()), |it| Err(Failure::damaged(Some(it))))
+            };
             raft.reader.for_sorting().run(check).await?;
         }
         let sent_at = Arc::clone(&self.backup_sent_at);
         let state = (backup::begin(raft, &store, set), raft.reader.clone(), permit, sent_at);
         let chunks = stream::try_unfold(state, |(encoder, reader, permit, sent_at)| async move {
             let read = reader.run_with(encoder, |it| it.with(next_backup_piece).transpose());
-            let (encoder, piece) = read.await.map_err(|fault| unreadable("a backup", &fault))?;
+            let (encoder, piece) =
+                read.await.map_err(|failure| unreadable("a backup", &failure))?;
             let piece = piece.ok_or_else(|| cancelled("a backup"))?;
             if piece.is_none() {
                 sent_at.store(unix_time(), Ordering::Relaxed);
@@ -175,13 +177,13 @@ pub fn cancelled(reader: &str) -> io::Error {
 }
 
 /// Logs that a reader cannot get a value, and returns the error that ends its response.
-pub fn unreadable(reader: &str, fault: &Fault) -> io::Error {
-    let cause = match fault {
-        Fault::DamagedValue { key: Some(key), .. } => {
+pub fn unreadable(reader: &str, failure: &Failure) -> io::Error {
+    let cause = match &failure.reason {
+        Reason::DamagedValue { key: Some(key) } => {
             format!("the value of \"{}\" is damaged", key.escape_ascii())
         }
-        Fault::DamagedValue { key: None, .. } => "a value is damaged".to_owned(),
-        Fault::Failure(_) => "a value could not be read".to_owned(),
+        Reason::DamagedValue { key: None } => "a value is damaged".to_owned(),
+        _ => "a value could not be read".to_owned(),
     };
     let why = format!("{reader} was ended, because {cause}");
     log::warn!("{why}");

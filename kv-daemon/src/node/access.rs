@@ -12,7 +12,7 @@ use kv_client::headers::{CLUSTER, FORWARDED};
 use kv_client::internal::top::ClientLoad;
 use kv_client::token::Credentials;
 use kv_service::call::LEADER_WAIT_MAX;
-pub use kv_service::internal::rights::{Access, Exemption, Modes, Outsider, Refusal, Role};
+pub use kv_service::internal::rights::{Access, Denial, Exemption, Modes, Outsider, Role};
 use kv_service::internal::rights::{
     Applicant, Entrance, EntryStep, Principal, Proof, Rights, ShownToken, Waits, with_rights,
 };
@@ -42,7 +42,7 @@ pub enum Denied {
     /// Another node may serve it.
     Unready(Unready),
     /// The client is for the audit log.
-    Refused(Client, Refusal),
+    Refused(Client, Denial),
     /// It could get in only as a user, and rights are off.
     TurnedAway(Outsider),
 }
@@ -189,17 +189,17 @@ impl KvNode {
 
     /// What a client may do now; `None` if that is everything. Fails if its token has ended since its
     /// request began, or rights have been turned on.
-    pub fn access_of(&self, client: &Client) -> Result<Option<Arc<Access>>, Refusal> {
+    pub fn access_of(&self, client: &Client) -> Result<Option<Arc<Access>>, Denial> {
         self.check_token(client)?;
         self.access_by_rights(client.principal())
     }
 
-    pub fn check_role(&self, client: &Client, role: Role) -> Result<(), Refusal> {
+    pub fn check_role(&self, client: &Client, role: Role) -> Result<(), Denial> {
         self.access_of(client)?.map_or(Ok(()), |it| it.check_role(role))
     }
 
     /// What only this node knows about a token, by its file and its clock.
-    pub(super) fn check_token(&self, client: &Client) -> Result<(), Refusal> {
+    pub(super) fn check_token(&self, client: &Client) -> Result<(), Denial> {
         let has_ended = match client.principal() {
             Principal::Declared(access) => {
                 self.tokens.as_ref().is_some_and(|it| !it.get().still_grants(access))
@@ -209,10 +209,10 @@ impl KvNode {
             }
             Principal::Anonymous | Principal::Trusted => false,
         };
-        if has_ended { Err(Refusal::UnknownToken) } else { Ok(()) }
+        if has_ended { Err(Denial::UnknownToken) } else { Ok(()) }
     }
 
-    fn access_by_rights(&self, who: &Principal) -> Result<Option<Arc<Access>>, Refusal> {
+    fn access_by_rights(&self, who: &Principal) -> Result<Option<Arc<Access>>, Denial> {
         let find = |rights: &Arc<Rights>| Ok(rights.access_of(who)?.cloned());
         self.raft().map_or_else(|| find(&Arc::default()), |raft| with_rights(&raft.store, find))
     }
@@ -262,7 +262,7 @@ impl Users for KvNode {
         };
         // Only the name counts, because the client may have a newer token by now.
         let by_name = Principal::user(&claim.name, Proof::Certificate, false);
-        matches!(self.access_by_rights(&by_name), Err(Refusal::Forbidden(_)))
+        matches!(self.access_by_rights(&by_name), Err(Denial::Forbidden(_)))
     }
 
     fn count_refusal(&self, caller: &Caller, headers: &HeaderMap) {

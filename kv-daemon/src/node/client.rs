@@ -8,6 +8,7 @@ use kv_service::internal::rights::{Principal, describe_result, describe_write};
 use kv_service::request::{Answer, Failure, Request};
 
 use crate::telemetry::log_lines;
+use kv_service::internal::rights::Envelope;
 
 /// Only a client with an address gets into the audit log.
 #[derive(Clone, Debug)]
@@ -42,8 +43,8 @@ impl Client {
     }
 
     /// Takes the client out of a forwarded request. Only a node can act for somebody else.
-    pub fn open(&self, request: Request) -> (Client, Request) {
-        let (user, request) = Principal::open(request);
+    pub fn open(&self, envelope: Envelope) -> (Client, Request) {
+        let (user, request) = envelope.open();
         let is_node = *self.principal() == Principal::Trusted;
         (if is_node { Client::new(user, None) } else { self.clone() }, request)
     }

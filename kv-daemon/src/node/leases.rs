@@ -7,7 +7,6 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kv_service::internal::Fault;
 use kv_service::internal::rights::Principal;
 use kv_service::internal::sharding::key_in_lease_id;
 use kv_service::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Request};
@@ -28,7 +27,7 @@ pub enum LeaseError {
         id: u64,
         cluster: Member,
     },
-    Fault(Fault),
+    Failed(Failure),
 }
 
 impl KvNode {
@@ -44,11 +43,11 @@ impl KvNode {
             && let Some(ownership) = self.ownership_if_searchable()
         {
             let grant = self.grant_once((id, request), &ownership, deadline, origin);
-            return Box::pin(grant).await.map_err(LeaseError::Fault);
+            return Box::pin(grant).await.map_err(LeaseError::Failed);
         }
         let result = self.serve_request(request.clone(), deadline, origin.clone()).await;
         if self.ownership_if_sharded().is_none() {
-            return result.map_err(LeaseError::Fault);
+            return result.map_err(LeaseError::Failed);
         }
         Box::pin(self.go_on_in_other_clusters(request, result, deadline, origin)).await
     }
@@ -61,7 +60,7 @@ impl KvNode {
         ownership: &Ownership,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> Result<Answer, Fault> {
+    ) -> Result<Answer, Failure> {
         let failure = |reason, outcome| Failure { reason, outcome: Some(outcome) };
         let silence = |cluster, outcome| failure(Reason::Unreachable { cluster }, outcome);
         let exists = |outcome| Err(failure(Reason::LeaseExists { id }, outcome).into());
@@ -99,17 +98,17 @@ impl KvNode {
     async fn go_on_in_other_clusters(
         &self,
         request: Request,
-        mut result: Result<Answer, Fault>,
+        mut result: Result<Answer, Failure>,
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Answer, LeaseError> {
         let Request::Lease { action, key, idempotency_key } = request.clone() else {
-            return result.map_err(LeaseError::Fault);
+            return result.map_err(LeaseError::Failed);
         };
         if let (LeaseAction::List { after }, None, Ok(_)) = (&action, &key, &result) {
             let listing =
                 async { Scatter::new(self, deadline, origin).await?.lease_ids(*after).await };
-            return listing.await.map(Answer::Leases).map_err(LeaseError::Fault);
+            return listing.await.map(Answer::Leases).map_err(LeaseError::Failed);
         }
         let (is_show, names_key) = (matches!(action, LeaseAction::Show { .. }), key.is_some());
         let key_in_id = result.as_ref().err().and_then(missing_lease).and_then(key_in_lease_id);
@@ -118,36 +117,36 @@ impl KvNode {
             let origin = RequestOrigin { map_epoch: None, ..origin.clone() };
             result = self.serve_request(request, deadline, origin).await;
         }
-        let Err(fault) = result else { return result.map_err(LeaseError::Fault) };
-        match self.explain_missing_lease(&origin.client, fault, deadline).await {
+        let Err(failure) = result else { return result.map_err(LeaseError::Failed) };
+        match self.explain_missing_lease(&origin.client, failure, deadline).await {
             LeaseError::Elsewhere { id, cluster }
                 if !names_key && (is_show || UNIQUE_ID_MIN <= id) =>
             {
                 let answer =
                     send_request(self, origin.client.principal(), &cluster, request, deadline);
-                answer.await.map_err(|failure| LeaseError::Fault(failure.into()))
+                answer.await.map_err(|failure| LeaseError::Failed(failure.into()))
             }
             error => Err(error),
         }
     }
 
-    /// If `fault` says that one cluster has no such lease, asks all the others.
+    /// If `failure` says that one cluster has no such lease, asks all the others.
     pub async fn explain_missing_lease(
         &self,
         client: &Client,
-        fault: Fault,
+        failure: Failure,
         deadline: Instant,
     ) -> LeaseError {
-        let Some((id, ownership)) = missing_lease(&fault).zip(self.ownership_if_searchable())
+        let Some((id, ownership)) = missing_lease(&failure).zip(self.ownership_if_searchable())
         else {
-            return LeaseError::Fault(fault);
+            return LeaseError::Failed(failure);
         };
         match self.find_lease(client, id, ownership.shard_map().members(), deadline).await {
             Ok(Some(cluster)) => LeaseError::Elsewhere { id, cluster },
-            Ok(None) => LeaseError::Fault(fault),
+            Ok(None) => LeaseError::Failed(failure),
             Err(cluster) => {
-                let outcome = Failure::from(fault).outcome.and(Some(Outcome::NotApplied));
-                LeaseError::Fault(
+                let outcome = Failure::from(failure).outcome.and(Some(Outcome::NotApplied));
+                LeaseError::Failed(
                     Failure { reason: Reason::Unreachable { cluster }, outcome }.into(),
                 )
             }
@@ -201,9 +200,9 @@ impl KvNode {
     }
 }
 
-fn missing_lease(fault: &Fault) -> Option<u64> {
-    match fault {
-        Fault::Failure(Failure { reason: Reason::NoLease { id }, .. }) => Some(*id),
+fn missing_lease(failure: &Failure) -> Option<u64> {
+    match failure {
+        Failure { reason: Reason::NoLease { id }, .. } => Some(*id),
         _ => None,
     }
 }

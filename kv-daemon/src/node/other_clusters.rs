@@ -36,7 +36,7 @@ impl KvNode {
     ) -> Verdict {
         // A survey tells a cluster that is starting or electing from one that is down.
         let not_ready = |reason| match matches!(request, Request::Shard(_)) && !request.is_write() {
-            true => Verdict::Refuse(Failure::from_reason(reason)),
+            true => Verdict::Refuse(Failure::from(reason)),
             false => Verdict::Misdirected,
         };
         // The sender then goes on to the other nodes, which also have to learn that they are asked.

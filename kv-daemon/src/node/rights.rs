@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::rights::{
-    Principal, Refusal, Rights, Secret, conclude_poll, ends_poll, first_rights_for, must_ask_all,
+    Denial, Principal, Rights, Secret, conclude_poll, ends_poll, first_rights_for, must_ask_all,
     poll, with_rights,
 };
 use kv_service::internal::sharding::COORDINATOR_TIMEOUT;
@@ -178,7 +178,7 @@ impl KvNode {
             }
         }
         let has_answers = results.iter().any(Result::is_ok);
-        results.extend(unasked.iter().map(|_| Err(Failure::from_reason(Reason::Deadline))));
+        results.extend(unasked.iter().map(|_| Err(Failure::from(Reason::Deadline))));
         let Some(adoption) = conclude_poll(&raft.store, &results) else { return has_answers };
         let deadline = Instant::now() + timeout;
         self.serve_request(adoption, deadline, RequestOrigin::of_node()).await.is_ok()
@@ -201,7 +201,7 @@ impl KvNode {
         match self.has_certificates() || !self.has_rights_on() {
             true => Ok(()),
             false => Err(Failure {
-                reason: Refusal::needs_certificates().into(),
+                reason: Denial::needs_certificates().into(),
                 outcome: Some(Outcome::NotApplied),
             }),
         }

@@ -13,8 +13,8 @@ use futures_util::future::try_join_all;
 use kv_client::Revision;
 use kv_service::call::{ForwardResult, HOPS_MAX};
 use kv_service::internal::{
-    Fault, ListStep, Listing, PageRequest, Position, RangeDelete, SharedLimit,
-    deleted_count_and_revision, judge_page, list_at_owner, page_of_owner, pause_before_restart,
+    ListStep, Listing, PageRequest, Position, RangeDelete, SharedLimit, deleted_count_and_revision,
+    judge_page, list_at_owner, page_of_owner, pause_before_restart,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
@@ -88,7 +88,7 @@ impl KvNode {
         request: Request,
         (deadline, origin): (Instant, RequestOrigin),
         position: &mut Vec<Revision>,
-    ) -> Result<(u64, u64), Fault> {
+    ) -> Result<(u64, u64), Failure> {
         let is_alone = async |outcome| {
             let barrier = self.barrier(ReadLevel::Linearizable, deadline).await;
             barrier.map_err(|reason| Failure { reason, outcome: Some(outcome) })?;
@@ -119,7 +119,7 @@ impl KvNode {
         let rest = async {
             Scatter::new(self, deadline, origin).await?.delete(range, request, position).await
         };
-        let (more, revision) = rest.await.map_err(Fault::after_write)?;
+        let (more, revision) = rest.await.map_err(Failure::after_write)?;
         // With a key, this cluster has repeated its count.
         Ok((if has_key { more } else { deleted + more }, revision))
     }
@@ -131,8 +131,8 @@ impl<'a> Scatter<'a> {
         deadline: Instant,
         origin: RequestOrigin,
     ) -> Result<Self, Failure> {
-        let raft = node.wait_for_raft(deadline).await.map_err(Failure::from_reason)?;
-        node.require_original().map_err(Failure::from_reason)?;
+        let raft = node.wait_for_raft(deadline).await.map_err(Failure::from)?;
+        node.require_original().map_err(Failure::from)?;
         Ok(Scatter {
             node,
             raft,
@@ -144,16 +144,16 @@ impl<'a> Scatter<'a> {
     }
 
     /// One page of the present keys of all clusters, in order.
-    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Fault> {
+    pub async fn list(&self, query: ListQuery, level: ReadLevel) -> Result<ListResult, Failure> {
         Ok(self.page(&Selection { query, level, ..Selection::default() }).await?.listed)
     }
 
-    pub async fn page(&self, selection: &Selection) -> Result<Page, Fault> {
+    pub async fn page(&self, selection: &Selection) -> Result<Page, Failure> {
         let Selection { query, level, position, separator, wants_ttls, is_own_part } = selection;
         let key = routing_key(&query.range).filter(|_| !is_own_part);
         let Some((key, ownership)) = key.zip(self.node.ownership_if_sharded()) else {
             let permit = self.node.scatter_permits.take(self.origin.client.principal(), 1);
-            let _permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
+            let _permit = permit.ok_or_else(|| Failure::from(Reason::Busy))?;
             return self.merge(selection, None, &self.origin).await;
         };
         if let Some((moved, epoch)) = ownership.redirect(key).zip(self.origin.map_epoch)
@@ -174,7 +174,7 @@ impl<'a> Scatter<'a> {
     }
 
     /// A page of the ids of the leases of all clusters.
-    pub async fn lease_ids(&self, after: u64) -> Result<Vec<u64>, Fault> {
+    pub async fn lease_ids(&self, after: u64) -> Result<Vec<u64>, Failure> {
         let action = LeaseAction::List { after };
         let request = Request::Lease { action, key: None, idempotency_key: None };
         let (user, mut slot_digests) = (self.origin.client.principal(), self.survey().await?.0);
@@ -206,7 +206,7 @@ impl<'a> Scatter<'a> {
         range: &KeyRange,
         request: Request,
         position: &mut Vec<Revision>,
-    ) -> Result<(u64, u64), Fault> {
+    ) -> Result<(u64, u64), Failure> {
         let audit = self.origin.client.audit(&request, false, false);
         let result = self.delete_everywhere(range, request, position).await;
         if let Some(line) = audit {
@@ -225,7 +225,7 @@ impl<'a> Scatter<'a> {
         range: &KeyRange,
         request: Request,
         position: &mut Vec<Revision>,
-    ) -> Result<(u64, u64), Fault> {
+    ) -> Result<(u64, u64), Failure> {
         let mut note = |cluster: Option<ClusterName>, answer: &Answer| {
             if let Some((1.., number)) = deleted_count_and_revision(answer) {
                 position.push(Revision { cluster, number });
@@ -272,7 +272,7 @@ impl<'a> Scatter<'a> {
         RequestOrigin { client: self.origin.client.without_audit(), ..self.origin.clone() }
     }
 
-    async fn serve_at_owner(&self, request: Request) -> Result<Answer, Fault> {
+    async fn serve_at_owner(&self, request: Request) -> Result<Answer, Failure> {
         self.node.serve_request(request, self.deadline, self.inner_origin()).await
     }
 
@@ -282,7 +282,7 @@ impl<'a> Scatter<'a> {
     }
 
     /// For each cluster, a digest of the set of slots that it serves now, and its revision.
-    async fn survey(&self) -> Result<(Vec<u64>, Position), Fault> {
+    async fn survey(&self) -> Result<(Vec<u64>, Position), Failure> {
         let selection = Selection { query: RangeDelete::survey(), ..Selection::default() };
         let page = self.merge(&selection, None, &self.survey_origin()).await?;
         Ok((page.slot_digests, page.position))
@@ -294,7 +294,7 @@ impl<'a> Scatter<'a> {
         selection: &Selection,
         key: Option<&[u8]>,
         origin: &RequestOrigin,
-    ) -> Result<Page, Fault> {
+    ) -> Result<Page, Failure> {
         let mut timeout_reason = Reason::Deadline;
         self.asked().clear();
         loop {
@@ -328,7 +328,7 @@ impl<'a> Scatter<'a> {
         selection: &Selection,
         key: Option<&[u8]>,
         origin: &RequestOrigin,
-    ) -> Result<Option<Page>, Fault> {
+    ) -> Result<Option<Page>, Failure> {
         let (query, ownership) = (selection.query.clone(), self.raft.store.ownership());
         let owner = key.zip(ownership.as_deref()).and_then(|(key, it)| {
             let (owner, _) = it.owner(it.shard_map().slot(key));
@@ -352,7 +352,7 @@ impl<'a> Scatter<'a> {
             };
             let fetch = |request| self.fetch_page(request, selection, origin);
             let fetched = match try_join_all(requests.into_iter().map(fetch)).await {
-                Err(fault) if listing.is_overtaken(&fault) => return Ok(None),
+                Err(failure) if listing.is_overtaken(&failure) => return Ok(None),
                 fetched => fetched?,
             };
             for (page, of_page) in fetched {
@@ -397,7 +397,7 @@ impl<'a> Scatter<'a> {
         PageRequest { remote, query, revision }: PageRequest,
         &Selection { level, wants_ttls, .. }: &Selection,
         origin: &RequestOrigin,
-    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
+    ) -> Result<(ListResult, Vec<Option<u64>>), Failure> {
         let Some(member) = remote else {
             let read = (query, revision, level);
             return self.node.own_page(read, wants_ttls, self.deadline, origin.clone()).await;

@@ -13,11 +13,11 @@ use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
 use kv_service::internal::rights::{
-    Principal, probe_to_forward, request_to_forward, user_of, with_user,
+    Envelope, probe_to_forward, request_to_forward, user_of, with_user,
 };
 use kv_service::internal::{
-    Admission, Fault, Readiness, failure_of_loading, gets_changes, needs_current_store,
-    needs_upload, read_answer, replace_copies,
+    Admission, Readiness, failure_of_loading, gets_changes, needs_current_store, needs_upload,
+    replace_copies,
 };
 use kv_service::reference::Records;
 use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
@@ -89,7 +89,7 @@ impl KvNode {
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> impl Future<Output = Result<Answer, Fault>> {
+    ) -> impl Future<Output = Result<Answer, Failure>> {
         self.serve_with_details(request, deadline, origin, drop)
     }
 
@@ -101,7 +101,7 @@ impl KvNode {
         deadline: Instant,
         origin: RequestOrigin,
         mut on_details: impl FnMut(ReadDetails),
-    ) -> impl Future<Output = Result<Answer, Fault>> {
+    ) -> impl Future<Output = Result<Answer, Failure>> {
         let Some(raft) = self.raft() else {
             return self.serve_when_started(request, deadline, origin).left_future();
         };
@@ -129,8 +129,6 @@ impl KvNode {
                 input = match step {
                     Step::Answer(result) => {
                         if let Err(Failure { reason: Reason::Moved(_), .. }) = &result {
-                            self.require_original()
-                                .map_err(|it| not_applied_failure(call.request(), it))?;
                             self.sharding.redirected_requests.fetch_add(1, Ordering::Relaxed);
                         }
                         if let Err(Failure { reason: Reason::MapRefused { .. }, .. }) = &result {
@@ -144,8 +142,8 @@ impl KvNode {
                                 leader == Some(self.me.node_id),
                             );
                         }
-                        // A call reads no file, so only another node's answer can name a damaged value.
-                        break result.map_err(Fault::from_wire);
+
+                        break result;
                     }
                     Step::Read if call.reads_files() => {
                         match Box::pin(read_files(raft, &call, now)).await {
@@ -153,7 +151,7 @@ impl KvNode {
                             None => Input::WrongCluster,
                         }
                     }
-                    Step::Read => match read_answer(&call, now, &raft.store) {
+                    Step::Read => match call.read(now, &raft.store) {
                         Some(result) => break result,
                         None => Input::WrongCluster,
                     },
@@ -185,8 +183,6 @@ impl KvNode {
                         Input::Forwarded(result)
                     }
                     Step::ForwardToCluster { cluster, urls, hops } => {
-                        self.require_original()
-                            .map_err(|it| not_applied_failure(call.request(), it))?;
                         self.sharding.forwarded_requests.fetch_add(1, Ordering::Relaxed);
                         let forwarding = async {
                             let request = (user_of(&call), call.request());
@@ -215,7 +211,7 @@ impl KvNode {
             self.count_if_delayed_by_move(&call);
             let loading = {
                 // What is borrowed outside of this block would take room in the future.
-                let result: Result<Answer, Fault> = result;
+                let result: Result<Answer, Failure> = result;
                 if let Some(line) = audit {
                     line.finish(result.as_ref());
                 }
@@ -230,7 +226,7 @@ impl KvNode {
                     _ => return Ok(answer),
                 }
             };
-            loading.await.map_err(|fault| failure_of_loading(call.request(), fault))
+            loading.await.map_err(|failure| failure_of_loading(call.request(), failure))
         };
         serving.right_future()
     }
@@ -250,7 +246,7 @@ impl KvNode {
         if let Some((to, probe)) = probe {
             let answer_by = Instant::now() + time_left;
             let probe = probe_to_forward(call, &probe, &raft.store);
-            let result = raft.peers.forward(to, &probe, answer_by, wait, HOPS_MAX).await;
+            let result = raft.peers.forward(to, probe, answer_by, wait, HOPS_MAX).await;
             if !matches!(result, ForwardResult::Answered(Ok(_))) {
                 raft.last_failed_relay.store(to.0, Ordering::Relaxed);
             }
@@ -290,7 +286,7 @@ impl KvNode {
         request: Request,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> Pin<Box<dyn Future<Output = Result<Answer, Fault>> + Send + '_>> {
+    ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send + '_>> {
         Box::pin(async move {
             match self.wait_for_raft(deadline).await {
                 Ok(_) => self.serve_request(request, deadline, origin).await,
@@ -343,7 +339,7 @@ impl KvNode {
             }
         };
         raft.peers
-            .forward(leader, &request_to_forward(call, &raft.store), deadline, give_up, hops)
+            .forward(leader, request_to_forward(call, &raft.store), deadline, give_up, hops)
             .await
     }
 
@@ -424,11 +420,11 @@ pub struct ForwardedRequests {
 impl Service for ForwardedRequests {
     fn call(
         &self,
-        request: Request,
+        envelope: Envelope,
         time_left: Duration,
         hops: u8,
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
-        let (node, (user, request)) = (Arc::clone(&self.node), Principal::open(request));
+        let (node, (user, request)) = (Arc::clone(&self.node), envelope.open());
         if node.is_stopping() {
             return Box::pin(ready(
                 Err(not_applied_failure(&request, Reason::ShuttingDown).into()),
@@ -436,10 +432,8 @@ impl Service for ForwardedRequests {
         }
         let may_be_slow = matches!(
             request,
-            Request::Get { revision: Some(_), .. }
-                | Request::List { revision: Some(_), .. }
-                | Request::Transaction { only_reads: true, .. }
-        );
+            Request::Get { revision: Some(_), .. } | Request::List { revision: Some(_), .. }
+        ) || matches!(&request, Request::Transaction { command, .. } if command.only_reads());
         let background = may_be_slow.then(|| self.background.clone());
         let work = node.lifecycle.begin_work();
         let serving = async move {
@@ -464,15 +458,15 @@ async fn is_answering(raft: &RunningRaft, node: NodeId, timeout: Duration) -> bo
     };
     let give_up = tokio::time::sleep(timeout);
     matches!(
-        raft.peers.forward(node, &read, Instant::now(), give_up, HOPS_MAX).await,
+        raft.peers.forward(node, read.into(), Instant::now(), give_up, HOPS_MAX).await,
         ForwardResult::Answered(_)
     )
 }
 
 /// Carries out a [`Step::Read`] that may wait for the disk.
-async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Fault>> {
+async fn read_files(raft: &RunningRaft, call: &Call, now: Time) -> Option<Result<Answer, Failure>> {
     let (call, store) = (call.clone(), raft.store.clone());
-    let read = move || read_answer(&call, now, &store).transpose();
+    let read = move || call.read(now, &store).transpose();
     raft.reader.for_sorting().run(read).await.transpose()
 }
 
@@ -490,7 +484,7 @@ async fn without_copies(
     raft: &RunningRaft,
     request: Request,
     answer: Answer,
-) -> Result<Answer, Fault> {
+) -> Result<Answer, Failure> {
     // The values were written before this transaction, but may not be applied here yet.
     let revision = if let Answer::Transaction(it) = &answer { it.revision } else { 0 };
     let deadline = Instant::now() + APPLY_WAIT_MAX;
@@ -506,6 +500,6 @@ async fn without_copies(
 }
 
 /// The failure for a request that had no effect. Only the failure of a write has an outcome.
-fn not_applied_failure(request: &Request, fault: impl Into<Fault>) -> Fault {
-    fault.into().with_outcome(request.is_write().then_some(Outcome::NotApplied))
+fn not_applied_failure(request: &Request, failure: impl Into<Failure>) -> Failure {
+    failure.into().with_outcome(request.is_write().then_some(Outcome::NotApplied))
 }

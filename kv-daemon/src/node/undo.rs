@@ -12,9 +12,9 @@ use kv_client::HttpRequest;
 use kv_client::http::Method;
 use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
 use kv_client::json::keys::KeyJson;
+use kv_service::internal::Changes;
 use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys, batch_request};
-use kv_service::internal::rights::{Principal, Refusal};
-use kv_service::internal::{Changes, Fault};
+use kv_service::internal::rights::{Denial, Principal};
 use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
@@ -54,14 +54,14 @@ impl Undo {
         self,
         changes: Changes,
         scope: UndoScope,
-    ) -> Result<(UndoReport, Option<Reason>), Fault> {
+    ) -> Result<(UndoReport, Option<Reason>), Failure> {
         let (mut plan, withheld) = changes.plan_undo(&scope)?;
         let (node, who) = (&self.node, self.origin.client.principal());
         changes.make_room(&mut plan, who, &node.quota.meter, node.value_bytes_max);
         let foresee = || changes.first_refusal(&plan, who, &node.quota.meter, node.value_bytes_max);
         let refusal = match self.is_dry_run.then(foresee).flatten() {
             Some((0, reason)) => {
-                return Err(Fault::from(reason).with_outcome(Some(Outcome::NotApplied)));
+                return Err(Failure::from(reason).with_outcome(Some(Outcome::NotApplied)));
             }
             Some((batch_count, reason)) => {
                 plan.batches.truncate(batch_count);
@@ -98,7 +98,7 @@ impl Undo {
                         None => self.note(&mut report, it),
                     });
                 }
-                Err(fault) => break fault,
+                Err(failure) => break failure,
             }
         };
         let has_written = !self.is_dry_run && report.restored + report.removed != 0;
@@ -158,7 +158,7 @@ impl Undo {
     }
 
     /// Returns for each key why it was left alone, if it was.
-    async fn write(&self, batch: &[Reversal]) -> Result<Vec<Option<Obstacle>>, Fault> {
+    async fn write(&self, batch: &[Reversal]) -> Result<Vec<Option<Obstacle>>, Failure> {
         let raft = self.node.require_serving()?;
         let answer = match batch {
             [only @ Reversal { key, before: Some(record), .. }]
@@ -180,8 +180,8 @@ impl Undo {
         let operations = match answer {
             Ok(Answer::Transaction(result)) => result.operations,
             Ok(_) => return Err(Reason::invalid("the answer is not that of a transaction").into()),
-            Err(fault) => {
-                let obstacle = batch[0].lease().and(lease_obstacle(&fault)).ok_or(fault)?;
+            Err(failure) => {
+                let obstacle = batch[0].lease().and(lease_obstacle(&failure)).ok_or(failure)?;
                 return Ok(vec![Some(obstacle); batch.len()]);
             }
         };
@@ -193,7 +193,7 @@ impl Undo {
     }
 
     /// Serves `request`, whose value is empty, with the value of `record`, a part at a time.
-    async fn stream(&self, request: Request, record: &Record) -> Result<Answer, Fault> {
+    async fn stream(&self, request: Request, record: &Record) -> Result<Answer, Failure> {
         let (node, length) = (&self.node, record.value_length());
         let put = StreamedPut::begin(request, Some(length as u64), Layout::STANDARD, random_bits());
         let mut put = put.ok_or(Reason::invalid("the value cannot be written in parts"))?;
@@ -216,11 +216,10 @@ impl Undo {
 }
 
 /// What the failure of a write with a lease says about that lease.
-fn lease_obstacle(fault: &Fault) -> Option<Obstacle> {
-    let Fault::Failure(Failure { reason, .. }) = fault else { return None };
-    match (reason, Refusal::of(reason)) {
-        (Reason::NoLease { .. }, _) => Some(Obstacle::LeaseEnded),
-        (_, Some(Refusal::Forbidden(_))) => Some(Obstacle::LeaseDenied),
+fn lease_obstacle(failure: &Failure) -> Option<Obstacle> {
+    match failure.reason {
+        Reason::NoLease { .. } => Some(Obstacle::LeaseEnded),
+        Reason::Denied(Denial::Forbidden(_)) => Some(Obstacle::LeaseDenied),
         _ => None,
     }
 }

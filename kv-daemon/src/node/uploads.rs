@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_service::internal::{Fault, Turns, Upload, UploadStep, pause_before_resending};
+use kv_service::internal::{Turns, Upload, UploadStep, pause_before_resending};
 use kv_service::request::{Failure, Request};
 use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
@@ -46,11 +46,10 @@ impl RunningRaft {
         command: Bytes,
         orders_values: bool,
         deadline: Instant,
-    ) -> Result<Outcome<Reply>, Fault> {
+    ) -> Result<Outcome<Reply>, Failure> {
         let store = self.store.clone();
-        let prepare = move || {
-            Proposal::new(&command, &store.view(), random_bits()).map_err(Fault::of_reading)
-        };
+        let prepare =
+            move || Proposal::new(&command, &store.view(), random_bits()).map_err(Failure::from);
         let proposal =
             if orders_values { self.reader.for_sorting().run(prepare).await? } else { prepare()? };
         let (turn, handle) = (Arc::new(Notify::new()), &self.handle);
@@ -147,9 +146,10 @@ impl KvNode {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let origin = RequestOrigin::of(client.without_audit());
-        while let Err(fault) = self.serve_request(request.clone(), deadline, origin.clone()).await {
+        while let Err(failure) = self.serve_request(request.clone(), deadline, origin.clone()).await
+        {
             let time_left = deadline.saturating_duration_since(Instant::now());
-            sleep(pause_before_resending(Failure::from(fault).reason, time_left)?).await;
+            sleep(pause_before_resending(Failure::from(failure).reason, time_left)?).await;
         }
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::internal::Fault;
 use kv_service::reference::{Records, first_chunk_in, read_chunk};
 use kv_service::request::Reason;
 use raft_core::values::{ValueId, ValueStore};
@@ -15,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::config::memory::{Shares, has_headroom};
 use crate::connection::body::{SMALL_BODY_BYTES, with_reservation};
 use crate::spawn;
+use kv_service::request::Failure;
 
 /// How many threads read at a time.
 const READERS_MAX: usize = 8;
@@ -54,7 +54,7 @@ impl ValueReader {
 
     /// Replaces the references in a result by their values. A result above the limit of memory is
     /// loaded alone, if the process has room for it and for its encoding.
-    pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Fault> {
+    pub async fn load<T: Records + Send + 'static>(&self, mut result: T) -> Result<T, Failure> {
         let bytes = result.load_cached(&self.values);
         if bytes == 0 {
             return Ok(result);
@@ -69,7 +69,7 @@ impl ValueReader {
         }
         let values = self.values.clone();
         let loading = self.run_with((result, memory), move |(result, _)| {
-            result.load(&values).map_err(|_| Fault::damaged(result.first_unloaded_key()))
+            result.load(&values).map_err(|_| Failure::damaged(result.first_unloaded_key()))
         });
         let ((mut result, memory), ()) = loading.await?;
         if kib != 0 {
@@ -81,7 +81,11 @@ impl ValueReader {
     }
 
     /// A copy of some bytes of a value.
-    pub async fn part(&self, reference: &[u8], mut range: Range<usize>) -> Result<Vec<u8>, Fault> {
+    pub async fn part(
+        &self,
+        reference: &[u8],
+        mut range: Range<usize>,
+    ) -> Result<Vec<u8>, Failure> {
         let mut bytes = Vec::with_capacity(range.len());
         while let Some((id, part)) = first_chunk_in(reference, &range) {
             range.start += part.len();
@@ -90,19 +94,19 @@ impl ValueReader {
         Ok(bytes)
     }
 
-    pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Fault> {
+    pub async fn chunk(&self, id: ValueId) -> Result<Bytes, Failure> {
         if let Some(chunk) = self.values.cached(id) {
             return Ok(chunk);
         }
         let values = self.values.clone();
-        self.run(move || read_chunk(&values, id).map_err(Fault::of_reading)).await
+        self.run(move || read_chunk(&values, id).map_err(Failure::from)).await
     }
 
     /// Runs work that may wait for the disk. Repeats it while a damaged value may still be repaired.
     pub async fn run<R: Send + 'static>(
         &self,
-        mut work: impl FnMut() -> Result<R, Fault> + Send + 'static,
-    ) -> Result<R, Fault> {
+        mut work: impl FnMut() -> Result<R, Failure> + Send + 'static,
+    ) -> Result<R, Failure> {
         Ok(self.run_with((), move |()| work()).await?.1)
     }
 
@@ -110,8 +114,8 @@ impl ValueReader {
     pub async fn run_with<S: Send + 'static, R: Send + 'static>(
         &self,
         mut state: S,
-        mut work: impl FnMut(&mut S) -> Result<R, Fault> + Send + 'static,
-    ) -> Result<(S, R), Fault> {
+        mut work: impl FnMut(&mut S) -> Result<R, Failure> + Send + 'static,
+    ) -> Result<(S, R), Failure> {
         let (mut pause, mut damaged_since) = (Duration::from_millis(10), None);
         loop {
             let reader = timeout(QUEUE_TIMEOUT, Arc::clone(&self.readers).acquire_owned());
@@ -122,7 +126,7 @@ impl ValueReader {
             });
             let result;
             (result, state, work) = task.await.map_err(|_| Reason::ShuttingDown)?;
-            if !matches!(result, Err(Fault::DamagedValue { .. }))
+            if !matches!(result, Err(Failure { reason: Reason::DamagedValue { .. }, .. }))
                 || self.repair_timeout <= damaged_since.get_or_insert_with(Instant::now).elapsed()
             {
                 return Ok((state, result?));

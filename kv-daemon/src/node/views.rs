@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_service::internal::rights::{Access, Modes, PrefixQuota, Principal, Role};
-use kv_service::internal::{Changes, Fault, LeasesOfOwner, View, Viewer, barrier, page_of};
+use kv_service::internal::{Changes, LeasesOfOwner, View, Viewer, barrier, page_of};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ListResult, ReadLevel, Reason, Request};
 use kv_service::store::shared::SharedStore;
@@ -51,7 +51,7 @@ impl KvNode {
         wants_ttls: bool,
         deadline: Instant,
         origin: RequestOrigin,
-    ) -> Result<(ListResult, Vec<Option<u64>>), Fault> {
+    ) -> Result<(ListResult, Vec<Option<u64>>), Failure> {
         let ttl_reader = wants_ttls.then(|| (origin.client.clone(), query.range.clone()));
         let request = Request::List { query, revision, level };
         let page = page_of(self.serve_request(request, deadline, origin).await?)?;

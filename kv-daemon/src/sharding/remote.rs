@@ -13,7 +13,6 @@
 #[path = "../../tests/wire/clusters.rs"]
 mod wire;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -311,8 +310,8 @@ impl RemoteClusters {
             call.headers.extend(self.caller().map(|it| (CALLER_HEADER.clone(), it)));
         }
         let request =
-            self.store.get().map_or(Cow::Borrowed(request), |it| user.enclose(request, it));
-        call.body = add_checksum(&encode_request(&request));
+            self.store.get().map_or_else(|| request.into(), |it| user.enclose(request, it));
+        call.body = add_checksum(&encode_request(request));
         call.headers.insert(&FORWARDED, HeaderValue::from(u16::from(hops)));
         let time_left_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
         let time_left_ms = u64::try_from(time_left_ms).unwrap_or(u64::MAX);
@@ -592,7 +591,7 @@ mod tests {
         for (reason, preferred_position) in [(Reason::NoLeader, 1), (Reason::Quota, 0)] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let urls = vec![format!("http://{}", listener.local_addr().unwrap()); 2];
-            let result = Err(Failure::from_reason(reason));
+            let result = Err(Failure::from(reason));
             let body = add_checksum(&kv_service::codec::encode_result(&result));
             let server = std::thread::spawn(move || {
                 let (mut socket, _) = listener.accept().unwrap();
@@ -652,7 +651,7 @@ mod tests {
             condition: Condition::default(),
         };
         let body = add_checksum(&encode_request(&request));
-        assert_eq!(decode_request(&remove_checksum(body.clone()).unwrap()), Ok(request));
+        assert_eq!(decode_request(&remove_checksum(body.clone()).unwrap()), Ok(request.into()));
         for offset in 0..body.len() {
             let mut changed = body.to_vec();
             changed[offset] ^= 4;

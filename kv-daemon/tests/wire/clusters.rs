@@ -8,7 +8,8 @@ use crate::recording::{check, variants};
 #[test]
 fn a_request_keeps_its_checksum_and_its_names() {
     let encode = |request: &Request| add_checksum(&encode_request(request));
-    let decode = |it: &Bytes| decode_request(&remove_checksum(it.clone()).unwrap()).unwrap();
+    let decode =
+        |it: &Bytes| decode_request(&remove_checksum(it.clone()).unwrap()).unwrap().request;
     check("ask-body", [("compact", Request::Compact { revision: 7 })], encode, decode);
     let names = [
         ("path", ASK_PATH),

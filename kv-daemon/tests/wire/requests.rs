@@ -12,20 +12,18 @@ use raft_core::types::{ClusterId, NodeId};
 use serde_json::json;
 
 use super::*;
-use crate::call::read::renewal_without_keys;
-use crate::destination::RANGE_NEEDS_TAG;
-use crate::fault::Fault;
+
 use crate::frame;
 use crate::key::Key;
 use crate::key_range::KeyRange;
 use crate::recording::{check, variants};
 use crate::request::*;
-use crate::rights::{self, Access, Change, Modes, Principal, Proof, Refusal, Role};
+use crate::rights::{self, Access, Change, Denial, Modes, Principal, Proof, Role};
 use crate::rights::{Rights, RightsCommand, Token, TokenId};
 use crate::shard_messages::*;
 use crate::sharding::gate::Sender;
 use crate::store::answers::fingerprint;
-use crate::store::command::{Command, Compare, HAS_NO_TTL, KeyOrRange, Operation};
+use crate::store::command::{Command, Compare, KeyOrRange, Operation};
 use crate::store::command::{Predicate, RecordField, Relation};
 use crate::store::files::{FileCommand, Finish, Layout};
 use crate::store::fingerprint::Fingerprint;
@@ -42,7 +40,12 @@ fn check_requests<T, const N: usize>(
     wrap: impl Fn(T) -> Request,
 ) {
     let requests = samples.map(|(name, it)| (name, wrap(it)));
-    check(group, requests, |it| encode_request(it).to_bytes(), |it| decode_request(it).unwrap());
+    check(
+        group,
+        requests,
+        |it| encode_request(it).to_bytes(),
+        |it| decode_request(it).unwrap().request,
+    );
 }
 
 /// Checks the results that `wrap` makes of the samples.
@@ -98,7 +101,7 @@ fn requests_keep_their_bytes() {
     let once = || Some(Bytes::from("once"));
     let condition = Condition { if_match, if_none_match, idempotency_key: once() };
     let level = ReadLevel::Linearizable;
-    let requests = variants!(Request:
+    let requests = variants!(WireRequest:
         "get" => Get { key: key(), revision: Some(7), level },
         "put" => Put { key: key(), value: "value".into(), condition: condition.clone() },
         "delete" => Delete { key: key(), condition },
@@ -113,7 +116,10 @@ fn requests_keep_their_bytes() {
         "compact" => Compact { revision: 7 },
         "shard" => Shard(Box::new(ShardRequest::Outcome(move_id()))),
     );
-    check_requests("request", requests, |it| it);
+    let encode_wire = |it: &WireRequest| encode(it.clone(), WireRequest::values).to_bytes();
+    check("request", requests, encode_wire, |it| {
+        decode("request", it, WireRequest::values).unwrap()
+    });
     let levels = variants!(ReadLevel:
         "linearizable" => Linearizable,
         "stale" => Stale { max_stale: None },
@@ -125,13 +131,51 @@ fn requests_keep_their_bytes() {
     let actions = variants!(LeaseAction:
         "grant" => Grant { id: 7, ttl_ms: 1000 },
         "revoke" => Revoke { id: 7 },
-        "renew" => Renew { id: 7 },
+        "renew" => Renew { id: 7, with_keys: true },
         "show" => Show { id: 7 },
         "list" => List { after: 7 },
     );
     let lease = |action| Request::Lease { action, key: None, idempotency_key: None };
     check_requests("lease", actions, lease);
-    check_requests("renewal", [("without-keys", 7)], |id| renewal_without_keys(id, Some(key())));
+    check_requests("renewal", [("without-keys", 7)], |id| {
+        let action = LeaseAction::Renew { id, with_keys: false };
+        Request::Lease { action, key: Some(key()), idempotency_key: None }
+    });
+}
+
+fn carrying(command: Bytes, only_reads: bool) -> Bytes {
+    let wire = WireRequest::Transaction { command, only_reads, idempotency_key: None };
+    encode(wire, WireRequest::values).to_bytes()
+}
+
+/// A write that passed for a read would be repeated after a timeout.
+#[test]
+fn what_travels_as_a_transaction_is_told_apart_and_has_to_say_whether_it_writes() {
+    let get = Command { then: vec![Operation::Get(key())], ..Command::default() };
+    let delete = Command { then: vec![Operation::Delete(KeyOrRange::One(key()))], ..get.clone() };
+    let change = RightsCommand::Change(vec![Change::EnsureRoot]);
+    let fetch = RightsCommand::Fetch { asker: name("a"), known: (1, 2) };
+    for (command, only_reads, request) in [
+        (get.encode(), true, get.into_request()),
+        (delete.encode(), false, delete.into_request()),
+        (change.encode(), false, change.into_request()),
+        (fetch.encode(), true, fetch.into_request()),
+        (FileCommand::Abandon(7).encode(), false, FileCommand::Abandon(7).into_request()),
+    ] {
+        let bytes = carrying(command.clone(), only_reads);
+        assert_eq!(encode_request(&request).to_bytes(), bytes);
+        assert_eq!(decode_request(&bytes), Ok(request.into()));
+        assert!(
+            decode_request(&carrying(command, !only_reads))
+                .unwrap_err()
+                .0
+                .contains("read-only flag")
+        );
+    }
+    decode_request(&carrying("?".into(), false)).expect_err("no command begins like this");
+    let guarded = |rest: &[u8]| carrying(Principal::Trusted.guard(&[rest]), false);
+    let compact = encode_request(Request::Compact { revision: 7 }).to_bytes();
+    decode_request(&guarded(&guarded(&compact))).expect_err("a request has one user");
 }
 
 #[test]
@@ -191,7 +235,7 @@ fn failures_keep_their_bytes() {
         "forming" => Forming,
         "restoring" => Restoring,
         "invalid" => Invalid { why: "why".into() },
-        "range-needs-tag" => Invalid { why: RANGE_NEEDS_TAG.into() },
+        "range-needs-tag" => RangeNeedsTag,
         "too-many-keys" => TooManyKeys,
         "moved" => Moved(Box::new(moved)),
         "several-clusters" => SeveralClusters { owners: [(name("b"), vec![key()])].into() },
@@ -204,18 +248,35 @@ fn failures_keep_their_bytes() {
         "removed" => Removed { others: vec!["http://b:1".into()] },
         "key-not-found" => KeyNotFound,
         "duplicate-key" => DuplicateKey { key: key() },
+        // These are checked below.
+        "" => Denied(Denial::NoToken),
+        "" => DamagedValue { key: None },
+        "" => PartOfStore { advice: String::new() },
+        "" => Unready(Unready::Floor),
     );
-    check_results("reason", reasons, |it| Err(Failure::from_reason(it)));
+    let encode = |failure: &Failure| encode_result(&Err(failure.clone())).to_bytes();
+    let decode = |bytes: &Bytes| decode_result(bytes).unwrap().unwrap_err();
+    let reasons = reasons.into_iter().filter(|it| !it.0.is_empty());
+    check("reason", reasons.map(|(name, it)| (name, it.into())), encode, decode);
+    let part = Failure::from(Reason::PartOfStore { advice: "so ask each, or all".into() });
+    let why = "This store has several clusters, so ask each, or all";
+    assert_eq!(encode(&part), encode(&Reason::invalid(why).into()));
+    assert_eq!(decode(&encode(&part)), part);
+    for (unready, reason) in [
+        (Unready::Floor, Reason::Restoring),
+        (Unready::Tokens, Reason::NoLeader),
+        (Unready::NotTheMember(name("b")), Reason::MapMissing { cluster: name("b") }),
+    ] {
+        assert_eq!(decode(&encode(&Reason::from(unready).into())), reason.into());
+    }
     let outcomes = variants!(Outcome: "not-applied" => NotApplied, "unknown" => Unknown,);
     check_results("outcome", outcomes, |it| {
         Err(Failure { reason: Reason::Busy, outcome: Some(it) })
     });
 
-    let encode = |failure| encode_result(&Err(failure)).to_bytes();
-    let decode = |bytes: &Bytes| decode_result(bytes).unwrap().unwrap_err();
-    let damage = [("damaged-value", Fault::damaged(None).after_write())];
-    check("fault", damage, |it| encode(it.clone().into()), |it| Fault::from_wire(decode(it)));
-    let refusals = variants!(Refusal:
+    let damage = [("damaged-value", Failure::damaged(None).after_write())];
+    check("fault", damage, encode, decode);
+    let refusals = variants!(Denial:
         "no-token" => NoToken,
         "unknown-token" => UnknownToken,
         "forbidden" => Forbidden("why".into()),
@@ -232,16 +293,11 @@ fn failures_keep_their_bytes() {
         "invalid" => Invalid("why".into()),
         "not-possible" => NotPossible("why".into()),
         "no-quota" => NoQuota,
-        "over-quota" => OverQuota {
+        "over-quota" => OverQuota(Box::new(OverQuota {
             prefix: "p".into(), used: 1, limit: 2, needed: 3, never_fits: true
-        },
+        })),
     );
-    check(
-        "refusal",
-        refusals,
-        |it| encode(Failure::from_reason(it.clone().into())),
-        |it| Refusal::of(&decode(it).reason).unwrap(),
-    );
+    check("refusal", refusals.map(|(name, it)| (name, Reason::Denied(it).into())), encode, decode);
 }
 
 #[test]
@@ -411,10 +467,12 @@ fn transactions_keep_their_bytes() {
         "value" => Value(Relation::Equal, "v".into()),
         "among" => RevisionAmong(vec![7, 300]),
         "not-among" => RevisionNotAmong(vec![7, 300]),
-        "unchanged-since" => RevisionNotAmong(vec![u64::MAX, 7]),
+        "unchanged-since" => UnchangedSince(7),
+        "has-none" => HasNoTtl,
     );
-    check_commands("predicate", predicates, when_key);
-    check_commands("ttl", [("has-none", HAS_NO_TTL)], when_key);
+    let [number, value, among, not_among, unchanged, has_no_ttl] = predicates;
+    check_commands("predicate", [number, value, among, not_among, unchanged], when_key);
+    check_commands("ttl", [has_no_ttl], when_key);
     let fields = variants!(RecordField:
         "version" => Version,
         "create-revision" => CreateRevision,
@@ -526,11 +584,11 @@ fn users_and_rights_keep_their_bytes() {
     let request = Request::Compact { revision: 7 };
     let encode = |user: &Principal| user.guard(&[&encode_request(&request).to_bytes()]);
     check("guard", users, encode, |guard| {
-        let (command, only_reads) = (guard.clone(), false);
-        let opened =
-            Principal::open(Request::Transaction { command, only_reads, idempotency_key: None });
-        assert_eq!(opened.1, request);
-        opened.0
+        let bytes = carrying(guard.clone(), false);
+        let envelope = decode_request(&bytes).unwrap();
+        assert_eq!(encode_request(envelope.clone()).to_bytes(), bytes);
+        assert_eq!(envelope.request, request);
+        envelope.user.unwrap()
     });
 
     let (user, role) = (|| "u".to_owned(), || "r".to_owned());

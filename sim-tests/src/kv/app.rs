@@ -39,6 +39,7 @@ use crate::app::task::Task;
 use crate::app::uploads::Uploader;
 use crate::app::{AnswerKind, App, OpId};
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan, ValueSettings};
+use kv_service::internal::rights::Envelope;
 
 /// The key-value service. This type has no values; it only implements [`App`].
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +53,7 @@ pub(super) const ALL_KEYS: u16 = u16::MAX;
 
 impl App for Kv {
     type State = SharedStore;
-    type Request = Request;
+    type Request = Envelope;
     type Answer = KvResult;
     type Call = KvCall;
 
@@ -71,7 +72,7 @@ impl App for Kv {
     }
 
     /// A delete with `?prev` and an idempotency key, and a compaction.
-    fn requests_to_hide(state: &SharedStore, id: ValueId) -> Vec<Request> {
+    fn requests_to_hide(state: &SharedStore, id: ValueId) -> Vec<Envelope> {
         let all =
             ListQuery { limit: 1000, range: KeyRange::with_prefix(b"k"), ..ListQuery::default() };
         let holder = state.list(&all).items.into_iter().find(|(_, record)| {
@@ -81,14 +82,14 @@ impl App for Kv {
         let then = vec![Operation::Get(key.clone()), Operation::Delete(KeyOrRange::One(key))];
         let delete = Command { then, ..Command::default() }.into_request();
         vec![
-            delete.with_idempotency_key(Some(id.to_string().into())),
-            Request::Compact { revision: state.revision() + 1 },
+            delete.with_idempotency_key(Some(id.to_string().into())).into(),
+            Request::Compact { revision: state.revision() + 1 }.into(),
         ]
     }
 
-    fn request_to_store(key: u64, value: Bytes) -> Option<Request> {
+    fn request_to_store(key: u64, value: Bytes) -> Option<Envelope> {
         let key = format!("stored/{key}").into();
-        Some(Request::Put { key, value, condition: Condition::default() })
+        Some(Request::Put { key, value, condition: Condition::default() }.into())
     }
 
     fn empty_state_up_to_level(level_max: u32) -> SharedStore {
@@ -101,7 +102,7 @@ impl App for Kv {
     /// Builds the request for a planned operation. `op.size` has two uses: it is the size of the
     /// value, and it is the random number that selects details such as the direction of a list.
     /// `id` cannot select them: all pages of a list need the same direction, but their ids differ.
-    fn make_request(op: &ClientOp, id: OpId, last_answer: Option<&KvResult>) -> Request {
+    fn make_request(op: &ClientOp, id: OpId, last_answer: Option<&KvResult>) -> Envelope {
         let key = key_name(op.key);
         let value = || {
             // The value begins with the operation's id, so it is unique.
@@ -196,10 +197,12 @@ impl App for Kv {
         // Divide by 8 first, because the lowest bits of the size already select the variant of the
         // request.
         let has_idempotency_key = (op.size / 8).is_multiple_of(4);
-        request.with_idempotency_key(has_idempotency_key.then(|| Bytes::from(id.to_string())))
+        request
+            .with_idempotency_key(has_idempotency_key.then(|| Bytes::from(id.to_string())))
+            .into()
     }
 
-    fn is_write(request: &Request) -> bool {
+    fn is_write(Envelope { request, .. }: &Envelope) -> bool {
         request.is_write()
     }
 
@@ -210,9 +213,10 @@ impl App for Kv {
                 let header_digest = mix(mix(1, u64::from(*succeeded)), *revision);
                 operations.iter().map(digest_result).fold(header_digest, mix)
             }
-            Reply::Refused(_) => 2,
+            Reply::Aborted(_) => 2,
             Reply::Compacted { oldest } => mix(8, *oldest),
-            Reply::Malformed(_) => 3,
+            Reply::Malformed(_) | Reply::Denied(_) => 3,
+            Reply::Unprepared => mix(7, 0),
             Reply::WrongCluster(WrongCluster::Frozen) => 19,
             Reply::WrongCluster(_) => 4,
             Reply::MapSet { epoch, changed } => mix(mix(5, epoch.0), u64::from(*changed)),
@@ -280,7 +284,7 @@ impl App for Kv {
         }
     }
 
-    fn is_safe_to_retry(request: &Request) -> bool {
+    fn is_safe_to_retry(Envelope { request, .. }: &Envelope) -> bool {
         request.idempotency_key().is_some()
     }
 
@@ -299,9 +303,9 @@ impl App for Kv {
         }
     }
 
-    fn first_shard_map_request(plan: &Plan, cluster: Cluster) -> Option<Request> {
+    fn first_shard_map_request(plan: &Plan, cluster: Cluster) -> Option<Envelope> {
         let map_json = Bytes::from(initial_shard_map(plan).to_json());
-        Some(Request::SetMap { cluster: to_cluster_name(cluster), map_json })
+        Some(Request::SetMap { cluster: to_cluster_name(cluster), map_json }.into())
     }
 
     fn any_served_key(state: &SharedStore) -> Option<u16> {
@@ -329,8 +333,8 @@ impl App for Kv {
         sharding::check_moves_ended(&Vec::from_iter(states.iter().map(|state| state.view())))
     }
 
-    fn reencode_request(request: Request) -> Request {
-        let bytes = codec::encode_request(&request).to_bytes();
+    fn reencode_request(request: Envelope) -> Envelope {
+        let bytes = codec::encode_request(request).to_bytes();
         codec::decode_request(&bytes).expect("an encoded message can be decoded")
     }
 
@@ -453,7 +457,7 @@ fn lease_request(op: &ClientOp, value: Bytes) -> Request {
     let action = match op.size % 8 {
         0 => LeaseAction::Grant { id: 0, ttl_ms },
         1 => LeaseAction::Grant { id, ttl_ms },
-        2 | 3 => LeaseAction::Renew { id },
+        2 | 3 => LeaseAction::Renew { id, with_keys: true },
         4 if op.size.is_multiple_of(3) => LeaseAction::List { after: 0 },
         4 => LeaseAction::Revoke { id },
         5 if op.size.is_multiple_of(3) => LeaseAction::Show { id },
@@ -559,7 +563,7 @@ mod tests {
             let (leader, leader_term) = (Some(me), Some(Term(1)));
             let view =
                 NodeView { me, leader, leader_term, last_contact: None, is_restoring: false };
-            let mut call = KvCall::new(request, Time::NEVER, 0, false);
+            let mut call = KvCall::new(request.into(), Time::NEVER, 0, false);
             let CallStep::Propose(command) = call.step(Time(0), &view, &store, CallInput::Begin)
             else {
                 panic!("a leader proposes a put");

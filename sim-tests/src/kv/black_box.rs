@@ -125,6 +125,8 @@ fn split_into_groups(history: &History) -> Vec<Group<'_>> {
         }
         Request::Lease { .. }
         | Request::List { .. }
+        | Request::Upload { .. }
+        | Request::Rights(_)
         | Request::SetMap { .. }
         | Request::Shard(_)
         | Request::Compact { .. } => false,
@@ -175,7 +177,7 @@ fn all_keys(history: &History) -> Vec<Bytes> {
             request.key().map(&mut add);
             continue;
         };
-        let Command { compares, then, otherwise } = Command::decode(command).unwrap_or_default();
+        let Command { compares, then, otherwise } = Command::clone(command);
         for compare in &compares {
             if let KeyOrRange::One(key) = &compare.keys {
                 add(key);
@@ -210,11 +212,15 @@ impl Action {
                 (key, condition, TransactionStep::Delete(vec![key]))
             }
             Request::Transaction { command, .. } => {
-                let command = Command::decode(command).ok().filter(|it| !is_random(it))?;
-                return Action::of_transaction(&command, all_keys);
+                return Action::of_transaction(
+                    Some(command).filter(|it| !is_random(it))?,
+                    all_keys,
+                );
             }
             Request::Lease { .. }
             | Request::List { .. }
+            | Request::Upload { .. }
+            | Request::Rights(_)
             | Request::SetMap { .. }
             | Request::Shard(_)
             | Request::Compact { .. } => return None,

@@ -1,19 +1,16 @@
 //! Runs the daemon's request handling. Some puts are streamed, and every answer gets its values
 //! before it leaves the node.
 
-use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
 use kv_service::internal::rights::{Principal, request_to_forward, with_user};
-use kv_service::internal::{
-    Fault, barrier, can_stream, failure_of_loading, pause_before_resending,
-};
+use kv_service::internal::{barrier, can_stream, failure_of_loading, pause_before_resending};
 use kv_service::quota::Meter;
 use kv_service::reference::Records;
 use kv_service::request::{Failure, ReadLevel, Reason, Request};
-use kv_service::store::command::Command;
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::StreamedPut;
 use raft_core::membership::Membership;
@@ -23,6 +20,7 @@ use super::admission::NodeConditions;
 use super::app::{Kv, KvResult};
 use crate::app::{Call, CallInput, CallStep, NodeView};
 use crate::rng::Rng;
+use kv_service::internal::rights::Envelope;
 
 /// With this much time left, a part is sent again.
 const RESEND_TIME: Duration = Duration::from_millis(100);
@@ -32,8 +30,8 @@ pub struct KvCall {
     /// For a streamed put, the call of its current request.
     call: call::Call,
     user: Principal,
-    /// The request with its user, from a step that forwards it until the next step.
-    forwarded: Option<Request>,
+    /// The request of `call`. From a step that forwards it until the next step, it may have its user.
+    envelope: Envelope,
     id: u64,
     is_from_client: bool,
     floor: u32,
@@ -59,20 +57,20 @@ enum StreamStage {
 }
 
 impl Call<Kv> for KvCall {
-    fn new(request: Request, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
+    fn new(envelope: Envelope, deadline: Time, hops: u8, follows_redirects: bool) -> KvCall {
         // The client knows only the first shard map (epoch 1), so a node with a newer map can
         // redirect it.
         let client_epoch = follows_redirects.then_some(1);
-        let (user, request) = Principal::open(request);
+        let (user, request) = envelope.open();
         let may_use_relay = request != barrier(ReadLevel::Linearizable);
         let call =
             with_user(call::Call::new(request, deadline, hops, Limits::default()), user.clone());
         let call = call.with_client_epoch(client_epoch).with_relay(may_use_relay);
         let conditions = NodeConditions::default();
         KvCall {
+            envelope: call.request().into(),
             call,
             user,
-            forwarded: None,
             id: 0,
             is_from_client: hops == 0,
             floor: 0,
@@ -93,8 +91,8 @@ impl Call<Kv> for KvCall {
         self.conditions = NodeConditions::random(self.id);
     }
 
-    fn request(&self) -> &Request {
-        self.forwarded.as_ref().unwrap_or(self.call.request())
+    fn request(&self) -> &Envelope {
+        &self.envelope
     }
 
     fn step(
@@ -104,7 +102,7 @@ impl Call<Kv> for KvCall {
         state: &SharedStore,
         input: CallInput<Kv>,
     ) -> CallStep<Kv> {
-        self.forwarded = None;
+        self.envelope.user = None;
         if matches!(input, CallInput::Begin) && self.is_from_client && self.stream.is_none() {
             self.begin_stream(state);
         }
@@ -134,10 +132,8 @@ impl Call<Kv> for KvCall {
         };
         let step =
             self.conditions.step(&mut self.call, (now, &local_view, input), (state, self.floor));
-        if let Step::Forward { .. } | Step::ForwardToCluster { .. } = step
-            && let Cow::Owned(request) = request_to_forward(&self.call, state)
-        {
-            self.forwarded = Some(request);
+        if let Step::Forward { .. } | Step::ForwardToCluster { .. } = step {
+            self.envelope = request_to_forward(&self.call, state);
         }
         match step {
             Step::Propose(command) => CallStep::Propose(command),
@@ -161,8 +157,10 @@ impl Call<Kv> for KvCall {
         me: NodeId,
         membership: &Membership,
         last_failed: NodeId,
-    ) -> Option<(NodeId, Request, u8)> {
-        self.call.probe(me, membership, last_failed).map(|(to, probe)| (to, probe, call::HOPS_MAX))
+    ) -> Option<(NodeId, Envelope, u8)> {
+        self.call
+            .probe(me, membership, last_failed)
+            .map(|(to, probe)| (to, probe.into(), call::HOPS_MAX))
     }
 
     fn has_waited_for_move(&self) -> bool {
@@ -188,19 +186,17 @@ impl KvCall {
     /// Streams every second put of several chunks. Each attempt decides anew.
     fn begin_stream(&mut self, store: &SharedStore) -> Option<()> {
         let (layout, mut rng) = (store.layout()?, Rng::new(self.id));
-        let mut request = self.request().clone();
+        let mut request = self.call.request().clone();
         let rest = match &mut request {
             Request::Put { key, value, .. }
                 if can_stream(key, value.len() as u64, store, &Meter::new(u64::MAX)) =>
             {
                 std::mem::take(value)
             }
-            Request::Transaction { command, .. } if store.ownership().is_none() => {
-                let mut transaction =
-                    Command::decode(command).ok().filter(|it| it.otherwise.is_empty())?;
-                let value = std::mem::take(transaction.values_mut().pop()?);
-                *command = transaction.encode();
-                value
+            Request::Transaction { command, .. }
+                if store.ownership().is_none() && command.otherwise.is_empty() =>
+            {
+                std::mem::take(Arc::make_mut(command).values_mut().pop()?)
             }
             _ => return None,
         };
@@ -217,6 +213,7 @@ impl KvCall {
     }
 
     fn begin_request(&mut self, request: Request) {
+        self.envelope = (&request).into();
         let call = call::Call::new(request, self.call.deadline(), 0, Limits::default());
         self.call = with_user(call.with_relay(true), self.user.clone());
     }
@@ -253,8 +250,8 @@ impl KvCall {
             assert_ne!(failure.reason, Reason::IdempotencyKeyReused, "a retry is not recognized");
         })?;
         if answer.load_cached(store.values()) != 0 {
-            let loaded = answer.load(store.values()).map_err(Fault::of_reading);
-            loaded.map_err(|it| failure_of_loading(self.request(), it))?;
+            let loaded = answer.load(store.values()).map_err(Failure::from);
+            loaded.map_err(|it| failure_of_loading(self.call.request(), it))?;
         }
         Ok(answer)
     }

@@ -8,7 +8,6 @@ use std::fmt;
 
 use bytes::Bytes;
 use kv_service::request::{Answer, Condition, Failure, Outcome, ReadLevel, Request};
-use kv_service::store::command::Command;
 use raft_core::types::{Index, Term, Time};
 
 use super::moves::MoveEvent;
@@ -256,6 +255,8 @@ impl Operation {
             | Request::Delete { .. }
             | Request::Transaction { .. }
             | Request::Lease { .. }
+            | Request::Upload { .. }
+            | Request::Rights(_)
             | Request::SetMap { .. }
             | Request::Shard(_)
             | Request::Compact { .. } => true,
@@ -314,10 +315,8 @@ impl fmt::Display for Operation {
                 write!(f, " delete {key:?}")?;
                 write_condition(f, condition)?;
             }
-            Request::Transaction { command, .. } => match Command::decode(command) {
-                Ok(command) => write!(f, " {command:?}")?,
-                Err(why) => write!(f, " invalid transaction: {why:?}")?,
-            },
+            Request::Transaction { command, .. } => write!(f, " {command:?}")?,
+            Request::Upload { .. } | Request::Rights(_) => write!(f, " {:?}", self.request)?,
             Request::Lease { action, .. } => write!(f, " {action:?}")?,
             Request::List { query, .. } => write!(f, " list {query:?}")?,
             Request::Compact { revision } => write!(f, " compact to {revision}")?,

@@ -52,7 +52,7 @@ impl Observer<Kv> for HistoryRecorder {
         match event {
             TraceEvent::OpBegun { planned, request, to, .. } => {
                 self.watches.poll(now, *to, view);
-                self.history.begin(now, planned.client.into(), (*request).clone());
+                self.history.begin(now, planned.client.into(), request.request.clone());
             }
             TraceEvent::OpEnded { op, end, .. } => {
                 let is_write = self.history.operation(*op).request.is_write();
@@ -95,7 +95,7 @@ impl Observer<Kv> for HistoryRecorder {
                     let cluster = view.plan().cluster_of(*machine);
                     move_checker.check_wait_reason(
                         cluster,
-                        request,
+                        &request.request,
                         *applied_at_arrival,
                         replica.applied(),
                     )?;

@@ -15,6 +15,8 @@ use raft_core::types::Time;
 use super::app::{ALL_KEYS, Kv, KvResult};
 use crate::app::limits::Limiter;
 use crate::plan::{BULK_VALUE_BYTES_MIN, Plan};
+use kv_service::internal::rights::Envelope;
+use kv_service::sharding::importer::Input;
 
 /// More than small disks have room for.
 const HISTORY_BYTES_MAX: u64 = 1 << 20;
@@ -92,7 +94,7 @@ impl Limiter<Kv> for KvLimiter {
         commands.extend(self.retention.due_command(&self.store, disks));
     }
 
-    fn refusal(&self, request: &Request) -> Option<KvResult> {
+    fn refusal(&self, Envelope { request, .. }: &Envelope) -> Option<KvResult> {
         let is_known_full =
             self.is_over_quota() && self.bulk_quota().0.would_be_reached_by(BULK_VALUE_BYTES_MIN);
         if !self.quota.try_reserve(request, &self.store) {
@@ -111,8 +113,8 @@ impl Limiter<Kv> for KvLimiter {
 
     fn allows_command(&self, command: &Bytes) -> bool {
         let Ok(LogCommand::Move(command)) = LogCommand::decode(command) else { return true };
-        let MoveCommand::ImportPiece(_, piece) = *command else { return true };
-        let is_allowed = self.quota.has_room_for_piece(&piece, &self.store);
+        let MoveCommand::ImportPiece(_, piece) = &*command else { return true };
+        let is_allowed = Input::of_full_store(&command, &self.quota, &self.store).is_none();
         let exceeds_quota = self.is_over_quota() && BULK_VALUE_BYTES_MIN <= piece.len() as u64;
         assert!(!(is_allowed && exceeds_quota), "an import exceeds the quota");
         is_allowed

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kv_service::store::LogCommand;
 use kv_service::store::command::{Command, Operation, Predicate, Relation, Reply};
-use kv_service::store::files::{FileCommand, Finish, UNPREPARED};
+use kv_service::store::files::{FileCommand, Finish};
 use kv_service::store::ownership::WrongCluster;
 use kv_service::store::query::SortBy;
 use raft_core::types::Index;
@@ -35,7 +35,7 @@ impl Staging {
         reply_digest: u64,
         marks: &mut CoverageMarks,
     ) -> Result<Option<Bytes>, String> {
-        let is_unprepared = reply_digest == Kv::digest_reply(&UNPREPARED);
+        let is_unprepared = reply_digest == Kv::digest_reply(&Reply::Unprepared);
         let command = match FileCommand::decode(entry) {
             None | Some(Err(_)) => entry.clone(),
             Some(Ok(FileCommand::Finish(finish))) => {

@@ -78,7 +78,7 @@ impl Task<Kv> for ImportTask {
         match self.importer.step(now, &self.store.view(), input) {
             Step::Propose(command) => TaskStep::Propose(command),
             Step::Ask(member, request) => {
-                TaskStep::SendRequest(cluster_of(&member.id), request.into())
+                TaskStep::SendRequest(cluster_of(&member.id), Request::from(request).into())
             }
             Step::Wait(pause) => TaskStep::Wait(pause),
         }
@@ -218,12 +218,12 @@ impl OperatorTask {
     fn send_map(&mut self, map: &ShardMap) -> TaskStep<Kv> {
         self.stage = Stage::SendingMap;
         let (cluster, map_json) = (to_cluster_name(self.coordinator), map.to_json().into());
-        TaskStep::SendRequest(self.coordinator, Request::SetMap { cluster, map_json })
+        TaskStep::SendRequest(self.coordinator, Request::SetMap { cluster, map_json }.into())
     }
 }
 
 fn ask_for_report(cluster: Cluster, known_epoch: Epoch) -> TaskStep<Kv> {
-    TaskStep::SendRequest(cluster, ShardRequest::Report { known_epoch }.into())
+    TaskStep::SendRequest(cluster, Request::from(ShardRequest::Report { known_epoch }).into())
 }
 
 fn extract_report(input: TaskInput<Kv>) -> Option<Report> {

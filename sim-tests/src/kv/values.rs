@@ -57,7 +57,7 @@ fn written_values(write: &Operation) -> Vec<(Bytes, Bytes)> {
     match &write.request {
         Request::Put { key, value, .. } => vec![(key.clone(), value.clone())],
         Request::Transaction { command, .. } => {
-            let command = Command::decode(command).unwrap_or_default();
+            let command = Command::clone(command);
             let operations = match write.answer_and_index() {
                 Some((Answer::Transaction(it), _)) => with_nested(branch(&command, it.succeeded)),
                 _ => all_operations(&command).collect(),
@@ -94,7 +94,7 @@ fn returned_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
         }
         (Request::List { .. }, Answer::Listed(page)) => listed_values(page),
         (Request::Transaction { command, .. }, Answer::Transaction(result)) => {
-            let command = Command::decode(command).unwrap_or_default();
+            let command = Command::clone(command);
             let mut pending = Vec::from_iter(branch(&command, result.succeeded).iter().rev());
             let mut values = Vec::new();
             for result in &result.operations {

@@ -405,8 +405,8 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         Request::Delete { key, condition } => {
             Some(WriteContent::OneKey(key.clone(), None, key_conditions(condition)))
         }
-        Request::Transaction { command, only_reads: false, .. } => {
-            Command::decode(command).ok().map(|command| content_of_transaction(&command))
+        Request::Transaction { command, .. } if !command.only_reads() => {
+            Some(content_of_transaction(command))
         }
         Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
             let key = key.clone().unwrap_or_default();
@@ -421,6 +421,8 @@ fn content_of_request(request: &Request) -> Option<WriteContent> {
         | Request::Transaction { .. }
         | Request::Lease { .. }
         | Request::List { .. }
+        | Request::Upload { .. }
+        | Request::Rights(_)
         | Request::SetMap { .. }
         | Request::Shard(_)
         | Request::Compact { .. } => None,
@@ -478,7 +480,7 @@ fn content_of_transaction(command: &Command) -> WriteContent {
             command::Predicate::RevisionNotAmong(revisions) => {
                 Some(KeyCondition::RevisionNotAmong(revisions.clone()))
             }
-            command::Predicate::Number(..) | command::Predicate::Value(..) => None,
+            _ => None,
         };
         let conditions: Vec<KeyCondition> =
             command.compares.iter().map(to_key_condition).collect::<Option<_>>()?;

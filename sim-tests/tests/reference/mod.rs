@@ -6,7 +6,7 @@ mod strategies;
 
 use kv_service as service;
 use kv_service::store::Store;
-use kv_service::store::command::{Refusal, Reply};
+use kv_service::store::command::{Abort, Reply};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use proptest::prelude::*;
@@ -117,17 +117,17 @@ fn reply_of(model: &mut ReferenceStore, command: &Command) -> Reply {
         if let Operation::Expire { expiry: Expiry::WithLease { id }, .. } = *operation
             && model.lease_number(id).is_none()
         {
-            return Reply::Refused(Refusal::NoLease { id });
+            return Reply::Aborted(Abort::NoLease { id });
         }
     }
     match model.execute(command, Time::default()) {
         Some(Answer::Transaction(result)) => Reply::Transaction(result),
-        _ => Reply::Refused(reason_for_refusal(model, command)),
+        _ => Reply::Aborted(reason_for_refusal(model, command)),
     }
 }
 
 /// The model does not say why it refuses a transaction. The first step that fails shows why.
-fn reason_for_refusal(model: &ReferenceStore, command: &Command) -> Refusal {
+fn reason_for_refusal(model: &ReferenceStore, command: &Command) -> Abort {
     let first_steps = |count| {
         let mut steps = Vec::new();
         model.choose_steps(command, &mut steps);
@@ -139,12 +139,12 @@ fn reason_for_refusal(model: &ReferenceStore, command: &Command) -> Refusal {
         |count: &usize| model.clone().run_steps(first_steps(*count), Time::default()).is_none();
     match (1..).find(fails).and_then(|count| first_steps(count).pop()) {
         Some(Step::Run(Operation::Query(query))) if Some(model.revision) < query.revision => {
-            Refusal::FutureRevision { current: model.revision }
+            Abort::FutureRevision { current: model.revision }
         }
         Some(Step::Run(Operation::Query(_))) => {
-            Refusal::Compacted { oldest: model.compacted_revision }
+            Abort::Compacted { oldest: model.compacted_revision }
         }
-        _ => Refusal::KeyNotFound,
+        _ => Abort::KeyNotFound,
     }
 }
 

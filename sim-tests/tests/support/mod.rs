@@ -236,7 +236,7 @@ impl HistoryGenerator {
 
     fn execute(&mut self, rng: &mut Rng, open_request: &mut OpenRequest) {
         let command = match &open_request.request {
-            Request::Transaction { command, only_reads: false, .. } => Some(command.clone()),
+            Request::Transaction { command, .. } if !command.only_reads() => Some(command.encode()),
             request => Command::encode_request(request),
         };
         if let Some(command) = command {
@@ -268,7 +268,7 @@ impl HistoryGenerator {
             }
             Request::List { query, .. } => Answer::Listed(store.list(query)),
             Request::Transaction { command, .. } => {
-                let reply = store.clone().apply(command);
+                let reply = store.clone().apply(&command.encode());
                 answer_of(&open_request.request, reply).expect("the store refuses nothing here")
             }
             _ => unreachable!("writes were handled above"),

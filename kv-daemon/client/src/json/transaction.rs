@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Expiry, KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListShape};
 use kv_service::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+    Command, Compare, KeyOrRange, NO_TTL_VERSION, Operation, Predicate, RecordField, Relation,
 };
 use kv_service::units::parse_duration;
 use serde::de::{Error as _, Visitor};
@@ -287,7 +287,7 @@ impl<'a> Fields<'a> {
         };
         let predicate = match (field, self.value.take()) {
             (Some(field), Some(Scalar::Number(number))) => {
-                Predicate::Number(field, relation, number)
+                Predicate::decode_number(field, relation, number)
             }
             (Some(_), _) => return Err("this `target` must be compared with a number".to_owned()),
             (None, Some(Scalar::Number(_))) => {
@@ -442,7 +442,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
 /// Converts a transaction to the JSON that [`parse`] reads.
 ///
 /// Returns `None` if the transaction uses something that the JSON format cannot express:
-/// `Predicate::RevisionAmong`, `Predicate::RevisionNotAmong`, `Operation::Query` or
+/// `Predicate::RevisionAmong`, `Predicate::RevisionNotAmong`, `Predicate::UnchangedSince`, `Operation::Query` or
 /// `Operation::PutKeepingExpiry` without a value.
 pub fn to_json(command: &Command) -> Option<Value> {
     let compares: Vec<Value> = command.compares.iter().map(compare_json).collect::<Option<_>>()?;
@@ -473,7 +473,12 @@ fn compare_json(compare: &Compare) -> Option<Value> {
             insert_bytes(&mut fields, "value", value);
             relation
         }
-        Predicate::RevisionAmong(_) | Predicate::RevisionNotAmong(_) => return None,
+        Predicate::HasNoTtl => {
+            fields.insert("target".into(), "version".into());
+            fields.insert("value".into(), NO_TTL_VERSION.into());
+            &Relation::Less
+        }
+        _ => return None,
     };
     let op = match relation {
         Relation::Equal => "=",

@@ -2,11 +2,12 @@
 //! a *member* is a whole cluster in that map, not a node.
 
 use bytes::Bytes;
-use carp::{Change, ClusterName, Epoch, Member, Pace, ShardMap, ShardMapError};
+use carp::{Change, ClusterName, Epoch, Member, MemberState, Pace, ShardMap, ShardMapError};
 
 use super::{AdminError, Refusal, to_sentence};
 use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
+use crate::sharding::fork::adopted_map;
 
 /// What an operator wants to change.
 #[derive(Clone, Debug)]
@@ -21,11 +22,33 @@ pub enum MapChange {
     LimitCopyRate(u64),
     /// Replace the map with this JSON, which lists the members and the planned owner of each slot.
     Replace(Bytes),
+    /// Move the slot of this key or tag to that cluster, and leave it there.
+    Pin(Bytes, ClusterName),
+    /// Give this cluster the URLs of its present nodes.
+    FollowNodes {
+        /// Those that the map has to have now.
+        listed: Vec<String>,
+        /// The new ones.
+        urls: Vec<String>,
+    },
+    /// Give up this cluster's map for one that contradicts it.
+    Adopt {
+        /// The member that has the other map.
+        from: ClusterName,
+        /// Whether slots may get another owner without their keys.
+        accepts_data_loss: bool,
+    },
 }
 
 impl MapChange {
-    /// The map after the change. The error says why the change cannot be made.
-    pub fn apply(self, mut map: ShardMap) -> Result<ShardMap, String> {
+    /// The map after the change that the cluster `own` makes. `reports` are those of the members that have
+    /// answered. The error says why the change cannot be made.
+    pub fn apply(
+        self,
+        mut map: ShardMap,
+        own: &ClusterName,
+        reports: &[&Report],
+    ) -> Result<ShardMap, String> {
         match self {
             MapChange::Members(change) => {
                 map.plan(change)
@@ -36,6 +59,23 @@ impl MapChange {
             MapChange::SetPaused(paused) => map.set_pace(Pace { paused, ..map.pace() }),
             MapChange::LimitCopyRate(limit_bytes_per_s) => {
                 map.set_pace(Pace { limit_bytes_per_s, ..map.pace() })
+            }
+            MapChange::Adopt { from, accepts_data_loss } => {
+                return adopted_map(&map, &from, reports, accepts_data_loss);
+            }
+            MapChange::Pin(_, to)
+                if map.member(&to).is_some_and(|it| it.state == MemberState::Draining) =>
+            {
+                return Err(format!("cluster {to} is draining; give it a weight first"));
+            }
+            MapChange::Pin(key, to) => map.pin(&key, &to).map_err(|it| it.to_string())?,
+            MapChange::FollowNodes { listed, .. }
+                if map.member(own).is_none_or(|it| it.urls != listed) =>
+            {
+                return Err("this cluster's URLs have just changed".to_owned());
+            }
+            MapChange::FollowNodes { urls, .. } => {
+                map.set_urls(own, urls).map_err(|it| it.to_string())?
             }
             MapChange::Replace(text) => {
                 let newer = map.update_from_json(&text).map_err(|it| it.to_string())?;

@@ -18,9 +18,9 @@ use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::map_change::{MapChange, check_scheme, judge_removal, map_refused_failure};
-use crate::call::readiness::Unready;
+use crate::request::Unready;
 use crate::request::{Failure, Outcome, Reason};
-use crate::rights::{Principal, Refusal};
+use crate::rights::{Denial, Principal};
 use crate::sharding::Report;
 use crate::sharding::fork::{Fork, adopted_map, count_dropped_keys};
 use crate::sharding::gate::{check_access, check_new_map, check_quotas, check_rights};
@@ -37,29 +37,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The longest wait for slow clusters, however much time the request has.
 const SLOW_WAIT_MAX: Duration = Duration::from_secs(15);
-
-/// What an operator wants: a [`MapChange`], or one of the changes that it cannot express.
-#[derive(Clone, Debug)]
-pub enum Intent {
-    /// One of those changes.
-    Change(MapChange),
-    /// Move the slot of this key or tag to that cluster, and leave it there.
-    Pin(Bytes, ClusterName),
-    /// Give this cluster the URLs of its present nodes.
-    FollowNodes {
-        /// Those that the map has to have now.
-        listed: Vec<String>,
-        /// The new ones.
-        urls: Vec<String>,
-    },
-    /// Give up this cluster's map for one that contradicts it.
-    Adopt {
-        /// The member that has the other map.
-        from: ClusterName,
-        /// Whether slots may get another owner without their keys.
-        accepts_data_loss: bool,
-    },
-}
 
 /// The node that makes a change.
 #[derive(Clone, Debug)]
@@ -94,7 +71,7 @@ pub struct Changed {
 /// One change of the map.
 #[derive(Debug)]
 pub struct MapChanger {
-    intent: Intent,
+    change: MapChange,
     requester: Requester,
     deadline: Time,
     /// The newest map that is known.
@@ -153,7 +130,7 @@ impl MapChanger {
     /// `map` is that of `store`. If that has none, `map` gives it all slots, and `random_bits` become the
     /// id of the store.
     pub fn new(
-        intent: Intent,
+        change: MapChange,
         requester: Requester,
         (store, mut map): (&Store, ShardMap),
         deadline: Time,
@@ -164,7 +141,7 @@ impl MapChanger {
             set_cluster_id(&mut map, &requester.cluster, requester.cluster_id);
         }
         MapChanger {
-            intent,
+            change,
             requester,
             deadline,
             current: Arc::new(map),
@@ -208,14 +185,14 @@ impl MapChanger {
             self.check_forks()?;
             self.check_place(store)?;
             let next = self.changed_map()?;
-            if let Intent::Adopt { .. } = self.intent {
+            if let MapChange::Adopt { .. } = self.change {
                 self.attempt.dropped_keys = count_dropped_keys(store, &next);
             }
             self.attempt.next = Some(Arc::new(next));
         }
         let (current, next) =
             (Arc::clone(&self.current), self.attempt.next.clone().expect("it is set"));
-        if let Intent::Adopt { from, .. } = self.intent.clone() {
+        if let MapChange::Adopt { from, .. } = self.change.clone() {
             return self.spread_adopted(now, store, &from, &next);
         }
         let (joining, leaving) = (only_in(&next, &current), only_in(&current, &next));
@@ -274,7 +251,7 @@ impl MapChanger {
 
     /// A change of either map would choose it.
     fn check_forks(&self) -> Result<(), String> {
-        if matches!(self.intent, Intent::Adopt { .. }) {
+        if matches!(self.change, MapChange::Adopt { .. }) {
             return Ok(());
         }
         let mut forks =
@@ -301,7 +278,7 @@ impl MapChanger {
                 && next.member(&old.id).is_some_and(|it| !it.urls.is_empty() && !is_kept(it))
         };
         match self.current.members().iter().find(loses_all_urls) {
-            Some(Member { id, .. }) if !matches!(self.intent, Intent::FollowNodes { .. }) => {
+            Some(Member { id, .. }) if !matches!(self.change, MapChange::FollowNodes { .. }) => {
                 Err(format!(
                     "the map knows {id} only by its URLs, so one of those has to stay; to replace them all, run kv carp \
                  attach {id}=URL"
@@ -370,29 +347,8 @@ impl MapChanger {
     }
 
     fn changed_map(&self) -> Result<ShardMap, String> {
-        let (mut map, own) = (ShardMap::clone(&self.current), &self.requester.cluster);
-        match self.intent.clone() {
-            Intent::Change(change) => return change.apply(map),
-            Intent::Adopt { from, accepts_data_loss } => {
-                let reports =
-                    Vec::from_iter(self.attempt.findings.values().filter_map(Finding::with_map));
-                return adopted_map(&map, &from, &reports, accepts_data_loss);
-            }
-            Intent::Pin(_, to)
-                if map.member(&to).is_some_and(|it| it.state == MemberState::Draining) =>
-            {
-                return Err(format!("cluster {to} is draining; give it a weight first"));
-            }
-            Intent::Pin(key, to) => map.pin(&key, &to),
-            Intent::FollowNodes { listed, .. }
-                if map.member(own).is_none_or(|it| it.urls != listed) =>
-            {
-                return Err("this cluster's URLs have just changed".to_owned());
-            }
-            Intent::FollowNodes { urls, .. } => map.set_urls(own, urls),
-        }
-        .map_err(|it| it.to_string())?;
-        Ok(map)
+        let reports = Vec::from_iter(self.attempt.findings.values().filter_map(Finding::with_map));
+        self.change.clone().apply(ShardMap::clone(&self.current), &self.requester.cluster, &reports)
     }
 
     fn other_members(&self) -> Vec<Member> {
@@ -581,7 +537,7 @@ impl MapChanger {
         // A cluster that has heard nothing of rights yet would send the map as its own.
         let has_rights = self.attempt.findings.get(&member.id).is_some_and(|it| it.has_rights);
         if has_rights && !store.carries_users() {
-            let (reason, outcome) = (Refusal::Awaited.into(), Some(Outcome::NotApplied));
+            let (reason, outcome) = (Denial::Awaited.into(), Some(Outcome::NotApplied));
             return Err(Stop::GaveUp(Failure { reason, outcome }));
         }
         self.send_to(now, store, member, (map, self.requester.user.clone()))

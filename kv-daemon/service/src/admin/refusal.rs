@@ -160,7 +160,7 @@ impl From<Failure> for AdminError {
 
 impl From<Reason> for AdminError {
     fn from(reason: Reason) -> AdminError {
-        Failure::from_reason(reason).into()
+        Failure::from(reason).into()
     }
 }
 

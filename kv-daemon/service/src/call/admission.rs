@@ -10,17 +10,18 @@ use raft_core::proposals;
 use raft_core::types::Time;
 
 use super::kind::purpose_of;
-use super::readiness::{Purpose, Readiness, Unready};
+use super::readiness::{Purpose, Readiness};
 use super::{
     Call, Input, Intent, LEADER_WAIT_MAX, LocalView, Phase, RETRY_PAUSE, Stage, Step, moved_leases,
 };
 use crate::quota::holds::HeldRoom;
 use crate::quota::{Meter, Reservation, Shortage, needs_more_memory};
+use crate::request::Failure;
+use crate::request::Unready;
 use crate::request::{LeaseAction, Outcome, Reason, Request};
 use crate::rights::Principal;
 use crate::sharding::verdict::State;
 use crate::store::Store;
-use crate::store::command::Command;
 use crate::store::map_order::MapOrder;
 use crate::store::order_check::check_order;
 use crate::store::shared::SharedStore;
@@ -100,6 +101,9 @@ impl Admission<'_> {
                 self.check_floor(view)?;
                 self.check_member(call, now)?;
                 self.check_administration(call)?;
+                if let Step::ForwardToCluster { .. } = step {
+                    self.check_speaking()?;
+                }
                 Ok(step)
             }
             Intent::Read => {
@@ -126,12 +130,15 @@ impl Admission<'_> {
                 Ok(Step::Propose(if let Some(token) = self.owning_token(call) {
                     token.guard(&[&command])
                 } else if needs_guard {
-                    call.user.guard_for(&call.request, &[&command])
+                    call.user.guarding(&call.request).guard(&[&command])
                 } else {
                     command
                 }))
             }
             Intent::Other(step) => {
+                if let Step::Answer(Err(Failure { reason: Reason::Moved(_), .. })) = step {
+                    self.check_speaking()?;
+                }
                 if let (Step::Answer(Ok(answer)), true) = (&step, is_from_this_cluster) {
                     self.store.own_writes().note(&call.request, answer, view, self.store);
                 }
@@ -180,6 +187,11 @@ impl Admission<'_> {
         }
         let verdict = self.readiness.check_floor(self.store.with_store(Store::level));
         verdict.map_err(|it| Halt::Wait(it.into()))
+    }
+
+    /// Only a member sends a request, or its client, to another cluster.
+    fn check_speaking(&self) -> Checked {
+        self.readiness.serving.check_speaking_with(self.store).map_err(Halt::Refuse)
     }
 
     /// What only the directory of this node records, the leader may not know.
@@ -239,9 +251,8 @@ impl Admission<'_> {
         let are_full = || self.store.with_store(|it| it.leases.are_full());
         let needs_reserve = match request {
             Request::Lease { action: LeaseAction::Grant { .. }, .. } => are_full(),
-            Request::Transaction { command, .. } => {
-                are_full()
-                    && Command::decode_within_upload(command).is_some_and(|it| it.has_expiries())
+            Request::Transaction { .. } | Request::Upload { .. } => {
+                are_full() && request.transaction().is_some_and(|it| it.has_expiries())
             }
             _ => false,
         };

@@ -24,10 +24,10 @@ impl Call {
                 }
                 _ => unreachable!("only writes are proposed"),
             },
-            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
-                return command.clone();
-            }
-            Request::Transaction { command, .. } => command.clone(),
+            // The last part has its idempotency key inside.
+            Request::Upload { part, .. } => return part.encode(),
+            Request::Transaction { command, .. } => command.encode(),
+            Request::Rights(command) => command.encode(),
             Request::Compact { revision } => encode_compact(*revision),
             Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {
                 let key = key.clone().unwrap_or_default();
@@ -58,7 +58,7 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::Transaction(result) => {
             answer_of_transaction(request, result).ok_or(Reason::IdempotencyKeyReused)
         }
-        Reply::Refused(refusal) => Err(refusal.into()),
+        Reply::Aborted(refusal) => Err(refusal.into()),
         Reply::NoLease { id } => Err(Reason::NoLease { id }),
         Reply::Granted { id, ttl_ms } => Ok(Answer::LeaseGranted { id, ttl_ms }),
         Reply::LeasesEnded { deleted, revision } => Ok(Answer::LeaseRevoked { deleted, revision }),
@@ -66,11 +66,12 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::IdempotencyKeyReused => Err(Reason::IdempotencyKeyReused),
         Reply::TooManyIdempotencyKeys => Err(Reason::TooManyIdempotencyKeys),
         Reply::NoRoomForLeases => Err(Reason::Quota),
+        Reply::Denied(denial) => Err(denial.into()),
         Reply::Malformed(why) => Err(Reason::Invalid { why: why.0 }),
         Reply::WrongCluster(WrongCluster::SeveralClusters(owners)) => {
             Err(Reason::SeveralClusters { owners })
         }
-        Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
+        Reply::Unprepared | Reply::WrongCluster(WrongCluster::Elsewhere | WrongCluster::Frozen) => {
             unreachable!("the caller retries after these replies")
         }
         Reply::ExportStep(state) => Ok(Answer::Shard(ShardAnswer::Export(state))),
@@ -92,7 +93,9 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
 fn answer_of_transaction(request: &Request, result: TransactionResult) -> Option<Answer> {
     let TransactionResult { succeeded, revision, operations } = &result;
     Some(match (request, *succeeded, &operations[..]) {
-        (Request::Transaction { .. }, ..) => Answer::Transaction(result),
+        (Request::Transaction { .. } | Request::Upload { .. } | Request::Rights(_), ..) => {
+            Answer::Transaction(result)
+        }
         (Request::Put { .. }, true, &[OperationResult::Put { created, version }]) => {
             Answer::Put { revision: *revision, created, version }
         }
@@ -114,7 +117,10 @@ pub(super) fn is_answer_to(request: &Request, answer: &Answer) -> bool {
         | (Request::Put { .. }, Answer::Put { .. })
         | (Request::Delete { .. }, Answer::Deleted { .. })
         | (Request::Put { .. } | Request::Delete { .. }, Answer::ConditionFailed { .. })
-        | (Request::Transaction { .. }, Answer::Transaction(_))
+        | (
+            Request::Transaction { .. } | Request::Upload { .. } | Request::Rights(_),
+            Answer::Transaction(_),
+        )
         | (Request::Lease { action: LeaseAction::Grant { .. }, .. }, Answer::LeaseGranted { .. })
         | (
             Request::Lease { action: LeaseAction::Revoke { .. }, .. },

@@ -6,6 +6,7 @@
 //!
 //! Claims are local to the leader, and only delay proposals.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -75,11 +76,8 @@ impl Claims {
     }
 }
 
-fn command_of(request: &Request) -> Option<Command> {
-    match request {
-        Request::Transaction { command, .. } => Command::decode_within_upload(command),
-        request => Command::from_request(request),
-    }
+fn command_of(request: &Request) -> Option<Cow<'_, Command>> {
+    request.transaction().or_else(|| Command::from_request(request).map(Cow::Owned))
 }
 
 fn add_put_keys<'a>(command: &'a Command, keys: &mut Vec<&'a Bytes>) {

@@ -8,9 +8,10 @@
 
 use std::fmt;
 
-use super::readiness::{Purpose, Readiness, Unready};
+use super::readiness::{Purpose, Readiness};
 use crate::admin::token_gate::TokenGate;
-use crate::rights::{Access, Principal, Proof, Refusal, Rights, Role, Secret};
+use crate::request::Unready;
+use crate::rights::{Access, Denial, Principal, Proof, Rights, Role, Secret};
 use crate::store::shared::SharedStore;
 use crate::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
 
@@ -91,7 +92,7 @@ pub enum EntryStep {
     /// Let the client in.
     Admit(Principal),
     /// Refuse it. The principal is for the audit log.
-    Refuse(Principal, Refusal),
+    Refuse(Principal, Denial),
     /// Refuse it, because rights are off.
     TurnAway(Outsider),
     /// Tell it to wait, or to ask another node.
@@ -212,17 +213,17 @@ impl Entrance {
         }
     }
 
-    fn identify(&self, rights: &Rights, who: &Applicant<'_>) -> Result<Principal, Refusal> {
+    fn identify(&self, rights: &Rights, who: &Applicant<'_>) -> Result<Principal, Denial> {
         let (has_file, is_on) = (self.readiness.has_token_file, rights.is_enabled());
         let needs_rights =
             has_file || self.readiness.token_gate != TokenGate::Open || who.outsider.is_some();
         let (name, proof) = match (&who.known_as, &who.token, who.common_name) {
             (Some(principal), ..) => return Ok(principal.clone()),
             (_, Some(token), _) if has_file || is_on => {
-                token.owner(rights).ok_or(Refusal::UnknownToken)?
+                token.owner(rights).ok_or(Denial::UnknownToken)?
             }
             (.., Some(name)) if !has_file || is_on => (name, Proof::Certificate),
-            _ if has_file => return Err(Refusal::NoToken),
+            _ if has_file => return Err(Denial::NoToken),
             _ => return Ok(Principal::Anonymous),
         };
         Ok(Principal::user(name, proof, needs_rights))

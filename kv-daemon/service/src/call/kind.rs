@@ -1,11 +1,8 @@
-//! What kind of request a call has, and whether it is well formed. A [`Request::Transaction`] may also carry a
-//! part of an upload, or a command about rights.
+//! What kind of request a call has, and whether it is well formed.
 
 use super::Call;
 use super::readiness::Purpose;
 use crate::request::{Reason, Request, VALUE_BYTES_MAX};
-use crate::rights::RightsCommand;
-use crate::store::command::Command;
 use crate::store::files::Layout;
 use crate::upload::{self, Proposal};
 
@@ -17,27 +14,11 @@ impl Call {
         let bytes_max = self.limits.value_bytes_max.min(VALUE_BYTES_MAX);
         let largest_value_bytes = match &self.request {
             Request::Put { value, .. } => value.len(),
-            Request::Transaction { command, .. } if self.request.is_part_of_upload() => {
-                return upload::validate(command);
-            }
-            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
-                let decoded = RightsCommand::decode(command).and_then(Result::ok);
-                return match decoded.is_some_and(|it| it.into_request() == self.request) {
-                    true => Ok(()),
-                    false => Err(Reason::invalid("the request about rights is malformed")),
-                };
-            }
-            Request::Transaction { command, only_reads, .. } => {
-                let decoded =
-                    Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
-                decoded.validate(command.len())?;
-                if decoded.only_reads() != *only_reads {
-                    return Err(Reason::invalid(
-                        "the request's read-only flag does not match its operations",
-                    ));
-                }
-                self.orders_values = decoded.orders_values();
-                decoded.largest_value_bytes()
+            Request::Upload { part, .. } => return upload::validate(part),
+            Request::Transaction { command, .. } => {
+                command.validate()?;
+                self.orders_values = command.orders_values();
+                command.largest_value_bytes()
             }
             _ => 0,
         };
@@ -51,9 +32,7 @@ impl Call {
 pub(super) fn purpose_of(request: &Request) -> Purpose {
     match request {
         Request::SetMap { .. } | Request::Shard(_) => Purpose::Cluster,
-        Request::Transaction { command, .. } if RightsCommand::is_spreading(command) => {
-            Purpose::Cluster
-        }
+        Request::Rights(_) if request.is_between_nodes() => Purpose::Cluster,
         _ => Purpose::Keys,
     }
 }

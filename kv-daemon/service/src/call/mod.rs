@@ -78,12 +78,12 @@ use crate::destination::{Arrival, Destination, destination};
 use crate::quota::Reservation;
 use crate::quota::holds::HeldRoom;
 use crate::reference::Records;
+use crate::request::Unready;
 use crate::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request, TransactionResult};
-use crate::rights::{Principal, Refusal};
+use crate::rights::{Denial, Principal};
 use crate::shard_messages::ShardRequest;
 use crate::store::answers::{is_void, retry_after_move};
 use crate::store::command::Reply;
-use crate::store::files::Applied;
 use crate::store::ownership::WrongCluster;
 
 /// The maximum number of times that a request is forwarded between nodes. While the leader changes,
@@ -182,10 +182,9 @@ impl Call {
     /// Starts a call. `hops` is how many times other nodes have forwarded the request; 0 if it
     /// comes from a client.
     pub fn new(request: Request, deadline: Time, hops: u8, limits: Limits) -> Call {
-        let (user, request) = Principal::open(request);
         Call {
+            user: Principal::implied_by(&request),
             request,
-            user,
             has_caught_up: false,
             deadline,
             hops,
@@ -395,16 +394,15 @@ impl Call {
         outcome: proposals::Outcome<Reply>,
     ) -> Intent {
         match outcome {
-            proposals::Outcome::Applied { reply, .. } => match reply.into() {
+            proposals::Outcome::Applied { reply, .. } => match reply {
                 // The chunks are gone, or in the wrong cluster, and only the client can send them
                 // again.
-                Applied::Unprepared
-                | Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere))
+                Reply::Unprepared | Reply::WrongCluster(WrongCluster::Elsewhere)
                     if self.request.is_part_of_upload() =>
                 {
                     self.fail(Reason::Busy, Outcome::NotApplied)
                 }
-                Applied::Unprepared => {
+                Reply::Unprepared => {
                     self.unprepared_count += 1;
                     // A claim that has run out is made anew.
                     self.claim.take_if(|claim| claim.until <= now);
@@ -415,19 +413,13 @@ impl Call {
                 }
                 // The key's slot may have moved after the command was proposed. `view` shows the new
                 // owner.
-                Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere)) => {
-                    self.attempt(now, view)
-                }
-                Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen)) => {
-                    self.wait_for_move(now)
-                }
+                Reply::WrongCluster(WrongCluster::Elsewhere) => self.attempt(now, view),
+                Reply::WrongCluster(WrongCluster::Frozen) => self.wait_for_move(now),
                 // Rights were turned on after the command was proposed, so it needs a guard now.
-                Applied::Reply(reply @ Reply::Malformed(_))
-                    if self.user != Principal::Anonymous && reply == Refusal::NoToken.into() =>
-                {
+                Reply::Denied(Denial::NoToken) if self.user != Principal::Anonymous => {
                     self.attempt(now, view)
                 }
-                Applied::Reply(reply) => self.on_applied(reply),
+                reply => self.on_applied(reply),
             },
             proposals::Outcome::Refused(refusal) => self.on_proposal_refused(now, view, refusal),
             proposals::Outcome::NotApplied if self.deadline <= now => {
@@ -562,7 +554,7 @@ impl Call {
                 }
                 // This node had not applied enough to know that a request can carry its user.
                 let lacked_user = self.user != Principal::Anonymous
-                    && Refusal::of(&failure.reason) == Some(Refusal::NoToken);
+                    && failure.reason == Reason::Denied(Denial::NoToken);
                 if may_retry && lacked_user {
                     return self.wait(now, RETRY_PAUSE, failure.reason);
                 }
@@ -656,6 +648,7 @@ fn another_node_may_accept(reason: &Reason) -> bool {
             | Reason::ShuttingDown
             | Reason::Forming
             | Reason::Restoring
+            | Reason::Unready(Unready::Floor)
             | Reason::ExpectedByOtherCluster { .. }
             | Reason::Removed { .. }
     )

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use raft_core::proposals::Outcome::Applied;
 use raft_core::types::{Term, Time};
 
-use super::read::read_answer;
 use super::{Call, Input, Intent, LocalView, Preparation, Step};
 use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
 use crate::store::Store;
@@ -22,7 +21,7 @@ pub(super) type Validity = (Option<Term>, u64);
 
 /// The key by which a request without one finds its lease in another cluster.
 pub(super) fn key_of_departed_lease(action: &LeaseAction, store: &SharedStore) -> Option<Bytes> {
-    let (LeaseAction::Renew { id } | LeaseAction::Show { id } | LeaseAction::Revoke { id }) =
+    let (LeaseAction::Renew { id, .. } | LeaseAction::Show { id } | LeaseAction::Revoke { id }) =
         action
     else {
         return None;
@@ -50,7 +49,7 @@ pub(super) fn advance(
     let is_lookup = matches!(call.preparation.as_deref(), Some(Preparation::LookingUpId(..)));
     let result = match call.advance(now, view, input) {
         Intent::Other(Step::Answer(result)) if is_lookup => result,
-        Intent::Read if is_lookup => match read_answer(call, now, store) {
+        Intent::Read if is_lookup => match call.read(now, store) {
             Some(result) => result.map_err(Failure::from),
             None => return advance(call, (now, view, Input::WrongCluster), store),
         },

@@ -18,7 +18,7 @@ use super::admission::{Admission, Checked};
 use crate::quota::Shortage;
 use crate::quota::holds::HeldRoom;
 use crate::request::{Expiry, LeaseAction, Request};
-use crate::rights::Refusal;
+use crate::rights::Denial;
 use crate::store::Store;
 use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::prefix_usage::{KEY_OVERHEAD_BYTES, PrefixUsage, charge};
@@ -66,7 +66,7 @@ impl Admission<'_> {
 }
 
 /// The refusal that a write would get once its value, which is still empty, has this length.
-pub(super) fn check_ahead(store: &Store, request: &Request, length: usize) -> Result<(), Refusal> {
+pub(super) fn check_ahead(store: &Store, request: &Request, length: usize) -> Result<(), Denial> {
     let Some((usage, (command, _))) = store.enforced_usage().zip(store.command_of(request)) else {
         return Ok(());
     };
@@ -191,7 +191,7 @@ impl Check<'_> {
 }
 
 impl Growth {
-    fn room_in(self, usage: &PrefixUsage, number: usize) -> Result<u64, Refusal> {
+    fn room_in(self, usage: &PrefixUsage, number: usize) -> Result<u64, Denial> {
         usage.room_for(number, self.net.max(0).unsigned_abs(), self.largest)
     }
 }

@@ -1,49 +1,29 @@
 //! Reads the answer to a call from the store of its node.
 
-use bytes::Bytes;
 use raft_core::types::Time;
 
 use super::moved_leases::key_of_departed_lease;
 use super::{Call, answer_of};
-use crate::fault::Fault;
 use crate::request::{Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListResult, Reason, Request};
-use crate::rights::RightsCommand;
 use crate::store::command::Reply;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
 
-/// Stands in the place of the idempotency key, for which a renewal has no use. No header can hold this byte.
-const WITHOUT_KEYS: &[u8] = b"\0";
-
-/// A renewal whose answer need not name or count the keys of the lease.
-pub fn renewal_without_keys(id: u64, key: Option<Bytes>) -> Request {
-    Request::Lease {
-        action: LeaseAction::Renew { id },
-        key,
-        idempotency_key: Some(WITHOUT_KEYS.into()),
-    }
-}
-
-/// Like [`Call::read`].
-pub fn read_answer(call: &Call, now: Time, store: &SharedStore) -> Option<Result<Answer, Fault>> {
-    let result = store.unless_vacated(|store| call.read_store(now, store));
-    result.unwrap_or_else(|| Some(Err(Reason::Restoring.into())))
-}
-
 /// The failure of a request that was carried out, but whose values could not be loaded.
-pub fn failure_of_loading(request: &Request, fault: Fault) -> Fault {
-    if request.is_write() { fault.after_write() } else { fault }
+pub fn failure_of_loading(request: &Request, failure: Failure) -> Failure {
+    if request.is_write() { failure.after_write() } else { failure }
 }
 
 impl Call {
     /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
     /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
-        Some(read_answer(self, now, store)?.map_err(Failure::from))
+        let result = store.unless_vacated(|store| self.read_store(now, store));
+        result.unwrap_or_else(|| Some(Err(Reason::Restoring.into())))
     }
 
     /// Checks the user on the very state that it reads.
-    fn read_store(&self, now: Time, shared: &SharedStore) -> Option<Result<Answer, Fault>> {
+    fn read_store(&self, now: Time, shared: &SharedStore) -> Option<Result<Answer, Failure>> {
         let refusal = |store: &Store| {
             let refusal = self.check_user(store).err()?;
             Some(Err(Reason::from(refusal).into()))
@@ -58,7 +38,7 @@ impl Call {
                 })
             }),
             Request::Lease {
-                action: action @ (LeaseAction::Renew { id } | LeaseAction::Show { id }),
+                action: action @ (LeaseAction::Renew { id, .. } | LeaseAction::Show { id }),
                 key,
                 ..
             } => {
@@ -70,7 +50,7 @@ impl Call {
                 // The lease might move to another cluster while it is read, so ownership is checked
                 // afterwards too.
                 let answer = owns_key().then(|| self.read_lease(*id, should_renew, now, shared))?;
-                owns_key().then_some(answer.map_err(Fault::from))
+                owns_key().then_some(answer.map_err(Failure::from))
             }
             // The others take too long for the lock.
             _ => {
@@ -80,7 +60,7 @@ impl Call {
         }
     }
 
-    fn read_copy(&self, store: Store) -> Option<Result<Answer, Fault>> {
+    fn read_copy(&self, store: Store) -> Option<Result<Answer, Failure>> {
         if let Request::Get { key, .. } | Request::Lease { key: Some(key), .. } = &self.request {
             // This only checks that this cluster owns the key.
             store.get(key).ok()?;
@@ -90,23 +70,19 @@ impl Call {
                 Ok(Answer::Leases(store.lease_ids(*after, LIST_ITEMS_MAX as usize)))
             }
             Request::Shard(request) => {
-                request.read(&store).map(Answer::Shard).map_err(Fault::of_reading)
+                request.read(&store).map(Answer::Shard).map_err(Failure::from)
             }
             Request::List { query, revision: None, .. } => Ok(listed(&store, store.list(query))),
             Request::Get { revision: Some(revision), .. }
             | Request::List { revision: Some(revision), .. } => {
-                self.read_at_revision(&store, *revision).map_err(Fault::from)
+                self.read_at_revision(&store, *revision).map_err(Failure::from)
             }
-            Request::Transaction { command, .. } if RightsCommand::is_kind_of(command) => {
-                Ok(Answer::Transaction(store.report_rights(command)))
-            }
-            Request::Transaction { command, only_reads: true, .. } => {
-                match store.read_transaction(command) {
-                    Ok(Reply::WrongCluster(_)) => return None,
-                    Ok(reply) => answer_of(&self.request, reply).map_err(Fault::from),
-                    Err(reason) => Err(Fault::of_reading(reason)),
-                }
-            }
+            Request::Rights(command) => Ok(Answer::Transaction(store.report_rights(command))),
+            Request::Transaction { command, .. } => match store.read_transaction(command) {
+                Ok(Reply::WrongCluster(_)) => return None,
+                Ok(reply) => answer_of(&self.request, reply).map_err(Failure::from),
+                Err(reason) => Err(Failure::from(reason)),
+            },
             _ => unreachable!("a write is never answered from the store"),
         })
     }
@@ -123,7 +99,9 @@ impl Call {
         timers.begin_term(self.barrier_term);
         store.with_store(|store| {
             self.check_user(store)?;
-            if self.request.idempotency_key().is_some_and(|it| it == WITHOUT_KEYS) {
+            if let Request::Lease { action: LeaseAction::Renew { with_keys: false, .. }, .. } =
+                self.request
+            {
                 let info = timers.show_or_renew_without_keys(store, id, now, should_renew);
                 return info.map(Answer::Lease).ok_or(Reason::NoLease { id });
             }

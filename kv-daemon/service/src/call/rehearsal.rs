@@ -9,7 +9,7 @@ use super::room::{Effect, Limit, Size, order};
 use crate::quota::report::parts_of_quota;
 use crate::quota::{Meter, written_bytes_max};
 use crate::request::Reason;
-use crate::rights::{Access, Principal, Refusal};
+use crate::rights::{Access, Denial, Principal};
 use crate::store::Store;
 use crate::store::prefix_usage::charge;
 use crate::store::undo::{
@@ -41,8 +41,7 @@ impl UndoPlan {
     pub fn make_room(&mut self, store: &Store, who: &Principal, quota: &Meter, bytes_max: u64) {
         let refusal = |plan: &UndoPlan| plan.first_refusal(store, who, quota, bytes_max);
         let lacks_room = |(_, reason): (usize, Reason)| {
-            reason == Reason::Quota
-                || matches!(Refusal::of(&reason), Some(Refusal::OverQuota { .. }))
+            matches!(reason, Reason::Quota | Reason::Denied(Denial::OverQuota(_)))
         };
         if !refusal(self).is_some_and(lacks_room) {
             return;

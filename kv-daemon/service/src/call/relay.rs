@@ -123,8 +123,9 @@ fn may_span_clusters(request: &Request) -> bool {
     match request {
         Request::List { .. } => true,
         Request::Lease { action: LeaseAction::List { .. }, key, .. } => key.is_none(),
-        Request::Transaction { command, .. } => Command::decode(command)
-            .is_ok_and(|it| it.key_ranges().iter().any(|range| routing_key(range).is_none())),
+        Request::Transaction { command, .. } => {
+            command.key_ranges().iter().any(|range| routing_key(range).is_none())
+        }
         _ => false,
     }
 }

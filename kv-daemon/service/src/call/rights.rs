@@ -6,12 +6,10 @@
 //!   not have applied a grant yet. So it refuses only after a barrier.
 //! - The shard map of a client passes a barrier on each node. A node that lags might forward it without its user.
 
-use std::borrow::Cow;
-
 use super::Call;
 use super::admission::{Admission, Checked, Halt};
 use crate::request::{LeaseAction, Request};
-use crate::rights::{Access, Principal, Refusal, RightsCommand};
+use crate::rights::{Access, Denial, Envelope, Principal, RightsCommand};
 use crate::store::Store;
 use crate::store::level::LOCKOUT_LEVEL;
 use crate::store::shared::SharedStore;
@@ -27,18 +25,14 @@ pub fn user_of(call: &Call) -> &Principal {
 }
 
 /// What to send for `Step::Forward` and `Step::ForwardToCluster`.
-pub fn request_to_forward<'a>(call: &'a Call, store: &SharedStore) -> Cow<'a, Request> {
+pub fn request_to_forward(call: &Call, store: &SharedStore) -> Envelope {
     call.user.enclose(&call.request, store)
 }
 
 /// What to send for the probe of a call, which reads no key of its client.
-pub fn probe_to_forward<'a>(
-    call: &Call,
-    probe: &'a Request,
-    store: &SharedStore,
-) -> Cow<'a, Request> {
+pub fn probe_to_forward(call: &Call, probe: &Request, store: &SharedStore) -> Envelope {
     match call.user {
-        Principal::Anonymous => Cow::Borrowed(probe),
+        Principal::Anonymous => probe.into(),
         _ => Principal::Trusted.enclose(probe, store),
     }
 }
@@ -51,7 +45,7 @@ impl Admission<'_> {
         if user.is_limited_revoker(request) && !self.store.carries_users() {
             let why = "A token with prefixes can revoke a lease only once all clusters have answered each other; \
                        see kv carp check. Delete your keys and let the lease expire.";
-            return Err(Halt::Refuse(Refusal::Forbidden(why.to_owned()).into()));
+            return Err(Halt::Refuse(Denial::Forbidden(why.to_owned()).into()));
         }
         Ok(())
     }
@@ -63,18 +57,14 @@ impl Admission<'_> {
             Request::SetMap { .. } if call.user != Principal::Trusted && !call.has_caught_up => {
                 Err(Halt::CatchUp)
             }
-            Request::Transaction { command, only_reads: false, .. }
-                if RightsCommand::is_kind_of(command) =>
-            {
-                if let Some(Ok(command)) = RightsCommand::decode(command) {
-                    let check = |it: &Store| command.check_quotas(it.rights());
-                    self.store.with_store(check).map_err(|it| call.refuse_write(it))?;
-                }
+            Request::Rights(command) if call.request.is_write() => {
+                let check = |it: &Store| command.check_quotas(it.rights());
+                self.store.with_store(check).map_err(|it| call.refuse_write(it))?;
                 if call.request.is_between_nodes() || self.store.carries_users() {
                     return Ok(());
                 }
                 let why = "Rights can change only once all clusters have answered each other: wait a moment, or see kv carp check.";
-                Err(call.refuse_write(Refusal::NotPossible(why.to_owned())))
+                Err(call.refuse_write(Denial::NotPossible(why.to_owned())))
             }
             _ => Ok(()),
         }
@@ -109,12 +99,10 @@ impl Admission<'_> {
     /// Below the level from which `apply` refuses it, the leader keeps a change out of the log that would lock the
     /// administrators out. It cannot see other changes that are on their way.
     pub(super) fn check_lockout(&self, call: &Call) -> Checked {
-        let Request::Transaction { command, .. } = &call.request else { return Ok(()) };
-        let Some(Ok(RightsCommand::Change(changes))) = RightsCommand::decode(command) else {
-            return Ok(());
-        };
+        let Request::Rights(command) = &call.request else { return Ok(()) };
+        let RightsCommand::Change(changes) = &**command else { return Ok(()) };
         let (rights, level) = self.store.with_store(|it| (it.rights().clone(), it.level()));
-        match (level < LOCKOUT_LEVEL).then(|| rights.after(changes)) {
+        match (level < LOCKOUT_LEVEL).then(|| rights.after(changes.clone())) {
             Some(Ok(next)) => {
                 rights.check_way_in(&next, &call.user).map_err(|it| call.refuse_write(it))
             }
@@ -124,12 +112,12 @@ impl Admission<'_> {
 }
 
 impl Call {
-    pub(super) fn refuse_write(&self, refusal: Refusal) -> Halt {
+    pub(super) fn refuse_write(&self, refusal: Denial) -> Halt {
         if self.has_caught_up { Halt::Refuse(refusal.into()) } else { Halt::CatchUp }
     }
 
     /// Decides the request by the rights in `store`.
-    pub(super) fn check_user(&self, store: &Store) -> Result<(), Refusal> {
+    pub(super) fn check_user(&self, store: &Store) -> Result<(), Denial> {
         match self.user {
             Principal::Anonymous | Principal::User(_) => {
                 store.check_request(&self.user, &self.request)

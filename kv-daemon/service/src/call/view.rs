@@ -10,11 +10,11 @@ use carp::Ownership;
 
 use super::prefix_quota::check_ahead;
 use super::readiness::{Purpose, Readiness};
-use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::quota::Meter;
+use crate::request::Failure;
 use crate::request::{EventId, ListQuery, ListResult, ReadLevel, Reason, Record, Request};
-use crate::rights::{Access, Modes, Principal, Refusal, Role};
+use crate::rights::{Access, Denial, Modes, Principal, Role};
 use crate::store::Store;
 use crate::store::folders::{FolderPage, size_of_range};
 use crate::store::owners::{Owner, leases_of};
@@ -100,7 +100,7 @@ impl Viewer {
             let own = Owner::new(&self.user, access).name;
             if own != owner {
                 let why = format!("This client may list only the leases of the user {own:?}.");
-                return Err(Refusal::Forbidden(why).into());
+                return Err(Denial::Forbidden(why).into());
             }
         }
         Ok(LeasesOfOwner { store, owner })
@@ -217,9 +217,9 @@ impl View {
     }
 
     /// Runs a query without the size limits of a transaction. Waits for the disk if it sorts by value.
-    pub fn query(&self, query: Query) -> Result<ListResult, Fault> {
+    pub fn query(&self, query: Query) -> Result<ListResult, Failure> {
         let query = Query { range: self.cut(&query.range), ..query };
-        let listed = self.store.read_query(&query, usize::MAX).map_err(Fault::of_reading)?;
+        let listed = self.store.read_query(&query, usize::MAX).map_err(Failure::from)?;
         Ok(listed.map_err(Reason::from)?)
     }
 

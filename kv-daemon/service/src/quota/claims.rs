@@ -132,7 +132,7 @@ impl Meter {
         }
         let lease_bytes = self.measure.of_keys(KEY_OVERHEAD_BYTES, Default::default());
         let Some((mut command, staged)) = store.command_of(request) else { return lease_bytes };
-        retain_uncovered(&mut command, store);
+        retain_uncovered(command.to_mut(), store);
         let mut bytes = store.growth_of_either_branch(&command, staged, self.measure).unwrap_or(0);
         command.visit_additions(&mut |key, length| {
             bytes += if length.is_none() && !store.leases.has_ttl(key) { lease_bytes } else { 0 };

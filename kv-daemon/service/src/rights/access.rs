@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::{Refusal, RightsCommand, Secret};
+use super::{Denial, Secret};
 use crate::key_range::KeyRange;
 use crate::request::{Condition, LeaseAction, LeaseInfo, Request};
 use crate::store::codec;
@@ -152,18 +152,18 @@ impl Access {
     }
 
     /// Refuses a client with a lower role.
-    pub fn check_role(&self, needed: Role) -> Result<(), Refusal> {
+    pub fn check_role(&self, needed: Role) -> Result<(), Denial> {
         let name = match needed {
             _ if needed <= self.role => return Ok(()),
             Role::Read | Role::Write => "write",
             Role::Admin if self.line.is_some() => "admin",
             Role::Admin => super::ROOT,
         };
-        Err(Refusal::Forbidden(format!("This needs the role `{name}`.")))
+        Err(Denial::Forbidden(format!("This needs the role `{name}`.")))
     }
 
     /// Refuses a client that may not do this to a key.
-    pub fn check_key(&self, key: &[u8], modes: Modes) -> Result<(), Refusal> {
+    pub fn check_key(&self, key: &[u8], modes: Modes) -> Result<(), Denial> {
         match self.allows(key, modes) {
             true => Ok(()),
             false => self.check_range(&KeyRange::of_key(key), modes),
@@ -189,7 +189,7 @@ impl Access {
     }
 
     /// Refuses a client that may not do this to all keys of a range.
-    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Refusal> {
+    pub fn check_range(&self, range: &KeyRange, modes: Modes) -> Result<(), Denial> {
         let lacks = Modes {
             read: modes.read && !self.readable.covers(range),
             write: modes.write && !self.writable.covers(range),
@@ -198,7 +198,7 @@ impl Access {
             return Ok(());
         }
         self.check_role(if modes.write { Role::Write } else { Role::Read })?;
-        Err(Refusal::Forbidden(match &self.line {
+        Err(Denial::Forbidden(match &self.line {
             Some((_, prefixes)) => {
                 let quoted =
                     Vec::from_iter(prefixes.iter().map(|it| format!("`{}`", it.escape_ascii())));
@@ -214,7 +214,7 @@ impl Access {
     }
 
     /// Decides a request, apart from the keys of its leases, which only the store knows.
-    pub fn check_request(&self, request: &Request) -> Result<(), Refusal> {
+    pub fn check_request(&self, request: &Request) -> Result<(), Denial> {
         let writing = |it: &Condition| Modes {
             read: it.if_match.is_some() || it.if_none_match.is_some(),
             write: true,
@@ -226,11 +226,11 @@ impl Access {
                 self.check_key(key, writing(condition))
             }
             Request::List { query, .. } => self.check_range(&query.range, Modes::READ),
-            Request::Transaction { command, .. } if !RightsCommand::is_kind_of(command) => {
-                let command = Command::decode_within_upload(command);
-                let malformed = || Refusal::Invalid("The transaction is malformed.".to_owned());
+            Request::Transaction { .. } | Request::Upload { .. } => {
+                let command = request.transaction();
+                let malformed = || Denial::Invalid("The transaction is malformed.".to_owned());
                 // A write is decided again at its place in the log, by the level that the store has there.
-                self.check_command(&command.ok_or_else(malformed)?, LEVEL_MAX)
+                self.check_command(&*command.ok_or_else(malformed)?, LEVEL_MAX)
             }
             Request::Lease { action: LeaseAction::Show { .. }, .. } => Ok(()),
             Request::Lease { action: LeaseAction::List { .. }, .. }
@@ -238,11 +238,11 @@ impl Access {
             {
                 Ok(())
             }
-            Request::Lease { action: LeaseAction::List { .. }, .. } => Err(Refusal::Forbidden(
+            Request::Lease { action: LeaseAction::List { .. }, .. } => Err(Denial::Forbidden(
                 "Only a client that may read all keys can list the leases.".to_owned(),
             )),
             Request::Lease { .. } => self.check_role(Role::Write),
-            Request::Transaction { .. }
+            Request::Rights(_)
             | Request::SetMap { .. }
             | Request::Compact { .. }
             | Request::Shard(_) => self.check_role(Role::Admin),
@@ -250,7 +250,7 @@ impl Access {
     }
 
     /// Decides a transaction by both of its branches.
-    pub fn check_command(&self, command: &Command, level: u32) -> Result<(), Refusal> {
+    pub fn check_command(&self, command: &Command, level: u32) -> Result<(), Denial> {
         let check = |keys: &KeyOrRange, modes| match keys {
             KeyOrRange::One(key) => self.check_key(key, modes),
             KeyOrRange::Range(range) => self.check_range(range, modes),

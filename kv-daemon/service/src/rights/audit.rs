@@ -1,8 +1,8 @@
 //! What the audit log says about a request. It names keys, but no values and no secrets.
 
-use super::{Refusal, RightsCommand, describe_range};
+use super::{RightsCommand, describe_range};
 use crate::key_range::KeyRange;
-use crate::request::{Answer, Failure, LeaseAction, OperationResult, Outcome, Request};
+use crate::request::{Answer, Failure, LeaseAction, OperationResult, Outcome, Reason, Request};
 use crate::store::command::{Command, KeyOrRange, Operation};
 
 /// A line names this many operations of a transaction.
@@ -12,11 +12,11 @@ const OPERATIONS_MAX: usize = 8;
 pub fn describe_write(request: &Request, takes_all: bool) -> Option<String> {
     let key = |key| describe_range(&KeyRange::of_key(key));
     match request {
-        Request::Transaction { command, only_reads: false, .. } => {
-            if let Some(Ok(RightsCommand::Change(changes))) = RightsCommand::decode(command) {
-                return Some(Vec::from_iter(changes.iter().map(ToString::to_string)).join(", "));
-            }
-            let (command, mut writes) = (Command::decode_within_upload(command)?, Vec::new());
+        Request::Rights(command) if let RightsCommand::Change(changes) = &**command => {
+            Some(Vec::from_iter(changes.iter().map(ToString::to_string)).join(", "))
+        }
+        Request::Transaction { .. } | Request::Upload { .. } => {
+            let (command, mut writes) = (request.transaction()?, Vec::new());
             add_writes(&command, takes_all, &mut writes);
             // Other writes must not push a range out of the line.
             writes.sort_by_key(|it| !matches!(it, Operation::Delete(KeyOrRange::Range(_))));
@@ -73,10 +73,8 @@ pub fn describe_result(result: Result<&Answer, &Failure>) -> String {
         Err(Failure { outcome: Some(Outcome::Unknown), .. }) => {
             return "the outcome is unknown".to_owned();
         }
-        Err(Failure { reason, .. }) => {
-            return Refusal::of(reason)
-                .map_or("not applied".to_owned(), |it| format!("refused: {it}"));
-        }
+        Err(Failure { reason: Reason::Denied(it), .. }) => return format!("refused: {it}"),
+        Err(_) => return "not applied".to_owned(),
         Ok(Answer::Transaction(result)) => {
             let counts = result.operations.iter().filter_map(|it| match it {
                 OperationResult::Deleted { deleted } => Some(*deleted),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Modes, Principal, Proof, ROOT, Refusal, Rights, Secret, Token, TokenId, User, describe_range,
+    Denial, Modes, Principal, Proof, ROOT, Rights, Secret, Token, TokenId, User, describe_range,
 };
 use crate::key_range::KeyRange;
 use crate::request::KEY_BYTES_MAX;
@@ -76,11 +76,11 @@ pub enum Change {
 
 impl Rights {
     /// The rights after these changes, with the same version.
-    pub fn after(&self, changes: impl IntoIterator<Item = Change>) -> Result<Rights, Refusal> {
+    pub fn after(&self, changes: impl IntoIterator<Item = Change>) -> Result<Rights, Denial> {
         let mut next = self.clone();
         changes.into_iter().try_for_each(|change| next.apply(change))?;
         if next.is_enabled && !next.users.values().any(User::is_root) {
-            return Err(Refusal::LastRoot);
+            return Err(Denial::LastRoot);
         }
         let mut encoded = Vec::new();
         codec::encode(&next, &mut encoded);
@@ -96,7 +96,7 @@ impl Rights {
         ] {
             if max < count {
                 let why = format!("A store has at most {max} {what}: remove some first.");
-                return Err(Refusal::NotPossible(why));
+                return Err(Denial::NotPossible(why));
             }
         }
         Ok(Rights { bytes: encoded.len() as u64, ..next })
@@ -104,12 +104,12 @@ impl Rights {
 
     /// Refuses to go on to `next` if the administrators would be locked out sooner. That needs no clock: a token
     /// that ends can replace only one that ends no later.
-    pub(crate) fn check_way_in(&self, next: &Rights, asker: &Principal) -> Result<(), Refusal> {
+    pub(crate) fn check_way_in(&self, next: &Rights, asker: &Principal) -> Result<(), Denial> {
         let are_on = self.is_enabled && next.is_enabled;
         if are_on && next.locked_out_at(asker) < self.locked_out_at(asker) {
             let why = "This would lock the administrators out, now or when their other tokens end. First give a \
                        user with the role `root` a password, or a token without end (kv user token NAME).";
-            return Err(Refusal::NotPossible(why.to_owned()));
+            return Err(Denial::NotPossible(why.to_owned()));
         }
         Ok(())
     }
@@ -130,81 +130,81 @@ impl Rights {
         tokens.map(|it| it.ends_at.unwrap_or(u64::MAX)).max().unwrap_or(0)
     }
 
-    fn apply(&mut self, change: Change) -> Result<(), Refusal> {
+    fn apply(&mut self, change: Change) -> Result<(), Denial> {
         match change {
             Change::Enable(_) if self.is_enabled => {}
             Change::Enable(secret) if self.users.values().any(User::is_root) => {
                 (self.is_enabled, self.secret) = (true, secret);
             }
             Change::Enable(_) => {
-                return Err(Refusal::NoRoot { has_root_user: self.users.contains_key(ROOT) });
+                return Err(Denial::NoRoot { has_root_user: self.users.contains_key(ROOT) });
             }
             Change::Disable => self.is_enabled = false,
             Change::EnsureRoot => {
                 self.roles.entry(ROOT.to_owned()).or_default();
                 let root = User { roles: [ROOT.to_owned()].into(), ..User::default() };
                 if !self.users.entry(ROOT.to_owned()).or_insert(root).is_root() {
-                    return Err(Refusal::NoRoot { has_root_user: true });
+                    return Err(Denial::NoRoot { has_root_user: true });
                 }
             }
             Change::AddUser(name) => match self.users.entry(check_name(&name).map(|()| name)?) {
                 Entry::Vacant(entry) => _ = entry.insert(User::default()),
-                Entry::Occupied(entry) => return Err(Refusal::UserExists(entry.key().clone())),
+                Entry::Occupied(entry) => return Err(Denial::UserExists(entry.key().clone())),
             },
             Change::DeleteUser(name) => {
                 self.tokens.retain(|_, it| it.user != name);
-                self.users.remove(&name).ok_or(Refusal::NoUser(name))?;
+                self.users.remove(&name).ok_or(Denial::NoUser(name))?;
             }
             Change::SetPassword { user, hash } => self.user_mut(user)?.password_hash = hash,
             Change::GrantRole { user, role } => {
                 let is_known = role == ROOT || self.roles.contains_key(&role);
                 let user = self.user_mut(user)?;
                 if !is_known {
-                    return Err(Refusal::NoRole(role));
+                    return Err(Denial::NoRole(role));
                 }
                 user.roles.insert(role);
             }
             Change::RevokeRole { user, role } => {
-                self.user_mut(user)?.roles.take(&role).ok_or(Refusal::RoleNotGranted)?;
+                self.user_mut(user)?.roles.take(&role).ok_or(Denial::RoleNotGranted)?;
             }
             Change::AddToken { token, unix_time } => {
                 self.user(&token.user)?;
                 self.tokens.retain(|_, it| !it.has_ended(unix_time));
                 if self.tokens.insert(TokenId::of(&token.digest), token).is_some() {
-                    return Err(Refusal::NotPossible(
+                    return Err(Denial::NotPossible(
                         "The id of this token is taken: try again.".into(),
                     ));
                 }
             }
-            Change::RevokeToken(id) => _ = self.tokens.remove(&id).ok_or(Refusal::NoSuchToken)?,
+            Change::RevokeToken(id) => _ = self.tokens.remove(&id).ok_or(Denial::NoSuchToken)?,
             Change::AddRole(name) if self.roles.contains_key(&name) => {
-                return Err(Refusal::RoleExists(name));
+                return Err(Denial::RoleExists(name));
             }
             Change::AddRole(name) | Change::EnsureRole(name) => {
                 check_name(&name)?;
                 self.roles.entry(name).or_default();
             }
             Change::DeleteRole(name) if name == ROOT && self.is_enabled => {
-                return Err(Refusal::LastRoot);
+                return Err(Denial::LastRoot);
             }
             Change::DeleteRole(name) => {
                 self.users.values_mut().for_each(|user| _ = user.roles.remove(&name));
-                self.roles.remove(&name).ok_or(Refusal::NoRole(name))?;
+                self.roles.remove(&name).ok_or(Denial::NoRole(name))?;
             }
             Change::Grant { role, range, modes, replaces } => {
                 let is_valid = range.ends_after(&range.start) && modes != Modes::default();
                 if !is_valid || KEY_BYTES_MAX + 1 < range.start.len().max(range.end.len()) {
                     let why = "A grant needs a mode, and keys of at most 4096 bytes that end after they start.";
-                    return Err(Refusal::Invalid(why.to_owned()));
+                    return Err(Denial::Invalid(why.to_owned()));
                 }
-                let grants = self.roles.get_mut(&role).ok_or(Refusal::NoRole(role))?;
+                let grants = self.roles.get_mut(&role).ok_or(Denial::NoRole(role))?;
                 let old = grants.entry(bounds_of(range)).or_default();
                 *old = if replaces { modes } else { *old | modes };
             }
             Change::Revoke { role, range, modes } => {
                 let (grants, bounds) =
-                    (self.roles.get_mut(&role).ok_or(Refusal::NoRole(role))?, bounds_of(range));
-                let old = grants.remove(&bounds).ok_or(Refusal::RangeNotGranted)?;
+                    (self.roles.get_mut(&role).ok_or(Denial::NoRole(role))?, bounds_of(range));
+                let old = grants.remove(&bounds).ok_or(Denial::RangeNotGranted)?;
                 let left =
                     Modes { read: old.read && !modes.read, write: old.write && !modes.write };
                 grants.extend((left != Modes::default()).then_some((bounds, left)));
@@ -215,18 +215,18 @@ impl Rights {
         Ok(())
     }
 
-    fn user_mut(&mut self, name: String) -> Result<&mut User, Refusal> {
-        self.users.get_mut(&name).ok_or(Refusal::NoUser(name))
+    fn user_mut(&mut self, name: String) -> Result<&mut User, Denial> {
+        self.users.get_mut(&name).ok_or(Denial::NoUser(name))
     }
 }
 
 /// Refuses a name that no user or role can have. A URL cannot name `.` or `..`.
-pub fn check_name(name: &str) -> Result<(), Refusal> {
+pub fn check_name(name: &str) -> Result<(), Denial> {
     let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len())
         && !name.contains(char::is_control)
         && !matches!(name, "." | "..");
     let why = "A name has 1 to 128 bytes and no control characters, and is not `.` or `..`.";
-    is_valid.then_some(()).ok_or_else(|| Refusal::Invalid(why.to_owned()))
+    is_valid.then_some(()).ok_or_else(|| Denial::Invalid(why.to_owned()))
 }
 
 /// etcd spells the beginning of all keys as the lowest key.

@@ -14,7 +14,7 @@ mod change;
 mod login;
 mod principal;
 mod quotas;
-mod refusal;
+
 pub(crate) mod spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,13 +28,13 @@ pub use self::access::{Access, KeySet, Modes, Role, describe_range};
 pub use self::audit::{describe_result, describe_write};
 pub use self::change::{Change, check_name};
 pub(crate) use self::principal::GUARD_TAG;
-pub use self::principal::{Principal, Proof};
-pub use self::refusal::Refusal;
+pub use self::principal::{Envelope, Principal, Proof};
 pub use self::spread::{
     Announcement, PollTimer, RightsCommand, conclude_poll, ends_poll, first_rights_for,
     must_ask_all, poll,
 };
 use crate::key_range::KeyRange;
+pub use crate::request::{Denial, OverQuota};
 
 /// From this level on, the store has rights, and requests and commands can say who has sent them.
 pub const RIGHTS_LEVEL: u32 = 7;
@@ -107,8 +107,8 @@ impl Rights {
     }
 
     /// The user with this name.
-    pub fn user(&self, name: &str) -> Result<&User, Refusal> {
-        self.users.get(name).ok_or_else(|| Refusal::NoUser(name.to_owned()))
+    pub fn user(&self, name: &str) -> Result<&User, Denial> {
+        self.users.get(name).ok_or_else(|| Denial::NoUser(name.to_owned()))
     }
 
     /// All tokens, by their ids.
@@ -122,9 +122,9 @@ impl Rights {
     }
 
     /// The grants of a role, in the order of their ranges.
-    pub fn grants(&self, role: &str) -> Result<impl Iterator<Item = (KeyRange, Modes)>, Refusal> {
+    pub fn grants(&self, role: &str) -> Result<impl Iterator<Item = (KeyRange, Modes)>, Denial> {
         let grants = self.roles.get(role).filter(|_| role != quotas::QUOTAS_ROLE);
-        let grants = grants.ok_or_else(|| Refusal::NoRole(role.to_owned()))?;
+        let grants = grants.ok_or_else(|| Denial::NoRole(role.to_owned()))?;
         let range =
             |(start, end): &(Bytes, Bytes)| KeyRange { start: start.clone(), end: end.clone() };
         Ok(grants.iter().map(move |(bounds, modes)| (range(bounds), *modes)))
@@ -144,15 +144,15 @@ impl Rights {
     }
 
     /// What a principal may do; `None` if that is everything.
-    pub fn access_of<'a>(&'a self, who: &'a Principal) -> Result<Option<&'a Arc<Access>>, Refusal> {
+    pub fn access_of<'a>(&'a self, who: &'a Principal) -> Result<Option<&'a Arc<Access>>, Denial> {
         let claim = match who {
             Principal::Trusted => return Ok(None),
             Principal::Declared(access) => return Ok(Some(access)),
-            Principal::Anonymous if self.is_enabled => return Err(Refusal::NoToken),
+            Principal::Anonymous if self.is_enabled => return Err(Denial::NoToken),
             Principal::Anonymous => return Ok(None),
             Principal::User(claim) if self.is_enabled => claim,
-            Principal::User(claim) if claim.needs_rights => return Err(Refusal::UnknownToken),
-            _ if self.is_behind(who) => return Err(Refusal::Awaited),
+            Principal::User(claim) if claim.needs_rights => return Err(Denial::UnknownToken),
+            _ if self.is_behind(who) => return Err(Denial::Awaited),
             Principal::User(_) => return Ok(None),
         };
         let is_proven = |user: &&User| match claim.proof {
@@ -162,11 +162,11 @@ impl Rights {
         };
         let user =
             self.users.get(&claim.name).filter(is_proven).ok_or_else(|| match claim.proof {
-                Proof::Certificate => Refusal::Forbidden(format!(
+                Proof::Certificate => Denial::Forbidden(format!(
                     "The certificate is for `{}`, but there is no such user.",
                     claim.name.escape_debug()
                 )),
-                Proof::Token { .. } | Proof::Login(_) => Refusal::UnknownToken,
+                Proof::Token { .. } | Proof::Login(_) => Denial::UnknownToken,
             })?;
         Ok(Some(self.access_of_user(&claim.name, user)))
     }

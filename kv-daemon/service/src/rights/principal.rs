@@ -1,22 +1,19 @@
 //! Who has sent a request, and how that travels with it.
 //!
 //! A *guard* is the byte 17, a [`Principal`] in bincode, and the rest. In the log, the rest is a command.
-//! Between nodes it is an encoded request, and the guard takes the place of a transaction's command, so that
-//! every transport carries it. What has no guard comes from [`Principal::Anonymous`], except the steps of a move and
+//! Between nodes it is an encoded request; see [`crate::codec`]. What has no guard comes from [`Principal::Anonymous`], except the steps of a move and
 //! shard maps. Nodes send those by themselves, so the map of a client always has a guard.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::state_machine::Malformed;
 use serde::{Deserialize, Serialize};
 
-use super::{Access, RightsCommand, TokenId};
-use crate::codec::{decode_request, encode_request};
+use super::{Access, TokenId};
+
 use crate::request::{LeaseAction, Request};
 use crate::store::codec;
-use crate::store::files::FileCommand;
 use crate::store::shared::SharedStore;
 
 pub(crate) const GUARD_TAG: u8 = 17;
@@ -62,6 +59,34 @@ pub enum Proof {
     Certificate,
 }
 
+/// A request on its way to another node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Envelope {
+    /// Who has sent it, unless the request implies that.
+    pub user: Option<Principal>,
+    /// The request.
+    pub request: Request,
+}
+
+impl Envelope {
+    /// The request, and who has sent it.
+    pub fn open(self) -> (Principal, Request) {
+        (self.user.unwrap_or_else(|| Principal::implied_by(&self.request)), self.request)
+    }
+}
+
+impl From<Request> for Envelope {
+    fn from(request: Request) -> Envelope {
+        Envelope { user: None, request }
+    }
+}
+
+impl From<&Request> for Envelope {
+    fn from(request: &Request) -> Envelope {
+        request.clone().into()
+    }
+}
+
 impl Principal {
     /// See [`Claim`].
     pub fn user(name: &str, proof: Proof, needs_rights: bool) -> Principal {
@@ -83,14 +108,14 @@ impl Principal {
             && matches!(self, Principal::Declared(it) if !it.writable.is_everything())
     }
 
-    /// Puts the guard for an allowed request in front of these parts.
-    pub(crate) fn guard_for(&self, request: &Request, parts: &[&[u8]]) -> Bytes {
+    /// Whom the guard of an allowed request names.
+    pub(crate) fn guarding(&self, request: &Request) -> &Principal {
         let shows_lease = matches!(request, Request::Lease { .. }) && !request.is_write();
         match self {
             Principal::Declared(_) if !shows_lease && !self.is_limited_revoker(request) => {
-                Principal::Trusted.guard(parts)
+                &Principal::Trusted
             }
-            _ => self.guard(parts),
+            _ => self,
         }
     }
 
@@ -111,57 +136,28 @@ impl Principal {
     }
 
     /// An allowed request, as it is sent to another node.
-    pub fn enclose<'a>(&self, request: &'a Request, store: &SharedStore) -> Cow<'a, Request> {
+    pub fn enclose(&self, request: &Request, store: &SharedStore) -> Envelope {
         // Each user's uploads take turns by themselves.
         let is_own_upload = || self.name().is_some() && request.is_part_of_upload();
         if *self == Principal::implied_by(request)
             || request.is_between_nodes() && !is_own_upload()
             || !store.carries_users()
         {
-            return Cow::Borrowed(request);
+            return request.into();
         }
-        let encoded = encode_request(request);
-        let parts: [&[u8]; 2] = [&encoded.head, &encoded.values];
+
         // The leader has to know whose write takes the room.
         let takes_room = request.is_write()
             && !matches!(request, Request::SetMap { .. } | Request::Compact { .. });
-        let command = if takes_room { self.guard(&parts) } else { self.guard_for(request, &parts) };
-        let only_reads = !request.is_write();
-        Cow::Owned(Request::Transaction { command, only_reads, idempotency_key: None })
-    }
-
-    /// The reverse of [`enclose`](Principal::enclose). A malformed request stays as it is, and is invalid.
-    pub fn open(request: Request) -> (Principal, Request) {
-        let open = |command| {
-            let (principal, rest) = Principal::unguard(command)?.ok()?;
-            Some((principal, decode_request(&rest).ok()?))
-        };
-        match &request {
-            Request::Transaction { command, .. } if command.first() == Some(&GUARD_TAG) => {
-                open(command).unwrap_or((Principal::Anonymous, request))
-            }
-            _ => (Principal::implied_by(&request), request),
-        }
+        let user = if takes_room { self } else { self.guarding(request) };
+        Envelope { user: Some(user.clone()), request: request.clone() }
     }
 
     /// The sender of a request without a guard.
-    fn implied_by(request: &Request) -> Principal {
+    pub(crate) fn implied_by(request: &Request) -> Principal {
         match request {
             Request::SetMap { .. } | Request::Shard(_) => Principal::Trusted,
             _ => Principal::Anonymous,
-        }
-    }
-}
-
-impl Request {
-    /// Whether only nodes make such a request, and it neither reads nor changes a key for a client.
-    pub(crate) fn is_between_nodes(&self) -> bool {
-        match self {
-            Request::Shard(_) => true,
-            Request::Transaction { command, .. } => {
-                RightsCommand::is_spreading(command) || FileCommand::is_staging(command)
-            }
-            _ => false,
         }
     }
 }

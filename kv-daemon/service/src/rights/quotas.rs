@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::{Change, Modes, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, check_name};
+use super::{Change, Denial, Modes, RIGHTS_LEVEL, Rights, RightsCommand, check_name};
 use crate::request::KEY_BYTES_MAX;
 
 /// From this level on, a log can hold changes of the quotas for prefixes.
@@ -23,31 +23,31 @@ impl Rights {
             .filter_map(|(prefix, limit)| Some((prefix, u64::from_le_bytes(*limit.first_chunk()?))))
     }
 
-    pub(super) fn set_quota(&mut self, prefix: Bytes, limit: u64) -> Result<(), Refusal> {
+    pub(super) fn set_quota(&mut self, prefix: Bytes, limit: u64) -> Result<(), Denial> {
         if !(1..=KEY_BYTES_MAX).contains(&prefix.len()) || limit == 0 {
             let why = "A quota needs a prefix of 1 to 4096 bytes, and a size above 0. To lift a quota, remove it.";
-            return Err(Refusal::Invalid(why.to_owned()));
+            return Err(Denial::Invalid(why.to_owned()));
         }
         let quotas = self.roles.entry(QUOTAS_ROLE.to_owned()).or_default();
         quotas.retain(|(other, _), _| *other != prefix);
         let is_nested = |other: &&Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
         if let Some(other) = quotas.keys().map(|it| &it.0).find(is_nested) {
-            return Err(Refusal::NotPossible(format!(
+            return Err(Denial::NotPossible(format!(
                 "Quotas cannot be nested, and the prefix \"{}\" has one: remove that first.",
                 other.escape_ascii()
             )));
         }
         if QUOTAS_MAX <= quotas.len() {
             let why = format!("A store has at most {QUOTAS_MAX} quotas: remove some first.");
-            return Err(Refusal::NotPossible(why));
+            return Err(Denial::NotPossible(why));
         }
         quotas.insert((prefix, Bytes::copy_from_slice(&limit.to_le_bytes())), Modes::default());
         Ok(())
     }
 
-    pub(super) fn remove_quota(&mut self, prefix: &[u8]) -> Result<(), Refusal> {
-        let quotas = self.roles.get_mut(QUOTAS_ROLE).ok_or(Refusal::NoQuota)?;
-        let bounds = quotas.keys().find(|it| it.0 == prefix).cloned().ok_or(Refusal::NoQuota)?;
+    pub(super) fn remove_quota(&mut self, prefix: &[u8]) -> Result<(), Denial> {
+        let quotas = self.roles.get_mut(QUOTAS_ROLE).ok_or(Denial::NoQuota)?;
+        let bounds = quotas.keys().find(|it| it.0 == prefix).cloned().ok_or(Denial::NoQuota)?;
         quotas.remove(&bounds);
         if quotas.is_empty() {
             self.roles.remove(QUOTAS_ROLE);
@@ -58,7 +58,7 @@ impl Rights {
 
 impl RightsCommand {
     /// Decided before the log, because `apply` accepts these changes.
-    pub(crate) fn check_quotas(&self, rights: &Rights) -> Result<(), Refusal> {
+    pub(crate) fn check_quotas(&self, rights: &Rights) -> Result<(), Denial> {
         use Change::*;
         let RightsCommand::Change(changes) = self else { return Ok(()) };
         changes.iter().try_for_each(|change| match change {
@@ -66,7 +66,7 @@ impl RightsCommand {
                 if prefix.ends_with(b"*") && rights.quotas().all(|it| it.0 != prefix) =>
             {
                 let why = "`*` is no wildcard: give only the beginning of the keys, such as pay/.";
-                Err(Refusal::Invalid(why.to_owned()))
+                Err(Denial::Invalid(why.to_owned()))
             }
             AddRole(role)
             | DeleteRole(role)

@@ -6,8 +6,7 @@
 //!   coordinator for the map (`sharding::map_sync`), it asks that first, and the others only if that does not do.
 //! - A new or restored cluster *awaits* the rights, and serves no client until a poll has brought them.
 //!
-//! A command is the byte 18, and a [`RightsCommand`] in bincode. In a request, it takes the place of a
-//! transaction's command.
+//! A command is the byte 18, and a [`RightsCommand`] in bincode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use raft_core::types::Time;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::{Change, Refusal, Rights};
+use super::{Change, Denial, Rights};
 use crate::request::{Answer, Failure, OperationResult, Record, Request, TransactionResult};
 use crate::store::codec;
 use crate::store::rights::awaits_rights;
@@ -91,15 +90,6 @@ impl PollTimer {
 }
 
 impl RightsCommand {
-    pub(crate) fn is_kind_of(command: &[u8]) -> bool {
-        command.first() == Some(&RIGHTS_TAG)
-    }
-
-    /// Whether an encoded command is an `Adopt` or a `Fetch`.
-    pub(crate) fn is_spreading(command: &[u8]) -> bool {
-        matches!(command, [RIGHTS_TAG, 1 | 2, ..])
-    }
-
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![RIGHTS_TAG];
@@ -115,8 +105,7 @@ impl RightsCommand {
 
     /// The request that carries the command.
     pub fn into_request(self) -> Request {
-        let only_reads = matches!(self, RightsCommand::Fetch { .. });
-        Request::Transaction { command: self.encode(), only_reads, idempotency_key: None }
+        Request::Rights(self.into())
     }
 
     /// The request for changes. Without certificates anybody can act as a node, so only a node without peers
@@ -124,20 +113,20 @@ impl RightsCommand {
     pub fn request_for(
         changes: Vec<Change>,
         has_unverified_peers: bool,
-    ) -> Result<Request, Refusal> {
+    ) -> Result<Request, Denial> {
         if has_unverified_peers && changes.iter().any(|it| matches!(it, Change::Enable(_))) {
-            return Err(Refusal::needs_certificates());
+            return Err(Denial::needs_certificates());
         }
         Ok(RightsCommand::Change(changes).into_request())
     }
 }
 
-impl Refusal {
+impl Denial {
     /// For whatever would give a store with rights a peer without a certificate.
-    pub fn needs_certificates() -> Refusal {
+    pub fn needs_certificates() -> Denial {
         let why = "With rights on, nodes must authenticate each other: restart all of them with \
                    --peer-cert, --peer-key and --peer-ca, which kv dev certs makes.";
-        Refusal::NotPossible(why.to_owned())
+        Denial::NotPossible(why.to_owned())
     }
 }
 

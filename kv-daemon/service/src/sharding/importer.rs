@@ -36,8 +36,12 @@ use raft_core::consensus::event::ProposalRefusal;
 use raft_core::types::Time;
 
 use super::{ShardAnswer, ShardRequest};
+use crate::quota::Meter;
 use crate::store::Store;
+use crate::store::command::Reply;
 use crate::store::moves::{Cursor, ExportStep, ImportError, MoveCommand};
+use crate::store::shared::SharedStore;
+use raft_core::proposals::Outcome;
 
 /// How long to wait when there is nothing to do, or after a request or proposal has failed.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
@@ -110,6 +114,26 @@ pub enum Input {
 }
 
 impl Input {
+    /// The result of a proposal.
+    pub fn of_outcome(outcome: Outcome<Reply>) -> Input {
+        match outcome {
+            Outcome::Applied { reply: Reply::WrongCluster(_), .. } => Input::Failed,
+            Outcome::Applied { .. } => Input::Done,
+            Outcome::Refused(refusal) => Input::of_refusal(refusal),
+            Outcome::NotApplied | Outcome::Unknown(_) => Input::Failed,
+        }
+    }
+
+    /// The result of a command that must not be proposed, because the quota has no room for it.
+    pub fn of_full_store(
+        command: &MoveCommand,
+        quota: &Meter,
+        store: &SharedStore,
+    ) -> Option<Input> {
+        matches!(command, MoveCommand::ImportPiece(_, piece) if !quota.has_room_for_piece(piece, store))
+            .then_some(Input::Refused(ImportError::NoRoom))
+    }
+
     /// The result of a proposal that Raft has refused.
     pub fn of_refusal(refusal: ProposalRefusal) -> Input {
         match refusal {

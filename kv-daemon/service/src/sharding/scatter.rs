@@ -21,7 +21,6 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 
 use crate::call::{ForwardResult, LEADER_WAIT_MAX};
-use crate::fault::Fault;
 use crate::key_range::KeyRange;
 use crate::request::{
     Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
@@ -45,9 +44,6 @@ const PAGE_ITEMS_MIN: u32 = 16;
 const FOLDER_ITEMS_FIRST: u32 = 64;
 /// Each large subfolder takes a round of requests. The page of a folder ends after this many.
 const FOLDER_ROUNDS_MAX: u32 = 200;
-
-/// How a [`Reason::Invalid`] begins if its request would be right for one cluster.
-pub const SEVERAL_CLUSTERS: &str = "This store has several clusters";
 
 /// A revision of each cluster. A single one needs no name.
 pub type Position = Vec<(Option<ClusterName>, u64)>;
@@ -236,9 +232,8 @@ impl Listing {
 
     /// Whether to start over after a page has failed like this. The revision that the listing has chosen may lie
     /// before a move by now, or ahead of the next node that answers.
-    pub fn is_overtaken(&self, fault: &Fault) -> bool {
-        let Fault::Failure(Failure { reason, .. }) = fault else { return false };
-        match reason {
+    pub fn is_overtaken(&self, failure: &Failure) -> bool {
+        match &failure.reason {
             Reason::Compacted { .. } | Reason::FutureRevision { .. } => !self.is_at_position,
             reason => *reason == Reason::Moving,
         }
@@ -343,7 +338,7 @@ impl Cursor {
 
 /// Refuses a request that only one cluster could answer. `rest` goes on after a comma, and says what to do.
 pub fn several_clusters(rest: &str) -> Reason {
-    Reason::invalid(format!("{SEVERAL_CLUSTERS}, {rest}"))
+    Reason::PartOfStore { advice: rest.to_owned() }
 }
 
 /// Whether a cluster with this ownership has all keys of a range.
@@ -353,7 +348,7 @@ pub fn has_whole_range(ownership: Option<&Ownership>, range: &KeyRange) -> bool 
     })
 }
 
-/// A transaction that fails with [`RANGE_NEEDS_TAG`](crate::internal::RANGE_NEEDS_TAG) unless its ranges cover
+/// A transaction that fails with [`Reason::RangeNeedsTag`] unless its ranges cover
 /// all of their keys, whatever map this node has seen. `ranges` are those of `command`.
 ///
 /// With several clusters, the store limits a lone range to its own keys, but refuses a transaction with
@@ -385,18 +380,14 @@ pub fn list_at_owner(query: &ListQuery) -> Option<Request> {
 
 /// What the result of [`list_at_owner`] means; `None` if a [`Listing`] may still succeed, which is not bound by
 /// the limits of a transaction.
-pub fn page_of_owner(result: Result<Answer, Fault>) -> Option<Result<ListResult, Fault>> {
+pub fn page_of_owner(result: Result<Answer, Failure>) -> Option<Result<ListResult, Failure>> {
     match result {
         Ok(Answer::Transaction(mut result)) => match result.operations.pop()? {
             OperationResult::Listed(page) => Some(Ok(*page)),
             _ => None,
         },
-        Ok(_)
-        | Err(Fault::Failure(Failure {
-            reason: Reason::TooManyKeys | Reason::TooLarge { .. },
-            ..
-        })) => None,
-        Err(fault) => Some(Err(fault)),
+        Ok(_) | Err(Failure { reason: Reason::TooManyKeys | Reason::TooLarge { .. }, .. }) => None,
+        Err(failure) => Some(Err(failure)),
     }
 }
 
@@ -432,16 +423,14 @@ pub fn judge_page(
         ForwardResult::Answered(Ok(_)) => Reason::MapMissing { cluster },
         ForwardResult::NothingSent | ForwardResult::Unanswered => Reason::Unreachable { cluster },
     };
-    ControlFlow::Break(Err(Failure::from_reason(reason)))
+    ControlFlow::Break(Err(Failure::from(reason)))
 }
 
 /// The page in the answer to a list.
 pub fn page_of(answer: Answer) -> Result<ListResult, Failure> {
     match answer {
         Answer::Listed(listed) => Ok(listed),
-        _ => {
-            Err(Failure::from_reason(Reason::invalid("the other node did not answer with a list")))
-        }
+        _ => Err(Failure::from(Reason::invalid("the other node did not answer with a list"))),
     }
 }
 
@@ -456,7 +445,7 @@ pub fn pause_before_restart(
         true => (RETRY_PAUSE, Reason::MapBehind { epoch: newest_epoch }),
         false => (RESTART_PAUSE, Reason::Moving),
     };
-    if time_left <= 2 * pause { Err(Failure::from_reason(reason)) } else { Ok((pause, reason)) }
+    if time_left <= 2 * pause { Err(Failure::from(reason)) } else { Ok((pause, reason)) }
 }
 
 /// Deletes the keys of a range in all clusters, one after the other. If one cluster fails, other clusters
@@ -521,12 +510,12 @@ impl RangeDelete {
     /// each cluster, or else the number of deleted keys and the revision of this cluster.
     pub fn on_survey(
         &mut self,
-        result: Result<(Vec<u64>, Position), Fault>,
-    ) -> Result<ControlFlow<(u64, u64), Request>, Fault> {
+        result: Result<(Vec<u64>, Position), Failure>,
+    ) -> Result<ControlFlow<(u64, u64), Request>, Failure> {
         let is_first = self.slot_digests.is_none();
         let outcome = Some(if is_first { Outcome::NotApplied } else { Outcome::Unknown });
         let digests;
-        (digests, self.position) = result.map_err(|fault| fault.with_outcome(outcome))?;
+        (digests, self.position) = result.map_err(|failure| failure.with_outcome(outcome))?;
         Ok(match self.slot_digests.replace(digests) {
             None => ControlFlow::Continue(self.request.clone()),
             before if before == self.slot_digests => {
@@ -541,10 +530,10 @@ impl RangeDelete {
     }
 
     /// Takes the answer of this node's own cluster.
-    pub fn on_own_answer(&mut self, result: Result<Answer, Fault>) -> Result<(), Fault> {
-        let answer = result.map_err(|fault| match self.deleted_count {
-            0 => fault,
-            _ => fault.with_outcome(Some(Outcome::Unknown)),
+    pub fn on_own_answer(&mut self, result: Result<Answer, Failure>) -> Result<(), Failure> {
+        let answer = result.map_err(|failure| match self.deleted_count {
+            0 => failure,
+            _ => failure.with_outcome(Some(Outcome::Unknown)),
         })?;
         self.revision = self.count(&answer)?;
         Ok(())
@@ -563,6 +552,10 @@ impl RangeDelete {
                 Reason::TooManyKeys
                 | Reason::NoSpace
                 | Reason::Invalid { .. }
+                | Reason::Denied(_)
+                | Reason::DamagedValue { .. }
+                | Reason::RangeNeedsTag
+                | Reason::PartOfStore { .. }
                 | Reason::IdempotencyKeyReused
                 | Reason::TooManyIdempotencyKeys => (reason, outcome),
                 _ => (unreachable, outcome),
@@ -599,12 +592,10 @@ impl RangeDelete {
 
     /// Takes the page that [`RangeDelete::check_answer`] has asked for. A history that no longer reaches back
     /// to the answer may hide a move.
-    pub fn on_old_page(result: Result<ListResult, Fault>) -> Result<(), Fault> {
-        result.map(drop).map_err(|fault| match fault {
-            Fault::Failure(Failure { reason: Reason::Compacted { .. }, .. }) => {
-                retry_after_move().into()
-            }
-            fault => fault.with_outcome(Some(Outcome::Unknown)),
+    pub fn on_old_page(result: Result<ListResult, Failure>) -> Result<(), Failure> {
+        result.map(drop).map_err(|failure| match failure {
+            Failure { reason: Reason::Compacted { .. }, .. } => retry_after_move().into(),
+            failure => failure.with_outcome(Some(Outcome::Unknown)),
         })
     }
 

@@ -3,8 +3,8 @@
 
 use carp::{ClusterName, Epoch};
 
-use crate::call::readiness::Unready;
 use crate::request::Reason;
+use crate::request::Unready;
 use crate::store::Store;
 use crate::store::place::Seat;
 use crate::store::shared::SharedStore;

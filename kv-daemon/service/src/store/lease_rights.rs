@@ -9,18 +9,18 @@ use super::owners::Owner;
 use super::record::Key;
 use super::{LogCommand, Store, codec};
 use crate::request::LeaseInfo;
-use crate::rights::{Access, KeySet, Modes, Principal, Refusal};
+use crate::rights::{Access, Denial, KeySet, Modes, Principal};
 
 impl Store {
     /// Whoever may write all keys of a lease may revoke it.
     /// Visits one key of the lease for each writable range that has any.
-    pub(super) fn check_lease(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+    pub(super) fn check_lease(&self, access: &Access, id: u64) -> Result<(), Denial> {
         let Some(number) = self.leases.number_of(id) else { return Ok(()) };
         let mut from = &[][..];
         while let Some(key) = self.leases.keys_from(number, from).next() {
             let why = || format!("The lease {id} has keys that this client may not write.");
             let range = access.writable.range_of(key.as_bytes());
-            from = &range.ok_or_else(|| Refusal::Forbidden(why()))?.end;
+            from = &range.ok_or_else(|| Denial::Forbidden(why()))?.end;
             if from.is_empty() {
                 break;
             }
@@ -31,7 +31,7 @@ impl Store {
     /// Nobody loses a lease through the key of another, so one writable key is enough to renew it. Without any, a user
     /// has either lost its right and must not keep its lock, or has attached nothing. The latter is certain for the
     /// holder of the lease, as long as it may write just what it might when it got the lease.
-    pub(super) fn check_renewal(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+    pub(super) fn check_renewal(&self, access: &Access, id: u64) -> Result<(), Denial> {
         let Some(number) = self.leases.number_of(id) else { return Ok(()) };
         if self.leases.holders.get(&number) == Some(&access.stamp) {
             return Ok(());
@@ -69,7 +69,7 @@ impl Store {
     }
 
     /// Whoever may renew a lease may attach a key, or a session would live on without being of any use.
-    pub(crate) fn check_attachment(&self, access: &Access, id: u64) -> Result<(), Refusal> {
+    pub(crate) fn check_attachment(&self, access: &Access, id: u64) -> Result<(), Denial> {
         match LEASE_HOLDER_LEVEL <= self.level {
             true => self.check_renewal(access, id),
             false => self.check_lease(access, id),
@@ -96,7 +96,7 @@ impl Store {
         command: LogCommand,
     ) -> Reply {
         let number = self.leases.last_number() + 1;
-        let reply: Reply = self.apply_prepared(position, command, Prepared::NOTHING, guard).into();
+        let reply = self.apply_prepared(position, command, Prepared::NOTHING, guard);
         if let (Reply::Granted { .. }, Some(who)) = (&reply, guard)
             && LEASE_HOLDER_LEVEL <= self.level
             && self.leases.last_number() == number

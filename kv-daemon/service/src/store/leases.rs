@@ -32,7 +32,7 @@ use crate::key_range::KeyRange;
 use crate::reader::{Reader, put_varint};
 use crate::request::{Expiry, KEY_BYTES_MAX, LeaseInfo};
 use crate::shared_limit::SharedLimit;
-use crate::store::command::{Refusal, Reply};
+use crate::store::command::{Abort, Reply};
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
 use crate::store::transaction::RANGE_KEYS_MAX;
 
@@ -252,15 +252,15 @@ impl Leases {
 
     /// Checks that these leases exist and have room for more keys. `lease_ids` has one entry for
     /// each key to attach. For example, `[7, 7, 9]` means two keys for lease 7 and one for lease 9.
-    pub fn check_attachable(&self, lease_ids: &[u64]) -> Result<(), Refusal> {
+    pub fn check_attachable(&self, lease_ids: &[u64]) -> Result<(), Abort> {
         let mut added_by_id: BTreeMap<u64, u64> = BTreeMap::new();
         for id in lease_ids {
             let lease = self.number_of(*id).and_then(|number| self.get(number));
-            let lease = lease.ok_or(Refusal::NoLease { id: *id })?;
+            let lease = lease.ok_or(Abort::NoLease { id: *id })?;
             let added_keys = added_by_id.entry(*id).or_default();
             *added_keys += 1;
             if KEYS_PER_LEASE_MAX < lease.key_count + *added_keys {
-                return Err(Refusal::TooManyKeys);
+                return Err(Abort::TooManyKeys);
             }
         }
         Ok(())

@@ -88,7 +88,7 @@ use crate::store::answers::{
     decode_forget_answers, decode_with_idempotency_key, fingerprint,
 };
 use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
-use crate::store::files::{Applied, Filed, Files, Prepared};
+use crate::store::files::{Filed, Files, Prepared};
 pub use crate::store::history::Compacted;
 use crate::store::history::History;
 pub use crate::store::leases::LeaseCommand;
@@ -298,7 +298,7 @@ impl Store {
 
     /// Applies the command of the log entry at `position`.
     pub(crate) fn apply_at(&mut self, position: LogPosition, command: LogCommand) -> Reply {
-        self.apply_prepared(position, command, Prepared::NOTHING, None).into()
+        self.apply_prepared(position, command, Prepared::NOTHING, None)
     }
 
     fn apply_prepared(
@@ -307,9 +307,9 @@ impl Store {
         command: LogCommand,
         prepared: &Prepared,
         guard: Option<&Principal>,
-    ) -> Applied {
+    ) -> Reply {
         self.old_map = None;
-        Applied::Reply(match command {
+        match command {
             _ if self.holds_back(&command) => Reply::WrongCluster(WrongCluster::Frozen),
             // Check that this cluster owns the keys. The node that proposed the command has checked
             // that too, but a slot may have moved since.
@@ -331,11 +331,11 @@ impl Store {
                 if let Some(reply) =
                     self.saved_answers.reply_or_refusal(&idempotency_key, fingerprint)
                 {
-                    return Applied::Reply(reply);
+                    return reply;
                 }
                 let owner = guard.and_then(|who| self.owner_for(who));
                 if !self.saved_answers.have_room_for(owner.as_ref(), answers::TOTAL_BYTES_MAX) {
-                    return Applied::Reply(Reply::TooManyIdempotencyKeys);
+                    return Reply::TooManyIdempotencyKeys;
                 }
                 let owner = owner.map(|it| it.name.into_owned());
                 // No saved answer was found. That proves that the command is new only if this
@@ -343,13 +343,12 @@ impl Store {
                 // answer. Any other cluster must refuse, or the command might run twice.
                 let routing_key = command.routing_key().map(|key| Key::new(hashed_part(key)));
                 if routing_key.as_ref().is_some_and(|key| !self.serves(key.as_bytes())) {
-                    return Applied::Reply(Reply::WrongCluster(WrongCluster::Elsewhere));
+                    return Reply::WrongCluster(WrongCluster::Elsewhere);
                 }
-                let Applied::Reply(reply) =
-                    self.apply_prepared(position, *command, prepared, guard)
-                else {
-                    return Applied::Unprepared;
-                };
+                let reply = self.apply_prepared(position, *command, prepared, guard);
+                if reply == Reply::Unprepared {
+                    return reply;
+                }
                 let answers = &mut self.saved_answers;
                 let bytes_before = answers.total_bytes;
                 answers.save(
@@ -374,7 +373,7 @@ impl Store {
                 Reply::AnswersForgotten
             }
             LogCommand::Checkpoint => Reply::Checkpoint,
-        })
+        }
     }
 
     /// Reads the record of a key. The value shares its buffer with the store.

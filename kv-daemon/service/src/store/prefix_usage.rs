@@ -12,7 +12,8 @@ use super::files::Filed;
 use super::level::TTL_CHARGE_LEVEL;
 use super::shared::SharedStore;
 use crate::key_range::KeyRange;
-use crate::rights::Refusal;
+use crate::request::OverQuota;
+use crate::rights::Denial;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;
@@ -103,13 +104,15 @@ impl PrefixUsage {
 
     /// The free bytes of a quota, unless they are fewer than `needed`. `largest` is the greatest
     /// charge of a key that the write grows.
-    pub fn room_for(&self, number: usize, needed: u64, largest: u64) -> Result<u64, Refusal> {
+    pub fn room_for(&self, number: usize, needed: u64, largest: u64) -> Result<u64, Denial> {
         let (limit, used) = (self.quotas[number].limit, self.used_bytes[number]);
         let free = limit.saturating_sub(used);
         if free < needed {
             let prefix = self.quotas[number].prefix.escape_ascii().to_string();
             let never_fits = limit < needed.max(largest);
-            return Err(Refusal::OverQuota { prefix, used, limit, needed, never_fits });
+            return Err(Denial::OverQuota(
+                OverQuota { prefix, used, limit, needed, never_fits }.into(),
+            ));
         }
         Ok(free)
     }

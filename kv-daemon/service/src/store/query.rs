@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
-use super::command::Refusal;
+use super::command::Abort;
 use super::files::Ranking;
 use super::record::StoredRecord;
 use super::records::{Item, RangeAt};
@@ -102,7 +102,7 @@ impl Store {
     /// - The revision is compacted or in the future.
     /// - The result has more than one item and is larger than `bytes_max`.
     /// - The query sorts values that are in files; see [`Store::read_query`].
-    pub fn query(&self, query: &Query, bytes_max: usize) -> Result<ListResult, Refusal> {
+    pub fn query(&self, query: &Query, bytes_max: usize) -> Result<ListResult, Abort> {
         self.ranked_query(query, bytes_max, &Ranking::EMPTY)
     }
 
@@ -125,14 +125,14 @@ impl Store {
         query: &Query,
         bytes_max: usize,
         ranking: &Ranking,
-    ) -> Result<ListResult, Refusal> {
+    ) -> Result<ListResult, Abort> {
         let revision = query.revision.unwrap_or(self.revision);
         if self.revision < revision {
-            return Err(Refusal::FutureRevision { current: self.revision });
+            return Err(Abort::FutureRevision { current: self.revision });
         }
         let range =
             self.range_at(&query.range, revision).map_err(|Compacted { oldest_revision }| {
-                Refusal::Compacted { oldest: oldest_revision }
+                Abort::Compacted { oldest: oldest_revision }
             })?;
         let count = range.count();
         let limit = usize::try_from(query.limit).unwrap_or(usize::MAX);
@@ -147,7 +147,7 @@ impl Store {
             let record = stored.to_list_item(query.shape);
             bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value_length();
             if bytes_max < bytes && !items.is_empty() {
-                return Err(Refusal::ResultsTooLarge);
+                return Err(Abort::ResultsTooLarge);
             }
             items.push((key.to_bytes(), record));
         }
@@ -169,7 +169,7 @@ impl Store {
         range: RangeAt<'a>,
         count: usize,
         ranking: &Ranking,
-    ) -> Result<Vec<Item<'a>>, Refusal> {
+    ) -> Result<Vec<Item<'a>>, Abort> {
         let is_by_key = query.sort_by == SortBy::Key;
         let records = range.records(is_by_key && query.reverse);
         let records = records.filter(|(_, stored)| query.should_return(stored));
@@ -180,7 +180,7 @@ impl Store {
         if query.sort_by == SortBy::Value && selected.iter().any(|(_, it)| it.is_reference()) {
             let mut ranked = Vec::new();
             for item in selected {
-                let rank = ranking.rank(self, item.1.value()).ok_or(Refusal::TooManyKeys)?;
+                let rank = ranking.rank(self, item.1.value()).ok_or(Abort::TooManyKeys)?;
                 ranked.push((if query.reverse { usize::MAX - rank } else { rank }, item));
             }
             ranked.sort_by_key(|(rank, _)| *rank);

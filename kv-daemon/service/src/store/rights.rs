@@ -17,7 +17,7 @@ use crate::request::{LeaseAction, Request, TransactionResult};
 use crate::retention::is_revision_step;
 use crate::rights::spread::{Report, other_coordinator};
 use crate::rights::{
-    Access, Change, Principal, RIGHTS_LEVEL, Refusal, Rights, RightsCommand, Role, Secret,
+    Access, Change, Denial, Principal, RIGHTS_LEVEL, Rights, RightsCommand, Role, Secret,
 };
 
 /// The least bump that an operator can choose for a restore or a recovery. The old cluster might have had
@@ -125,13 +125,13 @@ impl Store {
     }
 
     /// Decides a request of a user. The leases that a write revokes or attaches keys to are left to `check_entry`.
-    pub(crate) fn check_request(&self, who: &Principal, request: &Request) -> Result<(), Refusal> {
+    pub(crate) fn check_request(&self, who: &Principal, request: &Request) -> Result<(), Denial> {
         if request.is_between_nodes() {
             return Ok(());
         }
         let Some(access) = self.rights().access_of(who)? else { return Ok(()) };
         match request {
-            Request::Lease { action: LeaseAction::Renew { id }, .. } => {
+            Request::Lease { action: LeaseAction::Renew { id, .. }, .. } => {
                 self.check_renewal(access, *id)
             }
             _ => access.check_request(request),
@@ -143,7 +143,7 @@ impl Store {
         &self,
         guard: Option<&Principal>,
         entry: &Entry,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Denial> {
         let access = match self.rights().access_of(guard.unwrap_or(&Principal::Anonymous)) {
             Ok(None) => return Ok(()),
             Ok(Some(access)) => Ok(&**access),
@@ -172,9 +172,9 @@ impl Store {
 
     fn check_command(
         &self,
-        access: Result<&Access, Refusal>,
+        access: Result<&Access, Denial>,
         command: &LogCommand,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Denial> {
         match command {
             LogCommand::WithIdempotencyKey { command, .. } => self.check_command(access, command),
             LogCommand::Transaction(command, _) if access.is_err() && is_revision_step(command) => {
@@ -192,7 +192,7 @@ impl Store {
         }
     }
 
-    fn check_transaction(&self, access: &Access, command: &Command) -> Result<(), Refusal> {
+    fn check_transaction(&self, access: &Access, command: &Command) -> Result<(), Denial> {
         access.check_command(command, self.level)?;
         let mut lease_ids = command.lease_ids();
         lease_ids.sort_unstable();
@@ -210,7 +210,7 @@ impl Store {
             }
             RightsCommand::Change(changes) => match self.change_rights(changes, asker) {
                 Ok(report) => report,
-                Err(refusal) => return refusal.into(),
+                Err(refusal) => return Reply::Denied(refusal),
             },
             RightsCommand::Adopt { rights, ends_wait } => {
                 if let Some(rights) = rights.filter(|it| self.rights.would_adopt(it)) {
@@ -230,13 +230,9 @@ impl Store {
         Reply::Transaction(report.into_result(self.revision))
     }
 
-    fn change_rights(
-        &mut self,
-        changes: Vec<Change>,
-        asker: &Principal,
-    ) -> Result<Report, Refusal> {
+    fn change_rights(&mut self, changes: Vec<Change>, asker: &Principal) -> Result<Report, Denial> {
         if self.rights.is_awaited && self.has_other_clusters() {
-            return Err(Refusal::Awaited);
+            return Err(Denial::Awaited);
         }
         let (old, mut next) = (self.rights().version, self.rights().after(changes)?);
         if LOCKOUT_LEVEL <= self.level {
@@ -253,14 +249,14 @@ impl Store {
     }
 
     /// The answer to [`RightsCommand::Fetch`].
-    pub(crate) fn report_rights(&self, command: &[u8]) -> TransactionResult {
+    pub(crate) fn report_rights(&self, command: &RightsCommand) -> TransactionResult {
         let (mut report, own) =
             (Report { version: self.rights().version, ..Report::default() }, self.rights());
-        if let Some(Ok(RightsCommand::Fetch { asker, known })) = RightsCommand::decode(command) {
+        if let RightsCommand::Fetch { asker, known } = command {
             report.rights =
-                (known.0 <= own.version && known != own.stamp()).then(|| Arc::clone(own));
+                (known.0 <= own.version && *known != own.stamp()).then(|| Arc::clone(own));
             let orders_for_asker = |it: &&Arc<Ownership>| {
-                other_coordinator(it).is_none() && it.shard_map().member(&asker).is_some()
+                other_coordinator(it).is_none() && it.shard_map().member(asker).is_some()
             };
             report.is_current =
                 self.ownership().filter(orders_for_asker).is_some() && !self.rights.is_awaited;

@@ -358,7 +358,7 @@ impl SharedStore {
             if let Entry::File(FileCommand::Finish(finish)) = entry {
                 self.try_apply(position, &FileCommand::Abandon(finish.upload).encode(), guard)?;
             }
-            return Ok(refusal.into());
+            return Ok(Reply::Denied(refusal));
         }
         let took_effect = match entry {
             Entry::Guarded(who, command) => return self.try_apply(position, &command, Some(&who)),

@@ -164,7 +164,8 @@ impl SnapshotEncoder {
             }
             let next_id = ValueId::list(&self.unread_ids).next();
             if let Some(id) = next_id.filter(|_| self.overflow.is_empty()) {
-                self.overflow = values.read_once(id).map_err(|_| Reason::damaged_value())?;
+                self.overflow =
+                    values.read_once(id).map_err(|_| Reason::DamagedValue { key: None })?;
                 self.unread_ids.advance(ValueId::BYTES);
             }
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::files::{Applied, Prepared, Ranking, Value};
+use super::files::{Prepared, Ranking, Value};
 use super::history::Change;
 use super::level::{EXPIRY_EVENT_LEVEL, QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
@@ -16,7 +16,7 @@ use crate::request::{
     EventId, Expiry, ListResult, ListShape, OperationResult, Record, TransactionResult,
 };
 use crate::store::command::{
-    Command, Compare, HAS_NO_TTL, KeyOrRange, Operation, Predicate, RecordField, Refusal, Reply,
+    Abort, Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Reply,
 };
 
 /// The maximum number of keys that the ranges of one transaction visit in total. Deleting that many
@@ -69,37 +69,33 @@ impl Store {
         command: Command,
         command_bytes: usize,
         prepared: &Prepared,
-    ) -> Applied {
+    ) -> Reply {
         let lease_ids = command.lease_ids();
         if let Err(refusal) = self.leases.check_attachable(&lease_ids) {
-            return Applied::Reply(Reply::Refused(refusal));
+            return Reply::Aborted(refusal);
         }
         let mut lease_numbers = lease_ids.iter().filter_map(|id| self.leases.number_of(*id));
         if lease_numbers.any(|number| self.is_lease_moving(number)) {
-            return Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen));
+            return Reply::WrongCluster(WrongCluster::Frozen);
         }
         if self.refuses_leases() && command.has_expiries() {
-            return Applied::Reply(Reply::NoRoomForLeases);
+            return Reply::NoRoomForLeases;
         }
         if let Err(applied) = self.check_ranking(&command, prepared) {
             return applied;
         }
         if command.is_quick() {
             let result = Execution::run(self, None, command, command_bytes, prepared);
-            return Applied::Reply(Reply::Transaction(
-                result.expect("a quick transaction cannot be refused"),
-            ));
+            return Reply::Transaction(result.expect("a quick transaction cannot be refused"));
         }
         let mut working_copy = self.clone();
-        Applied::Reply(
-            match Execution::run(&mut working_copy, Some(self), command, command_bytes, prepared) {
-                Ok(result) => {
-                    *self = working_copy;
-                    Reply::Transaction(result)
-                }
-                Err(refusal) => Reply::Refused(refusal),
-            },
-        )
+        match Execution::run(&mut working_copy, Some(self), command, command_bytes, prepared) {
+            Ok(result) => {
+                *self = working_copy;
+                Reply::Transaction(result)
+            }
+            Err(refusal) => Reply::Aborted(refusal),
+        }
     }
 
     /// Writes a key, and stores `lease` (0 for none) in its record. The caller must keep
@@ -205,9 +201,9 @@ struct VisitCounter(usize);
 
 impl VisitCounter {
     /// Adds the items of `visited` to the count. Fails if the total exceeds `RANGE_KEYS_MAX`.
-    fn add(&mut self, visited: impl Iterator) -> Result<(), Refusal> {
+    fn add(&mut self, visited: impl Iterator) -> Result<(), Abort> {
         self.0 += visited.take(RANGE_KEYS_MAX + 1 - self.0).count();
-        if RANGE_KEYS_MAX < self.0 { Err(Refusal::TooManyKeys) } else { Ok(()) }
+        if RANGE_KEYS_MAX < self.0 { Err(Abort::TooManyKeys) } else { Ok(()) }
     }
 }
 
@@ -218,7 +214,7 @@ impl Execution<'_> {
         command: Command,
         command_bytes: usize,
         prepared: &Prepared,
-    ) -> Result<TransactionResult, Refusal> {
+    ) -> Result<TransactionResult, Abort> {
         let revision = store.revision + 1;
         let results = Vec::with_capacity(command.then.len());
         let mut execution = Execution {
@@ -239,7 +235,7 @@ impl Execution<'_> {
 
     /// Evaluates the conditions (`compares`), and runs `then` or `otherwise`. Returns whether all
     /// conditions held.
-    fn run_transaction(&mut self, command: Command) -> Result<bool, Refusal> {
+    fn run_transaction(&mut self, command: Command) -> Result<bool, Abort> {
         let mut succeeded = true;
         for compare in &command.compares {
             if !self.compare_holds(compare)? {
@@ -254,7 +250,7 @@ impl Execution<'_> {
         Ok(succeeded)
     }
 
-    fn run_operation(&mut self, operation: Operation) -> Result<(), Refusal> {
+    fn run_operation(&mut self, operation: Operation) -> Result<(), Abort> {
         let result = match operation {
             Operation::Put { key, value } => {
                 let value = self.new_value(value);
@@ -324,8 +320,8 @@ impl Execution<'_> {
         &mut self,
         key: &Bytes,
         value: Option<Bytes>,
-    ) -> Result<OperationResult, Refusal> {
-        let old = self.store.map.get(key.as_ref()).ok_or(Refusal::KeyNotFound)?;
+    ) -> Result<OperationResult, Abort> {
+        let old = self.store.map.get(key.as_ref()).ok_or(Abort::KeyNotFound)?;
         let value = value.map_or_else(
             || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
             |it| self.new_value(it),
@@ -351,7 +347,7 @@ impl Execution<'_> {
         NewValue { bytes, is_reference }
     }
 
-    fn checked_list_result(&mut self, listed: ListResult) -> Result<OperationResult, Refusal> {
+    fn checked_list_result(&mut self, listed: ListResult) -> Result<OperationResult, Abort> {
         let item_bytes = |(key, record): &(Bytes, Record)| {
             ITEM_OVERHEAD_BYTES + key.len() + record.value_length()
         };
@@ -359,16 +355,20 @@ impl Execution<'_> {
         Ok(OperationResult::Listed(Box::new(listed)))
     }
 
-    fn compare_holds(&mut self, Compare { keys, predicate }: &Compare) -> Result<bool, Refusal> {
+    fn compare_holds(&mut self, Compare { keys, predicate }: &Compare) -> Result<bool, Abort> {
         let store = self.original_store.unwrap_or(self.store);
         let holds = |stored| predicate.holds(stored, store, &self.prepared.ranking);
         let range = match keys {
-            KeyOrRange::One(key) if *predicate == HAS_NO_TTL && TTL_GUARD_LEVEL <= store.level => {
+            KeyOrRange::One(key)
+                if *predicate == Predicate::HasNoTtl && TTL_GUARD_LEVEL <= store.level =>
+            {
                 return Ok(!store.leases.has_ttl(key));
             }
             KeyOrRange::One(key) => {
-                return Ok(match (store.map.get(key.as_ref()), predicate.as_unchanged_since()) {
-                    (None, Some(revision)) if UNDO_GUARD_LEVEL <= store.level => {
+                return Ok(match (store.map.get(key.as_ref()), predicate) {
+                    (None, &Predicate::UnchangedSince(revision))
+                        if UNDO_GUARD_LEVEL <= store.level =>
+                    {
                         store.is_unchanged_since(key, revision)
                     }
                     (stored, _) => holds(stored),
@@ -385,12 +385,12 @@ impl Execution<'_> {
     }
 
     /// Adds the work of a query to `visit_counter`, and refuses a query that would take too long.
-    fn count_query_visits(&mut self, query: &Query) -> Result<(), Refusal> {
+    fn count_query_visits(&mut self, query: &Query) -> Result<(), Abort> {
         let current_revision = self.revision - 1;
         if let Some(revision) = query.revision {
             // A query cannot ask for this transaction's own revision, which is not complete yet.
             if current_revision < revision {
-                return Err(Refusal::FutureRevision { current: current_revision });
+                return Err(Abort::FutureRevision { current: current_revision });
             }
             // The first read at an old revision sorts the changes since then. Only a transaction
             // without writes, which runs beside the log, has the time for any number of them.
@@ -416,7 +416,7 @@ impl Execution<'_> {
     }
 
     /// Adds the work of a read that stops after `keys_max` keys of its range.
-    fn count_range_visits(&mut self, range: &KeyRange, keys_max: usize) -> Result<(), Refusal> {
+    fn count_range_visits(&mut self, range: &KeyRange, keys_max: usize) -> Result<(), Abort> {
         let keys_max = if self.counts_exactly(range) { keys_max } else { usize::MAX };
         self.visit_counter.add(self.store.range(range).take(keys_max))
     }
@@ -428,9 +428,9 @@ impl Execution<'_> {
 
     /// Adds `bytes` to the size of the results, and fails if the total is too large. The first
     /// result is allowed to have any size, like the answer to a plain read.
-    fn count_result_bytes(&mut self, bytes: usize) -> Result<(), Refusal> {
+    fn count_result_bytes(&mut self, bytes: usize) -> Result<(), Abort> {
         if self.result_bytes != 0 && LIST_BYTES_MAX < self.result_bytes + bytes {
-            return Err(Refusal::ResultsTooLarge);
+            return Err(Abort::ResultsTooLarge);
         }
         self.result_bytes += bytes;
         Ok(())
@@ -460,6 +460,9 @@ impl Predicate {
             Predicate::RevisionNotAmong(revisions) => {
                 !mod_revision.is_some_and(|it| revisions.contains(&it))
             }
+            // Where these two have no meaning of their own, they hold as they are written in the log.
+            Predicate::HasNoTtl => true,
+            Predicate::UnchangedSince(revision) => mod_revision != Some(*revision),
         }
     }
 }

@@ -413,7 +413,7 @@ impl Reversal {
         };
         // A key that was created and deleted again has the same `mod_revision`, 0.
         let guard =
-            (self.expected_revision == 0).then(|| Predicate::unchanged_since(self.checked_at));
+            (self.expected_revision == 0).then(|| Predicate::UnchangedSince(self.checked_at));
         let compares = [predicate]
             .into_iter()
             .chain(guard)

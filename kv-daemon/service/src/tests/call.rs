@@ -18,7 +18,7 @@ use crate::internal::Admission;
 use crate::quota::Meter;
 use crate::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Record};
 use crate::store::LeaseCommand;
-use crate::store::command::{KeyOrRange, Operation, Refusal};
+use crate::store::command::{Abort, KeyOrRange, Operation};
 use crate::store::control::{CONTROL_LEVEL, Control};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
@@ -626,8 +626,8 @@ fn a_transaction_that_only_reads_is_served_like_a_read() {
     let Request::Transaction { command, .. } = &write_request else {
         unreachable!("a transaction")
     };
-    run.assert_step(0, Some(ME), Input::Begin, Step::Propose(command.clone()));
-    let refused_by_store = proposal_applied(Reply::Refused(Refusal::TooManyKeys));
+    run.assert_step(0, Some(ME), Input::Begin, Step::Propose(command.encode()));
+    let refused_by_store = proposal_applied(Reply::Aborted(Abort::TooManyKeys));
     let Step::Answer(Err(failure)) =
         run.0.step(ms(5), &view_with_leader(Some(ME)), refused_by_store)
     else {
@@ -643,17 +643,21 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
     let put = |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
     let valid = Command { then: vec![put("a", "12345")], ..Command::default() };
     let duplicate_key = Command { then: vec![put("a", "1"), put("a", "2")], ..Command::default() };
-    let mislabeled =
-        Request::Transaction { command: valid.encode(), only_reads: true, idempotency_key: None };
-    let garbage =
-        Request::Transaction { command: bytes("?"), only_reads: false, idempotency_key: None };
+    let nest = |inner, _| Command {
+        then: vec![Operation::Transaction(Box::new(inner))],
+        ..Command::default()
+    };
+    let too_deep = (0..8).fold(valid.clone(), nest).into_request();
+    let query = ListQuery { after: Some(vec![0; 4097].into()), limit: 1, ..ListQuery::default() };
+    let too_long =
+        Command { then: vec![Operation::List(query.into())], ..Command::default() }.into_request();
     let step = new_call(duplicate_key.into_request()).step(
         ms(0),
         &view_with_leader(Some(OTHER)),
         Input::Begin,
     );
     assert_eq!(step, write_failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
-    for (request, expected_text) in [(mislabeled, "read-only flag"), (garbage, "version")] {
+    for (request, expected_text) in [(too_deep, "nested 8 deep"), (too_long, "4096 bytes")] {
         let step = new_call(request).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: actual }, .. })) = step
         else {
@@ -674,7 +678,7 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
 #[test]
 fn a_lease_is_renewed_only_if_the_leader_keeps_its_term_during_the_barrier() {
     let renew = || Request::Lease {
-        action: LeaseAction::Renew { id: 7 },
+        action: LeaseAction::Renew { id: 7, with_keys: true },
         key: None,
         idempotency_key: None,
     };
@@ -755,11 +759,10 @@ fn the_probe_for_a_list_is_one_that_several_clusters_refuse() {
     let list = Request::List { query, revision: None, level: ReadLevel::Linearizable };
     let mut call = new_call(list).with_relay(true);
     call.step(ms(1000), &view_with_leader(None), Input::Begin);
-    let Some((_, Request::Transaction { command, only_reads: true, .. })) = probe_of(&mut call, ME)
-    else {
+    let Some((_, Request::Transaction { command, .. })) = probe_of(&mut call, ME) else {
         panic!("the probe is not a reading transaction")
     };
-    assert!(Command::decode(&command).unwrap().mixes_multi_slot_range_with_others());
+    assert!(command.only_reads() && command.mixes_multi_slot_range_with_others());
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::request::{
     Answer, Failure, LeaseAction, LeaseInfo, ListQuery, ListResult, Outcome, ReadLevel, Reason,
     Record, TTL_MS_RANGE,
 };
+use crate::rights::Envelope;
 use crate::sharding::{ShardAnswer, ShardRequest};
 
 #[test]
@@ -21,7 +22,7 @@ fn encoding_and_decoding_do_not_copy_a_value() {
     let Request::Put { value, .. } = &request else { panic!("expected a put") };
     assert_eq!(encode_request(&request).values.as_ptr(), value.as_ptr());
     let wire_bytes = encode_request(&request).to_bytes();
-    let Request::Put { value, .. } = decode_request(&wire_bytes).unwrap() else {
+    let Request::Put { value, .. } = decode_request(&wire_bytes).unwrap().request else {
         panic!("expected a put")
     };
     assert_eq!(value.as_ptr(), wire_bytes[wire_bytes.len() - 5..].as_ptr());
@@ -101,7 +102,7 @@ fn any_lease_action() -> impl Strategy<Value = LeaseAction> {
     prop_oneof![
         (any::<u64>(), TTL_MS_RANGE).prop_map(|(id, ttl_ms)| LeaseAction::Grant { id, ttl_ms }),
         id().prop_map(|id| LeaseAction::Revoke { id }),
-        id().prop_map(|id| LeaseAction::Renew { id }),
+        id().prop_map(|id| LeaseAction::Renew { id, with_keys: true }),
         id().prop_map(|id| LeaseAction::Show { id }),
         any::<u64>().prop_map(|after| LeaseAction::List { after }),
     ]
@@ -278,7 +279,7 @@ fn any_result() -> impl Strategy<Value = Result<Answer, Failure>> {
 proptest! {
     #[test]
     fn decoding_reverses_the_encoding_of_requests(request in any_request()) {
-        prop_assert_eq!(decode_request(&encode_request(&request).to_bytes()), Ok(request));
+        prop_assert_eq!(decode_request(&encode_request(&request).to_bytes()), Ok(request.into()));
     }
 
     #[test]
@@ -300,7 +301,7 @@ proptest! {
             let mut flipped = message.to_vec();
             flipped[offset] ^= flip_mask;
             for bytes in [message.slice(..offset), flipped.into(), random_bytes.clone()] {
-                if let Ok(request) = decode_request(&bytes) {
+                if let Ok(Envelope { request, .. }) = decode_request(&bytes) {
                     prop_assert_eq!(request.validate(), Ok(()));
                 }
                 let _ = decode_result(&bytes);

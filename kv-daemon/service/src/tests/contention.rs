@@ -13,8 +13,9 @@ use crate::call::admission::Admission;
 use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
 use crate::quota::Meter;
 use crate::request::{Answer, Failure, Outcome, Reason};
+use crate::store::command::Reply;
 use crate::store::command::{Compare, KeyOrRange, Predicate, Relation};
-use crate::store::files::{FILES_LEVEL, FileCommand, Layout, UNPREPARED};
+use crate::store::files::{FILES_LEVEL, FileCommand, Layout};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 use crate::upload::Proposal;
@@ -77,7 +78,7 @@ impl Leader {
     fn advance(&mut self) {
         if let Some((call, entry)) = self.log.pop_front() {
             let (at, reply) = (position_at(1), self.store.apply(position_at(1), &entry));
-            self.entries_without_effect += usize::from(reply == UNPREPARED);
+            self.entries_without_effect += usize::from(reply == Reply::Unprepared);
             self.step(call, Input::Proposed(proposals::Outcome::Applied { at, reply }));
         }
         std::mem::take(&mut self.waiting).into_iter().for_each(|it| self.step(it, Input::Waited));

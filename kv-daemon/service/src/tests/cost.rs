@@ -12,7 +12,7 @@ use super::*;
 use crate::internal::{Subscription, WatchOptions, WatchRegistration, WatchStep};
 use crate::request::EventId;
 use crate::store::Store;
-use crate::store::command::{Operation, Refusal, encode_compact};
+use crate::store::command::{Abort, Operation, encode_compact};
 use crate::store::level::{LEVEL_MAX, encode_raise};
 use crate::store::ordered_map::VISITS;
 use crate::store::query::{Query, SortBy};
@@ -155,10 +155,10 @@ fn a_transaction_is_refused_for_the_keys_and_changes_that_it_would_visit() {
         (Query { revision: Some(2), ..first.clone() }, false),
         (Query { revision: Some(2), ..Query::of(KeyRange::of_key(b"first")) }, true),
     ] {
-        assert_eq!(in_transaction(&view, query, writes), Reply::Refused(Refusal::TooManyKeys));
+        assert_eq!(in_transaction(&view, query, writes), Reply::Aborted(Abort::TooManyKeys));
     }
     let of_level_6 = Store { level: 6, ..view };
-    assert_eq!(in_transaction(&of_level_6, first, true), Reply::Refused(Refusal::TooManyKeys));
+    assert_eq!(in_transaction(&of_level_6, first, true), Reply::Aborted(Abort::TooManyKeys));
 }
 
 #[test]

@@ -14,8 +14,9 @@ use crate::backup::{BackupEncoder, BackupInfo, restore_into};
 use crate::quota::Meter;
 use crate::reference::Records;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
+use crate::store::command::Reply;
 use crate::store::command::{Compare, KeyOrRange, Predicate, Relation};
-use crate::store::files::{FILES_LEVEL, FileCommand, Layout, UNPREPARED};
+use crate::store::files::{FILES_LEVEL, FileCommand, Layout};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 use crate::upload::{CHUNKS_PER_ENTRY_MAX, Pace, Proposal, StreamedPut};
@@ -32,7 +33,8 @@ fn apply(store: &mut SharedStore, command: &Bytes) -> Reply {
 
 pub(super) fn apply_request(store: &mut SharedStore, request: &Request) -> Reply {
     match request {
-        Request::Transaction { command, .. } => apply(store, command),
+        Request::Transaction { command, .. } => apply(store, &command.encode()),
+        Request::Upload { part, .. } => apply(store, &part.encode()),
         _ => propose(store, &encode_as_command(request)),
     }
 }
@@ -126,7 +128,7 @@ fn a_ranking_of_an_older_value_changes_nothing() {
     let mut proposal = Proposal::new(&command, &store.view(), 1).unwrap();
     apply_request(&mut store, &put("k", "ccc"));
     let before = store.view();
-    assert_eq!(apply(&mut store, &proposal.next_entry(1000)), UNPREPARED);
+    assert_eq!(apply(&mut store, &proposal.next_entry(1000)), Reply::Unprepared);
     assert_eq!(store.view(), before);
 }
 
@@ -163,7 +165,7 @@ fn a_stalled_upload_counts_until_it_is_dropped() {
     assert_eq!(used_after(0, Some(put.stage(&vec![1; 16].into()))), 16);
     assert_eq!(used_after(200, Some(put.stage(&vec![2; 16].into()))), 32);
     assert_eq!([used_after(499, None), used_after(500, None)], [32, 0]);
-    assert_eq!(apply_request(&mut store, &put.finish()), UNPREPARED);
+    assert_eq!(apply_request(&mut store, &put.finish()), Reply::Unprepared);
 }
 
 #[test]

@@ -10,10 +10,10 @@ use super::snapshot::{collect_pieces, restore};
 use super::*;
 use crate::call::{Call, Limits};
 use crate::codec::{decode_request, encode_request};
-use crate::internal::{is_permanent, renewal_without_keys};
+use crate::internal::is_permanent;
 use crate::request::{Answer, Expiry, LeaseAction, Reason, Request, TTL_MS_RANGE};
 use crate::store::command::{
-    Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
+    Abort, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
 };
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
@@ -97,7 +97,7 @@ fn the_end_of_a_lease_deletes_its_keys_in_one_step() {
     node.apply(1, &encode_as_command(&put("c", "w")));
     node.apply(1, &encode_as_command(&delete("d")));
     let reply = node.put("e", Expiry::WithLease { id: 8 });
-    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+    assert!(matches!(reply, Reply::Aborted(_)), "{reply:?}");
     let revoke = LeaseCommand::Revoke { id: 7, key: Bytes::new() }.encode();
     assert_eq!(node.apply(1, &revoke), Reply::LeasesEnded { deleted: 2, revision: 8 });
     assert_eq!(
@@ -123,7 +123,7 @@ fn leases_and_range_deletes_are_limited_to_100_000_keys() {
         Command { then, ..Command::default() }.encode()
     };
     assert!(matches!(node.apply(1, &put_leased_keys(0, 60_000)), Reply::Transaction(_)));
-    let too_many_keys = Reply::Refused(Refusal::TooManyKeys);
+    let too_many_keys = Reply::Aborted(Abort::TooManyKeys);
     assert_eq!(node.apply(1, &put_leased_keys(60_000, 100_001)), too_many_keys);
     assert!(matches!(node.apply(1, &put_leased_keys(60_000, 100_000)), Reply::Transaction(_)));
     assert_eq!(node.store.view().lease_info(7).unwrap().key_count, 100_000);
@@ -159,7 +159,7 @@ fn keys_of_other_leases_do_not_count_against_the_key_limit_of_a_lease() {
         assert!(matches!(attach(&vec![7; count]), Reply::Transaction(_)));
     }
     // Lease 7 has room for exactly one more key.
-    assert_eq!(attach(&[7, 8, 7]), Reply::Refused(Refusal::TooManyKeys));
+    assert_eq!(attach(&[7, 8, 7]), Reply::Aborted(Abort::TooManyKeys));
     assert!(matches!(attach(&[8, 7, 8]), Reply::Transaction(_)));
     let key_count = |id: u64| node.store.view().lease_info(id).unwrap().key_count;
     assert_eq!((key_count(7), key_count(8)), (100_000, 2));
@@ -338,7 +338,7 @@ fn only_a_renewal_that_asks_for_it_is_answered_without_keys() {
     node.put("a", Expiry::WithLease { id: 7 });
     let serve = |request: Request, now| {
         // The leader gets the request from another node.
-        let request = decode_request(&encode_request(&request).to_bytes()).unwrap();
+        let request = decode_request(&encode_request(&request).to_bytes()).unwrap().request;
         assert_eq!(request.validate(), Ok(()));
         let call = Call::new(request, ms(9000), 1, Limits { value_bytes_max: 1 });
         let answer = call.read(ms(now), &node.store).unwrap().map_err(|it| it.reason)?;
@@ -347,13 +347,14 @@ fn only_a_renewal_that_asks_for_it_is_answered_without_keys() {
     };
     let ordinary = |action, idempotency_key| Request::Lease { action, key: None, idempotency_key };
     for idempotency_key in [None, Some(bytes("0"))] {
-        let renewal = ordinary(LeaseAction::Renew { id: 7 }, idempotency_key);
+        let renewal = ordinary(LeaseAction::Renew { id: 7, with_keys: true }, idempotency_key);
         assert_eq!(serve(renewal, 0), Ok((3000, Some(3000), vec![bytes("a")])));
     }
-    assert_eq!(serve(renewal_without_keys(7, None), 1000), Ok((3000, Some(3000), vec![])));
+    let without_keys = |id| ordinary(LeaseAction::Renew { id, with_keys: false }, None);
+    assert_eq!(serve(without_keys(7), 1000), Ok((3000, Some(3000), vec![])));
     let show = ordinary(LeaseAction::Show { id: 7 }, None);
     assert_eq!(serve(show, 1500), Ok((3000, Some(2500), vec![bytes("a")])));
-    assert_eq!(serve(renewal_without_keys(8, None), 1500), Err(Reason::NoLease { id: 8 }));
+    assert_eq!(serve(without_keys(8), 1500), Err(Reason::NoLease { id: 8 }));
 }
 
 fn show_or_renew_lease(

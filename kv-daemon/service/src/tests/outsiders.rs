@@ -3,12 +3,13 @@
 use raft_core::state_machine::StateMachine;
 
 use super::snapshot::position_at;
-use crate::call::readiness::{Readiness, Unready};
+use crate::call::readiness::Readiness;
 use crate::internal::rights::{
-    Access, Applicant, Change, Entrance, EntryStep, Exemption, Outsider, Principal, RIGHTS_LEVEL,
-    ROOT, Refusal, RightsCommand, Role, ShownToken, TOKEN_PREFIX, Token, Waits, with_rights,
+    Access, Applicant, Change, Denial, Entrance, EntryStep, Exemption, Outsider, Principal,
+    RIGHTS_LEVEL, ROOT, RightsCommand, Role, ShownToken, TOKEN_PREFIX, Token, Waits, with_rights,
 };
 use crate::request::Reason;
+use crate::request::Unready;
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 
@@ -85,7 +86,7 @@ fn an_outsider_gets_in_as_a_user_and_only_until_rights_are_turned_off() {
     let (on, off, route) = (store(true), store(false), route(Role::Write, Exemption::None));
     let [machine, host] = outsiders();
     for outsider in [None, Some(&machine), Some(&host)] {
-        let refusal = EntryStep::Refuse(Principal::Anonymous, Refusal::NoToken);
+        let refusal = EntryStep::Refuse(Principal::Anonymous, Denial::NoToken);
         assert_eq!(route.step(Some(&on), &client(outsider, false), caught_up(true)), refusal);
         let step = route.step(Some(&on), &client(outsider, true), Waits::default());
         let EntryStep::Admit(user) = step else { panic!("{outsider:?}: {step:?}") };

@@ -7,9 +7,10 @@ use super::files::{LAYOUT, store_with};
 use super::quota::step_as_leader;
 use super::*;
 use crate::call::{Call, Input, Limits, Step};
-use crate::internal::rights::{Change, Refusal, Rights, RightsCommand, prefix_quotas};
+use crate::internal::rights::{Change, Denial, Rights, RightsCommand, prefix_quotas};
 use crate::quota::Meter;
 use crate::quota::holds::release_abandoned_room;
+use crate::request::{Failure, OverQuota, Reason};
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::level::{LEVEL_FLOOR, encode_raise};
 use crate::store::ordered_map::VISITS;
@@ -65,7 +66,7 @@ impl Leader {
     }
 
     /// A refusal has to follow a barrier.
-    fn write(&mut self, request: &Request) -> Result<(), Refusal> {
+    fn write(&mut self, request: &Request) -> Result<(), Denial> {
         match self.begin(request) {
             (Step::Propose(command), mut call) => {
                 let (at, reply) = (Default::default(), self.0.apply(Default::default(), &command));
@@ -76,7 +77,9 @@ impl Leader {
             (Step::ReadBarrier, mut call) => {
                 match step_as_leader(&self.0, &self.1, &mut call, Input::ReadBarrier(Ok(Index(1))))
                 {
-                    Step::Answer(Err(failure)) => Err(Refusal::of(&failure.reason).unwrap()),
+                    Step::Answer(Err(Failure { reason: Reason::Denied(denial), .. })) => {
+                        Err(denial)
+                    }
                     step => panic!("{step:?}"),
                 }
             }
@@ -132,13 +135,13 @@ fn a_streamed_value_counts_and_a_repeated_request_passes() {
     let repeated = put("pay/c", "1").with_idempotency_key(Some(bytes("once")));
     leader.write(&repeated).unwrap();
     leader.write(&delete("pay/c")).unwrap();
-    let refusal = Refusal::OverQuota {
+    let refusal = Denial::OverQuota(Box::new(OverQuota {
         prefix: "pay/".into(),
         used: KEY_BYTES,
         limit: 477,
         needed: 285,
         never_fits: false,
-    };
+    }));
     assert_eq!(stream(&mut leader, 5), Err(refusal));
     assert_eq!((stream(&mut leader, 4), leader.write(&repeated)), (Ok(()), Ok(())));
     assert_eq!(leader.used(), [477]);
@@ -211,7 +214,7 @@ fn only_a_new_prefix_may_not_end_in_a_star() {
     let mut leader = Leader::with_limit(1);
     let of_release = RightsCommand::Change(vec![quota("old/*", 1)]).encode();
     leader.0.apply(Default::default(), &of_release);
-    assert!(matches!(leader.write(&change(quota("web/*", 1))), Err(Refusal::Invalid(_))));
+    assert!(matches!(leader.write(&change(quota("web/*", 1))), Err(Denial::Invalid(_))));
     for it in [quota("a*b/", 1), quota("old/*", 2), Change::RemoveQuota(bytes("old/*"))] {
         leader.write(&change(it)).unwrap();
     }

@@ -7,7 +7,7 @@ use raft_core::state_machine::SnapshotSource;
 
 use crate::key_range::KeyRange;
 use crate::request::{EventId, Expiry};
-use crate::store::command::{Command, Operation, Refusal, Reply, encode_compact};
+use crate::store::command::{Abort, Command, Operation, Reply, encode_compact};
 use crate::store::query::{Query, SortBy};
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
 use crate::store::{LeaseCommand, Store};
@@ -61,7 +61,7 @@ fn a_query_filters_then_sorts_then_limits() {
             "{query:?}"
         );
     }
-    assert_eq!(store.query(&all_keys(), 200), Err(Refusal::ResultsTooLarge));
+    assert_eq!(store.query(&all_keys(), 200), Err(Abort::ResultsTooLarge));
 }
 
 #[test]
@@ -73,14 +73,14 @@ fn a_refused_operation_rolls_back_the_whole_transaction() {
     let query_at =
         |revision| Operation::Query(Box::new(Query { revision: Some(revision), ..all_keys() }));
     for (operation, refusal) in [
-        (query_at(1), Refusal::Compacted { oldest: 2 }),
-        (query_at(3), Refusal::FutureRevision { current: 2 }),
+        (query_at(1), Abort::Compacted { oldest: 2 }),
+        (query_at(3), Abort::FutureRevision { current: 2 }),
         (
             Operation::PutKeepingExpiry { key: "b".into(), value: Some("2".into()) },
-            Refusal::KeyNotFound,
+            Abort::KeyNotFound,
         ),
     ] {
-        assert_eq!(execute(&mut store, vec![put("a", "2"), operation]), Reply::Refused(refusal));
+        assert_eq!(execute(&mut store, vec![put("a", "2"), operation]), Reply::Aborted(refusal));
         assert_eq!(store, before);
     }
 }
@@ -113,7 +113,7 @@ fn queries_and_compactions_limit_how_much_of_a_long_history_they_visit() {
     }
     let old_revision_query = Query { revision: Some(2), ..Query::of(KeyRange::of_key(b"1")) };
     let reply = execute(&mut store, vec![Operation::Query(Box::new(old_revision_query))]);
-    assert_eq!(reply, Reply::Refused(Refusal::TooManyKeys));
+    assert_eq!(reply, Reply::Aborted(Abort::TooManyKeys));
     // One compaction drops only a limited number of changes, so two are needed to reach revision 6.
     for oldest in [5, 6] {
         assert_eq!(store.apply(&encode_compact(6)), Reply::Compacted { oldest });

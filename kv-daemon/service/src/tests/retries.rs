@@ -66,7 +66,7 @@ fn a_refused_write_does_not_use_up_its_idempotency_key() {
     }];
     let command = Command { then, ..Command::default() }.encode();
     let command = encode_with_idempotency_key(&bytes("x"), &command, ValuesInAnswer::Keep);
-    assert!(matches!(apply(&mut store, 1, &command), Reply::Refused(_)));
+    assert!(matches!(apply(&mut store, 1, &command), Reply::Aborted(_)));
     apply(
         &mut store,
         2,

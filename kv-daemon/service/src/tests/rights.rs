@@ -3,9 +3,10 @@ use raft_core::state_machine::{RestoreStep, StateMachine};
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
 use crate::call::entrance::{Applicant, Entrance, EntryStep, Exemption, Waits};
-use crate::call::readiness::{Readiness, Unready};
+use crate::call::readiness::Readiness;
 use crate::internal::rights::*;
-use crate::request::{Answer, Reason};
+use crate::request::Answer;
+use crate::request::Unready;
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
@@ -51,26 +52,23 @@ fn pay() -> Principal {
     Principal::user("pay", Proof::Certificate, false)
 }
 
-fn refusal_of(store: &mut SharedStore, command: &Bytes) -> Option<Refusal> {
-    let Reply::Malformed(why) = store.apply(position_at(3), command) else { return None };
+fn refusal_of(store: &mut SharedStore, command: &Bytes) -> Option<Denial> {
+    let Reply::Denied(denial) = store.apply(position_at(3), command) else { return None };
     assert_eq!(store.failure(), None);
-    Refusal::of(&Reason::invalid(why.0))
+    Some(denial)
 }
 
 #[test]
 fn a_write_is_checked_at_its_place_in_the_log() {
     let (mut store, put) = (store(), Operation::Put { key: bytes("pay/a"), value: bytes("1") });
     let put = Command { then: vec![put], ..Command::default() }.encode();
-    assert_eq!(refusal_of(&mut store, &put), Some(Refusal::NoToken));
+    assert_eq!(refusal_of(&mut store, &put), Some(Denial::NoToken));
     assert_eq!(refusal_of(&mut store, &pay().guard(&[&put])), None);
     let revoke = RightsCommand::Change(vec![Change::DeleteRole("pay".into())]).encode();
-    assert_eq!(refusal_of(&mut store, &revoke), Some(Refusal::NoToken));
-    assert!(matches!(
-        refusal_of(&mut store, &pay().guard(&[&revoke])),
-        Some(Refusal::Forbidden(_))
-    ));
+    assert_eq!(refusal_of(&mut store, &revoke), Some(Denial::NoToken));
+    assert!(matches!(refusal_of(&mut store, &pay().guard(&[&revoke])), Some(Denial::Forbidden(_))));
     assert_eq!(refusal_of(&mut store, &Principal::Trusted.guard(&[&revoke])), None);
-    assert!(matches!(refusal_of(&mut store, &pay().guard(&[&put])), Some(Refusal::Forbidden(_))));
+    assert!(matches!(refusal_of(&mut store, &pay().guard(&[&put])), Some(Denial::Forbidden(_))));
     assert_eq!(store.revision(), 2);
 }
 
@@ -85,11 +83,11 @@ fn write_does_not_include_read() {
     };
     assert_eq!(access.check_request(&put(None)), Ok(()));
     let result = access.check_request(&put(Some(RevisionMatch::Any)));
-    assert!(matches!(result, Err(Refusal::Forbidden(_))), "{result:?}");
+    assert!(matches!(result, Err(Denial::Forbidden(_))), "{result:?}");
     let hidden = Command { otherwise: vec![Operation::Get(key)], ..Command::default() };
     let then = vec![Operation::Transaction(Box::new(hidden))];
     let result = access.check_command(&Command { then, ..Command::default() }, RIGHTS_LEVEL);
-    assert!(matches!(result, Err(Refusal::Forbidden(_))), "{result:?}");
+    assert!(matches!(result, Err(Denial::Forbidden(_))), "{result:?}");
 }
 
 #[test]
@@ -119,13 +117,13 @@ fn the_last_root_stays_while_rights_are_on() {
     let (rights, root) = (rights(), || ROOT.to_owned());
     let demote = Change::RevokeRole { user: root(), role: root() };
     for change in [Change::DeleteUser(root()), demote.clone(), Change::DeleteRole(root())] {
-        assert_eq!(rights.after([change]), Err(Refusal::LastRoot));
+        assert_eq!(rights.after([change]), Err(Denial::LastRoot));
     }
     let promote = Change::GrantRole { user: "pay".into(), role: root() };
     assert!(rights.after([promote, Change::DeleteUser(root())]).is_ok());
     let off = rights.after([Change::Disable, demote]).unwrap();
     for change in [Change::Enable(SECRET), Change::EnsureRoot] {
-        assert_eq!(off.after([change]), Err(Refusal::NoRoot { has_root_user: true }));
+        assert_eq!(off.after([change]), Err(Denial::NoRoot { has_root_user: true }));
     }
 }
 
@@ -217,7 +215,7 @@ fn tokens_and_logins_end() {
         .after([Change::SetPassword { user: "pay".into(), hash: Some("new".into()) }])
         .unwrap();
     assert_eq!(changed.find_login(&login, 1001), None);
-    assert_eq!(changed.access_of(&Principal::user(name, proof, false)), Err(Refusal::UnknownToken));
+    assert_eq!(changed.access_of(&Principal::user(name, proof, false)), Err(Denial::UnknownToken));
     let anew = rights.after([Change::Disable, Change::Enable([1; 32])]).unwrap();
     assert_eq!(anew.find_login(&login, 1001), None);
 }
@@ -228,7 +226,7 @@ fn a_node_with_a_file_is_not_opened_to_users_by_turning_rights_off() {
     assert_eq!(off.access_of(&pay()), Ok(None));
     assert_eq!(
         off.access_of(&Principal::user("pay", Proof::Certificate, true)),
-        Err(Refusal::UnknownToken)
+        Err(Denial::UnknownToken)
     );
 }
 

@@ -6,8 +6,8 @@ use super::strategies::{any_command, any_query};
 use super::*;
 use crate::request::{ListQuery, ListShape, Reason, Record};
 use crate::store::command::{
-    Compare, KeyOrRange, Operation, Predicate, RecordField, Refusal, Relation,
-    TRANSACTION_BYTES_MAX, encode_compact,
+    Abort, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, TRANSACTION_BYTES_MAX,
+    encode_compact,
 };
 use crate::store::{LIST_BYTES_MAX, Store};
 
@@ -210,7 +210,7 @@ fn a_transaction_with_too_large_results_changes_nothing() {
     let before = store.clone();
     let get = |key| Operation::Get(bytes(key));
     let two_large_gets = unconditional_transaction(vec![op_put("c", "1"), get("a"), get("b")]);
-    assert_eq!(store.apply(&two_large_gets.encode()), Reply::Refused(Refusal::ResultsTooLarge));
+    assert_eq!(store.apply(&two_large_gets.encode()), Reply::Aborted(Abort::ResultsTooLarge));
     assert!(store == before);
     let Reply::Transaction(result) =
         store.apply(&unconditional_transaction(vec![get("a"), op_delete("b")]).encode())
@@ -222,7 +222,7 @@ fn a_transaction_with_too_large_results_changes_nothing() {
 
 #[test]
 fn the_rules_for_transactions_are_checked() {
-    let check = |command: &Command| command.validate(command.encode().len());
+    let check = |command: &Command| command.validate();
     let many_puts =
         unconditional_transaction((0..10_000).map(|n| op_put(&format!("k{n}"), "v")).collect());
     assert_eq!(check(&many_puts), Ok(()));

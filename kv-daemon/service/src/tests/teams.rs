@@ -9,14 +9,16 @@ use super::files::store_with;
 use super::quota::step_as_leader;
 use super::snapshot::{collect_pieces, restore};
 use super::*;
+use crate::call::rights::with_user;
 use crate::call::view::Viewer;
 use crate::call::{Call, Input, Limits, Step};
 use crate::internal::can_stream;
 use crate::internal::rights::{
-    Change, Modes, Principal, Proof, Refusal, RightsCommand, prefix_quotas,
+    Change, Denial, Modes, Principal, Proof, RightsCommand, prefix_quotas,
 };
 use crate::quota::Meter;
 use crate::quota::report::{holder_of_unclaimed_room, use_of_unclaimed_room};
+use crate::request::Reason;
 use crate::request::{Expiry, LeaseAction};
 use crate::store::command::{KeyOrRange, Operation};
 use crate::store::files::Layout;
@@ -82,11 +84,7 @@ impl Cluster {
             let (prefix, limit) = (format!("{name}/").into(), QUOTA * percent / 100);
             changes.extend((percent != 0).then_some(Change::SetQuota { prefix, limit }));
         }
-        let Request::Transaction { command, .. } = RightsCommand::Change(changes).into_request()
-        else {
-            panic!("rights change by a transaction")
-        };
-        store.apply(Default::default(), &command);
+        store.apply(Default::default(), &RightsCommand::Change(changes).encode());
         assert!(store.view().rights().is_enabled);
         Cluster { store, meter: Meter::new(QUOTA), has_disk_quota: false, upload_count: 0 }
     }
@@ -111,8 +109,8 @@ impl Cluster {
 
     /// The request comes through a follower.
     fn begin(&self, name: &str, request: &Request) -> (Step, Call) {
-        let request = user(name).enclose(request, &self.store).into_owned();
-        let mut call = Call::new(request, Time::NEVER, 0, Limits::default());
+        let (user, request) = user(name).enclose(request, &self.store).open();
+        let mut call = with_user(Call::new(request, Time::NEVER, 0, Limits::default()), user);
         let mut step = |input| step_as_leader(&self.store, &self.meter, &mut call, input);
         let step = match step(Input::Begin) {
             Step::ReadBarrier => step(Input::ReadBarrier(Ok(Index(1)))),
@@ -379,7 +377,7 @@ fn an_upload_is_judged_by_its_length_before_its_first_part() {
     let refusal = |name, key, length| {
         let viewer = Viewer { user: user(name), ..Viewer::default() };
         let reason = viewer.lack_of_room(&cluster.store, &put(key, ""), length);
-        reason.map(|it| Refusal::of(&it).unwrap().to_string().contains("Delete keys"))
+        reason.map(|it| matches!(it, Reason::Denied(Denial::OverQuota(over)) if !over.never_fits))
     };
     assert_eq!(refusal("pay", "pay/a", 26_000), None);
     assert_eq!(refusal("pay", "pay/b", 26_000), Some(true));

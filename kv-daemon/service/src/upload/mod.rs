@@ -13,24 +13,18 @@ mod proposal;
 pub(crate) mod streamed;
 pub(crate) mod turns;
 
-use bytes::Bytes;
-
 pub use self::pace::{CHUNKS_PER_ENTRY_MAX, ENTRIES_IN_FLIGHT, Pace};
 pub use self::proposal::Proposal;
 pub use self::streamed::StreamedPut;
 use crate::request::Reason;
-use crate::store::LogCommand;
 use crate::store::files::FileCommand;
 
 /// Checks a command that another node has sent for its [`StreamedPut`].
-pub(crate) fn validate(command: &Bytes) -> Result<(), Reason> {
-    let refusal = || Reason::invalid("the request is no part of an upload");
-    match FileCommand::decode(command) {
-        Some(Ok(FileCommand::Stage { .. } | FileCommand::Abandon(_))) => Ok(()),
-        Some(Ok(FileCommand::Finish(finish))) => {
-            let mut inner = LogCommand::decode(&finish.command).map_err(|_| refusal())?;
-            inner.transaction_mut().ok_or_else(refusal)?.validate(command.len())
-        }
-        _ => Err(refusal()),
+pub(crate) fn validate(part: &FileCommand) -> Result<(), Reason> {
+    if let FileCommand::Stage { .. } | FileCommand::Abandon(_) = part {
+        return Ok(());
     }
+    let command =
+        part.transaction().ok_or_else(|| Reason::invalid("the request is no part of an upload"))?;
+    command.validate_as(part.encoded_length())
 }

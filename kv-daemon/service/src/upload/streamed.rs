@@ -45,9 +45,10 @@ impl StreamedPut {
     ) -> Option<StreamedPut> {
         request.validate().ok()?;
         let mut transaction = match &request {
-            Request::Transaction { command, .. } => Command::decode(command).ok()?,
+            Request::Transaction { command, .. } => Command::clone(command),
             request => Command::from_request(request)?,
         };
+        transaction.validate().ok()?;
         let command = transaction.encode();
         if transaction.orders_values()
             || !matches!(&transaction.values_mut()[..], [it] if it.is_empty())
@@ -68,7 +69,7 @@ impl StreamedPut {
         }
         let (first, chunks) = (self.chunk_count, Vec::from_iter(self.layout.chunks(part)));
         self.chunk_count += chunks.len() as u64;
-        request_of(&FileCommand::Stage { upload: self.upload, first, chunks })
+        FileCommand::Stage { upload: self.upload, first, chunks }.into_request()
     }
 
     /// The request that writes the value, once all parts are staged.
@@ -90,7 +91,7 @@ impl StreamedPut {
             ranking: Bytes::new(),
             command: with_key.unwrap_or_else(|| self.command.clone()),
         };
-        request_of(&FileCommand::Finish(finish)).with_idempotency_key(key.cloned())
+        FileCommand::Finish(finish).into_request().with_idempotency_key(key.cloned())
     }
 
     /// The answer for the client, from the answer to [`finish`](StreamedPut::finish).
@@ -106,7 +107,7 @@ impl StreamedPut {
 
     /// The request that drops the parts after a failure.
     pub fn abandon(&self) -> Request {
-        request_of(&FileCommand::Abandon(self.upload))
+        FileCommand::Abandon(self.upload).into_request()
     }
 }
 
@@ -125,10 +126,6 @@ pub fn pause_before_resending(reason: Reason, time_left: Duration) -> Result<Dur
         Reason::LeaderLost | Reason::Busy if RETRY_PAUSE < time_left => Ok(RETRY_PAUSE),
         reason => Err(StreamedPut::failure_of_part(reason)),
     }
-}
-
-fn request_of(command: &FileCommand) -> Request {
-    Request::Transaction { command: command.encode(), only_reads: false, idempotency_key: None }
 }
 
 /// Hashes the command up to its value, as if that had this length. Also returns the rest.

@@ -21,7 +21,8 @@ use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::PeerStats;
 use crate::cluster::transport::shared::{Shared, lock};
 use kv_service::call::ForwardResult;
-use kv_service::request::{Answer, Failure, Request};
+use kv_service::internal::rights::Envelope;
+use kv_service::request::{Answer, Failure};
 
 /// The Raft node that sends and receives through this transport.
 pub trait LocalNode: Send + Sync + 'static {
@@ -46,7 +47,7 @@ pub trait Service: Send + Sync + 'static {
     /// the answer any more.
     fn call(
         &self,
-        request: Request,
+        request: Envelope,
         time_left: Duration,
         hops: u8,
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>>;
@@ -107,7 +108,7 @@ impl Peers {
     pub async fn forward(
         &self,
         leader: NodeId,
-        request: &Request,
+        request: Envelope,
         deadline: Instant,
         give_up: impl Future<Output = ()>,
         hops: u8,

@@ -16,13 +16,13 @@ use kv_proto::{
     Permission,
 };
 use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Change, Modes, Principal, Refusal, Rights, Role};
+use kv_service::internal::rights::{Change, Denial, Modes, Principal, Rights, Role};
 use kv_service::key_range::KeyRange;
 
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::canceled;
-use super::errors::{status_from_failure, status_from_reason, status_from_refusal};
+use super::errors::{status_from_denial, status_from_failure, status_from_reason};
 use crate::lifecycle::Stage;
 use crate::node::admin::passwords::decode_hash;
 use crate::node::admin::rights::change;
@@ -67,7 +67,7 @@ async fn log_in(
         return Err(Status::NO_LEADER);
     }
     if !shared.node.await_rights_of_store().await {
-        return Err(status_from_refusal(Refusal::Awaited));
+        return Err(status_from_denial(Denial::Awaited));
     }
     let refusal_without_rights = || match shared.node.tokens {
         Some(_) => Status::AUTH_FAILED,
@@ -116,7 +116,7 @@ pub async fn enable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
         if has_root && rights.locked_out_at(context.client.principal()) <= unix_time() {
             let why = "No user with the role `root` could log in: give one a password first, or use kv auth \
                        enable, which makes a token.";
-            return Err(status_from_refusal(Refusal::NotPossible(why.to_owned())));
+            return Err(status_from_denial(Denial::NotPossible(why.to_owned())));
         }
     }
     apply(&context, vec![Change::Enable(random_secret())]).await
@@ -169,7 +169,7 @@ pub async fn get_user(
     AuthNameRequest { name }: AuthNameRequest,
 ) -> Result<AuthRolesResponse, Status> {
     let rights = readable_rights(&context, |caller, _| caller == name).await?;
-    let roles = rights.user(&name).map_err(status_from_refusal)?.roles.iter().cloned().collect();
+    let roles = rights.user(&name).map_err(status_from_denial)?.roles.iter().cloned().collect();
     Ok(AuthRolesResponse { header: context.response_header(), roles })
 }
 
@@ -202,7 +202,7 @@ pub async fn grant_permission(
         range_of(&permission.key, &permission.range_end).filter(|_| !permission.key.is_empty());
     let (range, modes) = range
         .zip(modes_of(permission.perm_type))
-        .ok_or_else(|| status_from_refusal(Refusal::LastRoot))?;
+        .ok_or_else(|| status_from_denial(Denial::LastRoot))?;
     apply(&context, vec![Change::Grant { role: request.name, range, modes, replaces: true }]).await
 }
 
@@ -225,7 +225,7 @@ pub async fn get_role(
         rights.user(caller).is_ok_and(|it| it.roles.contains(&role))
     };
     let rights = readable_rights(&context, has_role).await?;
-    let perm = rights.grants(&role).map_err(status_from_refusal)?.map(permission_of).collect();
+    let perm = rights.grants(&role).map_err(status_from_denial)?.map(permission_of).collect();
     Ok(AuthRoleGetResponse { header: context.response_header(), perm })
 }
 
@@ -256,7 +256,7 @@ async fn set_password(
     hashed: &str,
 ) -> Result<Change, Status> {
     let hash = match password.is_empty() && !hashed.is_empty() {
-        true => decode_hash(hashed).map_err(status_from_refusal)?,
+        true => decode_hash(hashed).map_err(status_from_denial)?,
         false => context.shared.passwords.hash(password).await.map_err(status_from_reason)?,
     };
     Ok(Change::SetPassword { user, hash: Some(hash) })

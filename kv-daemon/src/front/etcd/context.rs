@@ -10,7 +10,7 @@ use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{
-    several_clusters_error, status_from_failure, status_from_reason, status_from_refusal,
+    several_clusters_error, status_from_denial, status_from_failure, status_from_reason,
 };
 use super::leases;
 use super::methods::Method;
@@ -30,11 +30,12 @@ use kv_client::internal::top::ClientLoad;
 use kv_proto::ResponseHeader;
 use kv_proto::encoding::Encoding;
 use kv_proto::status::{Code, Status};
+use kv_service::internal::Purpose;
 use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof};
 use kv_service::internal::several_clusters;
-use kv_service::internal::{Fault, Purpose};
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
+use kv_service::request::Failure;
 use kv_service::request::{Answer, ReadLevel, Request};
 use kv_service::store::Store;
 use kv_service::store::command::routing_key;
@@ -195,7 +196,7 @@ impl Context {
     }
 
     pub fn check_role(&self, role: Role) -> Result<(), Status> {
-        self.shared.node.check_role(&self.client, role).map_err(status_from_refusal)
+        self.shared.node.check_role(&self.client, role).map_err(status_from_denial)
     }
 
     /// For a request of this client.
@@ -287,21 +288,21 @@ impl Context {
         let origin = RequestOrigin { takes_references: true, ..self.origin() };
         let answer =
             self.shared.node.serve_request(request, Instant::now() + REQUEST_TIMEOUT, origin);
-        let mut fault = match answer.await {
+        let mut failure = match answer.await {
             Ok(answer) => return Ok(answer),
-            Err(fault) => fault,
+            Err(failure) => failure,
         };
         if is_transaction {
-            fault = Box::pin(leases::explain_if_elsewhere(self, fault)).await?;
+            failure = Box::pin(leases::explain_if_elsewhere(self, failure)).await?;
         }
-        Err(status_from_failure(fault))
+        Err(status_from_failure(failure))
     }
 
     /// Prepares a result of this node's store for the response; see [`LargeValues::take`].
     pub fn load<T: Records + Send + 'static>(
         &self,
         result: T,
-    ) -> impl Future<Output = Result<(T, LargeValues), Fault>> {
+    ) -> impl Future<Output = Result<(T, LargeValues), Failure>> {
         let form = if self.encoding == Encoding::Grpc { Form::Raw } else { Form::Base64 };
         LargeValues::take(&self.shared.node, result, form)
     }
@@ -412,7 +413,7 @@ async fn admit(node: &KvNode, sender: Sender<'_>, method: &Method) -> (Client, R
     }
     match Box::pin(node.admit(sender, role, Exemption::None)).await {
         Ok(client) => (client, Ok(())),
-        Err(Denied::Refused(client, refusal)) => (client, Err(status_from_refusal(refusal))),
+        Err(Denied::Refused(client, refusal)) => (client, Err(status_from_denial(refusal))),
         Err(Denied::TurnedAway(why)) => turn_away(why),
         Err(Denied::Unready(why)) => {
             (sender.stranger(), Err(Status::new(Code::Unavailable, why.to_string())))

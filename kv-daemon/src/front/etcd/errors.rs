@@ -3,40 +3,32 @@
 use carp::ClusterName;
 
 use crate::connection::body::BodyError;
-use crate::node::access;
+use crate::node::access::Denial;
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
-use kv_service::internal::{Fault, RANGE_NEEDS_TAG, SEVERAL_CLUSTERS};
+use kv_service::request::{DAMAGED_VALUE, SEVERAL_CLUSTERS};
 use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
 /// out" errors, because etcd clients do not retry after a timeout. A retry could apply the write
 /// twice.
-pub fn status_from_failure(fault: impl Into<Fault>) -> Status {
-    let fault = fault.into();
-    let damaged_key = match &fault {
-        Fault::DamagedValue { key, .. } => Some(key.clone()),
-        Fault::Failure(_) => None,
-    };
-    let Failure { reason, outcome } = fault.into();
+pub fn status_from_failure(failure: impl Into<Failure>) -> Status {
+    let Failure { reason, outcome } = failure.into();
     match (outcome, reason) {
-        (Some(Outcome::Unknown), _) if damaged_key.is_some() => executed("a value is damaged"),
+        (Some(Outcome::Unknown), Reason::DamagedValue { .. }) => executed("a value is damaged"),
         (Some(Outcome::Unknown), Reason::LeaderLost) => Status::LEADER_LOST,
         (Some(Outcome::Unknown), _) => Status::TIMED_OUT,
-        (_, Reason::Invalid { why }) if damaged_key.is_some() => {
-            let key = damaged_key.flatten().map(|key| format!(": \"{}\"", key.escape_ascii()));
-            Status::new(Code::Internal, format!("{why}{}", key.unwrap_or_default()))
-        }
+
         (_, reason) => status_from_reason(reason),
     }
 }
 
 /// The error for an answer whose values cannot be read.
-pub fn status_of_loading(fault: Fault, is_write: bool) -> Status {
+pub fn status_of_loading(failure: Failure, is_write: bool) -> Status {
     if is_write {
         executed("its previous values cannot be read now")
     } else {
-        status_from_failure(fault)
+        status_from_failure(failure)
     }
 }
 
@@ -48,10 +40,13 @@ pub fn executed(why: &str) -> Status {
 
 /// The error of a request that has changed nothing.
 pub fn status_from_reason(reason: Reason) -> Status {
-    if let Some(refusal) = access::Refusal::of(&reason) {
-        return status_from_refusal(refusal);
-    }
     match reason {
+        Reason::Denied(denial) => status_from_denial(denial),
+        Reason::Unready(why) => status_from_reason(why.nearest_reason()),
+        Reason::DamagedValue { key } => {
+            let key = key.map(|key| format!(": \"{}\"", key.escape_ascii()));
+            Status::new(Code::Internal, format!("{DAMAGED_VALUE}{}", key.unwrap_or_default()))
+        }
         Reason::NoLeader
         | Reason::LeaderLost
         | Reason::TooManyHops
@@ -71,9 +66,9 @@ pub fn status_from_reason(reason: Reason) -> Status {
         Reason::LeaseExists { .. } => Status::LEASE_EXISTS,
         Reason::KeyNotFound => Status::KEY_NOT_FOUND,
         Reason::DuplicateKey { .. } => Status::DUPLICATE_KEY,
-        Reason::Invalid { why } if why == RANGE_NEEDS_TAG => several_clusters_error([].iter()),
-        Reason::Invalid { why } if why.starts_with(SEVERAL_CLUSTERS) => {
-            Status::new(Code::FailedPrecondition, why)
+        Reason::RangeNeedsTag => several_clusters_error([].iter()),
+        Reason::PartOfStore { advice } => {
+            Status::new(Code::FailedPrecondition, format!("{SEVERAL_CLUSTERS}, {advice}"))
         }
         Reason::Invalid { why } => Status::invalid(why),
         Reason::TooManyKeys => Status::invalid(
@@ -147,8 +142,8 @@ pub fn canceled() -> Status {
     Status::new(Code::Canceled, "the client has canceled the call")
 }
 
-pub fn status_from_refusal(refusal: access::Refusal) -> Status {
-    use access::Refusal::*;
+pub fn status_from_denial(refusal: Denial) -> Status {
+    use Denial::*;
     let text = match refusal {
         NoToken => return Status::NO_TOKEN,
         UnknownToken => return Status::INVALID_TOKEN,

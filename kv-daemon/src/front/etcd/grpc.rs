@@ -24,7 +24,7 @@ use crate::connection::body::{BodyError, time_allowed};
 use crate::connection::http2::{
     SendError, StreamHandlerFactory, discard_rest, poll_data, send_data,
 };
-use crate::front::cluster_id::{self, Refusal};
+use crate::front::cluster_id::{self, IdMismatch};
 use crate::front::shared::Shared;
 use crate::node::KvNode;
 use crate::spawn;
@@ -69,8 +69,8 @@ async fn serve_call(
     let run_call = async {
         let method = method?;
         cluster_check.map_err(|refusal| match refusal {
-            Refusal::Forming => Status::NO_LEADER,
-            Refusal::AnotherCluster(detail) => Status::new(Code::FailedPrecondition, detail),
+            IdMismatch::Forming => Status::NO_LEADER,
+            IdMismatch::AnotherCluster(detail) => Status::new(Code::FailedPrecondition, detail),
         })?;
         let context = Context::begin(&connection, method, Encoding::Grpc, &head.headers).await?;
         drop(head);

@@ -25,7 +25,8 @@ use kv_proto::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kv_service::internal::sharding::lease_id_for;
-use kv_service::internal::{Fault, renewal_without_keys};
+
+use kv_service::request::Failure;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS_RANGE};
 use raft_core::node::random_bits;
 
@@ -113,7 +114,8 @@ async fn renew(
     context: &Context,
     LeaseKeepAliveRequest { id }: LeaseKeepAliveRequest,
 ) -> Result<LeaseKeepAliveResponse, Status> {
-    let lease = renew_or_show(context, LeaseAction::Renew { id: id as u64 }).await?;
+    let lease =
+        renew_or_show(context, LeaseAction::Renew { id: id as u64, with_keys: false }).await?;
     // In this response, a TTL of 0 tells the client that the lease does not exist.
     let ttl = lease.map_or(0, |it| ms_to_seconds(it.ttl_ms));
     Ok(LeaseKeepAliveResponse { header: context.response_header(), id, ttl })
@@ -192,18 +194,15 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
     use LeaseAction::{Renew, Revoke, Show};
 
     // No lease has the id 0.
-    if matches!(action, Revoke { id: 0 } | Renew { id: 0 } | Show { id: 0 }) {
+    if matches!(action, Revoke { id: 0 } | Renew { id: 0, .. } | Show { id: 0 }) {
         return Err(Status::LEASE_NOT_FOUND);
     }
     let key = context.lease_key.clone();
-    let request = match action {
-        Renew { id } => renewal_without_keys(id, key),
-        action => Request::Lease { action, key, idempotency_key: None },
-    };
+    let request = Request::Lease { action, key, idempotency_key: None };
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let answer = context.shared.node.serve_lease(request, deadline, context.origin()).await;
     answer.map_err(|error| match error {
-        LeaseError::Fault(fault) => status_from_failure(fault),
+        LeaseError::Failed(failure) => status_from_failure(failure),
         LeaseError::Elsewhere { id, cluster } => Status::new(
             Code::FailedPrecondition,
             format!(
@@ -216,10 +215,10 @@ async fn run_action(context: &Context, action: LeaseAction) -> Result<Answer, St
 }
 
 /// Returns the fault of a write, unless it has missed a lease that lives in another cluster.
-pub async fn explain_if_elsewhere(context: &Context, fault: Fault) -> Result<Fault, Status> {
+pub async fn explain_if_elsewhere(context: &Context, failure: Failure) -> Result<Failure, Status> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    match context.shared.node.explain_missing_lease(&context.client, fault, deadline).await {
-        LeaseError::Fault(fault) => Ok(fault),
+    match context.shared.node.explain_missing_lease(&context.client, failure, deadline).await {
+        LeaseError::Failed(failure) => Ok(failure),
         LeaseError::Elsewhere { id, .. } => Err(Status::new(
             Code::FailedPrecondition,
             format!(

@@ -9,12 +9,11 @@ use tokio::time::{sleep, timeout};
 
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::{canceled, status_from_failure, status_from_refusal, unexpected_answer};
+use super::errors::{canceled, status_from_denial, status_from_failure, unexpected_answer};
 use super::retries;
 use super::transaction::{MEMORY_PER_OPERATION_BYTES, request_for_whole_store};
 use super::{convert, keys};
 use crate::node::RequestOrigin;
-use crate::node::access::Refusal;
 use crate::node::watches::WatchRegistration;
 use crate::spawn;
 use kv_proto::range_request::SortTarget;
@@ -24,11 +23,11 @@ use kv_proto::{
     LeaderRequest, LeaderResponse, LockRequest, LockResponse, ProclaimRequest, RangeRequest,
     ResignRequest, UnlockRequest,
 };
-use kv_service::internal::Fault;
 use kv_service::internal::lock::{
     CHECK_INTERVAL, Contender, Input, LockError, Place, Step, Won, proclaimed_at, queue_range,
 };
 use kv_service::key_range::KeyRange;
+use kv_service::request::Reason;
 use kv_service::request::{Answer, Failure, OperationResult, Request};
 use kv_service::store::command::{Command, Operation};
 
@@ -210,8 +209,10 @@ async fn execute(context: &Arc<Context>, command: Command) -> Served {
     let serving = serve(Arc::clone(context), context.origin(), request);
     match context.run_in_background_if(is_slow, serving).await? {
         Ok(answer) => Ok(Ok(answer)),
-        Err(Fault::Failure(failure)) => Ok(Err(failure)),
-        Err(damage) => Err(status_from_failure(damage)),
+        Err(damage @ Failure { reason: Reason::DamagedValue { .. }, .. }) => {
+            Err(status_from_failure(damage))
+        }
+        Err(failure) => Ok(Err(failure)),
     }
 }
 
@@ -219,16 +220,14 @@ async fn serve(
     context: Arc<Context>,
     origin: RequestOrigin,
     request: Request,
-) -> Result<Result<Answer, Fault>, Status> {
+) -> Result<Result<Answer, Failure>, Status> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let result = context.shared.node.serve_request(request, deadline, origin).await;
-    let Err(fault) = result else { return Ok(result) };
-    if let Fault::Failure(it) = &fault
-        && let Some(refusal) = Refusal::of(&it.reason)
-    {
-        return Err(status_from_refusal(refusal));
+    let Err(failure) = result else { return Ok(result) };
+    if let Reason::Denied(denial) = failure.reason {
+        return Err(status_from_denial(denial));
     }
-    Box::pin(super::leases::explain_if_elsewhere(&context, fault)).await.map(Err)
+    Box::pin(super::leases::explain_if_elsewhere(&context, failure)).await.map(Err)
 }
 
 async fn find_leader(context: Arc<Context>, name: &[u8]) -> Result<LeaderResponse, Status> {

@@ -23,7 +23,7 @@ use kv_proto::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
 use kv_service::internal::View;
 use kv_service::key_range::KeyRange;
 use kv_service::request::KEY_BYTES_MAX;
-use kv_service::store::command::Refusal;
+use kv_service::store::command::Abort;
 use kv_service::store::pins::Pinned;
 use kv_service::store::query::{Query, SortBy};
 
@@ -132,7 +132,7 @@ fn checked_query(request: &RangeRequest) -> Result<Query, Status> {
 
 /// A node that is cut off gets only small ranges from the others. This error says that another node may do better.
 fn explain_if_cut_off(context: &Context, status: Status) -> Status {
-    let is_too_large = status == status_from_reason(Refusal::ResultsTooLarge.into());
+    let is_too_large = status == status_from_reason(Abort::ResultsTooLarge.into());
     if is_too_large && context.shared.node.is_cut_off() { Status::NO_LEADER } else { status }
 }
 

@@ -104,7 +104,7 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let status = context.require_serving()?.status();
     let member = status.leader().and_then(|id| status.core.membership.member(id).map(|m| (id, m)));
     let Some((id, member)) = member else {
-        return Err(Failure::from_reason(Reason::NoLeader).into());
+        return Err(Failure::from(Reason::NoLeader).into());
     };
     let leader = Leader {
         id: member.name.clone(),
@@ -120,7 +120,7 @@ pub async fn leader(mut context: RequestContext<'_>) -> Result<Response, HttpErr
 pub async fn snapshot(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let snapshot = timeout_at(context.deadline.into(), take_snapshot(context.local_admin()?));
-    let snapshot = snapshot.await.map_err(|_| Failure::from_reason(Reason::Deadline))??;
+    let snapshot = snapshot.await.map_err(|_| Failure::from(Reason::Deadline))??;
     Ok(context.json(&snapshot))
 }
 

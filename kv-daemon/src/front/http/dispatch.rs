@@ -24,7 +24,7 @@ use super::sharding::relay;
 use crate::connection::body::{BodyStream, SMALL_BODY_BYTES, into_bytes};
 use crate::connection::browsers::NO_CACHE;
 use crate::connection::tls::{Caller, ONLY_FOR_NODES_ERROR};
-use crate::front::cluster_id::{self, Refusal};
+use crate::front::cluster_id::{self, IdMismatch};
 use crate::lifecycle::Stage;
 use crate::node::access::{Denied, Exemption, Role, Sender};
 use crate::node::admin::upgrade::OWN_ACCORD;
@@ -269,7 +269,7 @@ fn dispatch<'a>(
     let client = admitted?;
     // A stopping node refuses only new requests. Requests in progress are completed.
     if route.accesses_keys && api.shared.node.is_stopping() {
-        return Err(Failure::from_reason(Reason::ShuttingDown).into());
+        return Err(Failure::from(Reason::ShuttingDown).into());
     }
     let Some((operation, handler)) = route.handler(method.as_str()) else {
         let allowed_methods = route.allow_header();
@@ -374,8 +374,8 @@ fn check_cluster_id(api: &HttpApi, route: &Route, headers: &HeaderMap) -> Result
             let title = "this cluster has another shard map";
             Problem::new(StatusCode::SERVICE_UNAVAILABLE, NOT_IN_MAP, title, why)
         }
-        Err(Refusal::Forming) => Failure::from_reason(Reason::Forming).into(),
-        Err(Refusal::AnotherCluster(detail)) => {
+        Err(IdMismatch::Forming) => Failure::from(Reason::Forming).into(),
+        Err(IdMismatch::AnotherCluster(detail)) => {
             let title = "another cluster answers at this address";
             Problem::new(StatusCode::CONFLICT, ANOTHER_CLUSTER, title, detail)
         }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kv_service::internal::Fault;
 use kv_service::reference::first_chunk_in;
 use kv_service::request::{Reason, Record};
 use kv_service::store::pins::PinGuard;
@@ -22,6 +21,7 @@ use super::request::{HttpError, RequestContext};
 use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
 use crate::front::shared::{Shared, unreadable};
 use crate::node::client::Client;
+use kv_service::request::Failure;
 
 /// `is_remote` says that the value has come from another node.
 pub async fn respond(
@@ -122,7 +122,7 @@ async fn from_files(
     let (pin, cancellation) = pin(context, &download.reference)?;
     let rest = stream::try_unfold((download, pin), |(mut download, pin)| async move {
         tokio::task::yield_now().await;
-        let bytes = download.next().await.map_err(|fault| unreadable("a download", &fault))?;
+        let bytes = download.next().await.map_err(|failure| unreadable("a download", &failure))?;
         std::io::Result::Ok(bytes.map(|bytes| (bytes, (download, pin))))
     });
     let mut response = warp::reply::stream(stream::iter([Ok(first)]).chain(rest)).into_response();
@@ -140,7 +140,7 @@ struct Download {
 }
 
 impl Download {
-    async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         let Some((id, part)) = first_chunk_in(&self.reference, &self.unsent) else {
             return Ok(None);
         };

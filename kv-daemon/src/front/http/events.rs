@@ -60,7 +60,7 @@ pub async fn stream_events(mut context: RequestContext<'_>) -> Result<Response, 
     let sampler = Sampler {
         api: Arc::clone(context.api),
         client: context.client.clone(),
-        permit: Arc::new(permit.ok_or(Failure::from_reason(Reason::Busy))?),
+        permit: Arc::new(permit.ok_or(Failure::from(Reason::Busy))?),
         last_sent_role_change_number: 0,
         sent_positions: Vec::new(),
         log_indexes: None,

@@ -90,7 +90,7 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let shared = &context.api.shared;
     // Like a stream, an undo keeps old values alive.
     let permit = context.api.ndjson_permits.take(context.client.principal(), 1);
-    let permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
+    let permit = permit.ok_or_else(|| Failure::from(Reason::Busy))?;
     let (node, origin, deadline) = (Arc::clone(&shared.node), context.origin()?, context.deadline);
     let undo = Undo { node, origin, deadline, is_dry_run };
     // It goes on without its client, because its own writes may push the revision out of the history.
@@ -101,7 +101,7 @@ pub async fn undo(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let (mut report, refusal) = task
         .await
         .map_err(|_| Failure { reason: Reason::ShuttingDown, outcome: Some(Outcome::Unknown) })??;
-    report.refusal = refusal.map(|it| Box::<Problem>::from(Failure::from_reason(it)).detail);
+    report.refusal = refusal.map(|it| Box::<Problem>::from(Failure::from(it)).detail);
     let body = JsonBody::new(&shared.response_budget, context.client.principal(), !is_dry_run);
     body.respond(StatusCode::OK, &report, LargeValues::default(), context.pretty)
 }

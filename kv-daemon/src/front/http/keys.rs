@@ -28,9 +28,10 @@ use crate::sharding::read_details::ReadDetails;
 use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
 use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
 use kv_client::json::{ItemJson, ValueEncoding};
-use kv_service::internal::{Fault, parse_lease_id};
+use kv_service::internal::parse_lease_id;
 use kv_service::key_range::KeyRange;
 use kv_service::params::BadParam;
+use kv_service::request::Failure;
 use kv_service::request::{
     Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, RevisionMatch,
     TTL_MS_RANGE, TransactionResult,
@@ -170,7 +171,7 @@ pub fn serve_in_background(
     context: &RequestContext<'_>,
     request: Request,
     origin: RequestOrigin,
-) -> Pin<Box<dyn Future<Output = Result<Answer, Fault>> + Send>> {
+) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {
     let (node, deadline) = (Arc::clone(&context.api.shared.node), context.deadline);
     context
         .api
@@ -375,7 +376,7 @@ async fn transaction_response(
         }
         let loading = context.load(Vec::from_iter(record));
         let records;
-        (records, large_values) = loading.await.map_err(Fault::after_write)?;
+        (records, large_values) = loading.await.map_err(Failure::after_write)?;
         let item =
             |record| ItemJson { key: None, record, with_value: true, encoding: context.encoding };
         previous = Some(json!(records.first().map(item)));

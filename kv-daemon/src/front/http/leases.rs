@@ -16,9 +16,10 @@ use kv_client::headers::{LEASE_ELSEWHERE, REVISION};
 use kv_client::json::keys::DeletedKeys;
 use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use kv_service::internal::owners::owner_of_lease;
+use kv_service::internal::parse_lease_id;
 use kv_service::internal::rights::Role;
-use kv_service::internal::{Fault, parse_lease_id};
 use kv_service::key_range::KeyRange;
+use kv_service::request::Failure;
 use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, ReadLevel, Request};
 
 /// The size limit for the body of `POST /leases`.
@@ -83,7 +84,7 @@ pub async fn renew(context: RequestContext<'_>) -> Result<Response, HttpError> {
     let id = context.path_param.strip_suffix("/keepalive");
     let id = id.ok_or_else(|| Problem::no_route(&format!("/leases/{}", context.path_param)))?;
     let id = parse_id(id)?;
-    respond_with_lease_info(context, LeaseAction::Renew { id }).await
+    respond_with_lease_info(context, LeaseAction::Renew { id, with_keys: true }).await
 }
 
 /// `DELETE /leases/{id}`
@@ -142,18 +143,18 @@ async fn run_action(
 pub async fn explain(
     node: &KvNode,
     client: &Client,
-    result: Result<Answer, Fault>,
+    result: Result<Answer, Failure>,
     deadline: Instant,
 ) -> Result<Answer, HttpError> {
-    let Err(fault) = result else { return Ok(result?) };
+    let Err(failure) = result else { return Ok(result?) };
     let advice = "It cannot hold this key. Grant a lease for the key with POST /leases?key=KEY, or with \
         kv lease grant TTL --key KEY, and give all keys of one lease the same {tag}.";
-    Err(problem_of(Box::pin(node.explain_missing_lease(client, fault, deadline)).await, advice))
+    Err(problem_of(Box::pin(node.explain_missing_lease(client, failure, deadline)).await, advice))
 }
 
 fn problem_of(error: LeaseError, advice: &str) -> HttpError {
     match error {
-        LeaseError::Fault(fault) => fault.into(),
+        LeaseError::Failed(failure) => failure.into(),
         LeaseError::Elsewhere { id, cluster } => Problem::new(
             StatusCode::CONFLICT,
             LEASE_ELSEWHERE,

@@ -25,9 +25,10 @@ use kv_client::json::ValueEncoding;
 use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
 use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
 use kv_client::json::{PageJson, decode_cursor};
-use kv_service::internal::{Fault, Position, View, deleted_count_and_revision, has_whole_range};
+use kv_service::internal::{Position, View, deleted_count_and_revision, has_whole_range};
 use kv_service::key_range::KeyRange;
 use kv_service::params::Params;
+use kv_service::request::Failure;
 use kv_service::request::{
     KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
 };
@@ -108,7 +109,7 @@ fn own_page_if_enough<'a>(
     context: &RequestContext<'a>,
     selection: &Selection,
     origin: RequestOrigin,
-) -> impl Future<Output = Result<Option<Page>, Fault>> + use<'a> {
+) -> impl Future<Output = Result<Option<Page>, Failure>> + use<'a> {
     let (shared, deadline, selection) = (&context.api.shared, context.deadline, selection.clone());
     async move {
         let Selection { query, level, position, wants_ttls, is_own_part, .. } = selection;
@@ -262,8 +263,8 @@ pub async fn delete_range(mut context: RequestContext<'_>) -> Result<Response, H
         deleted_count_and_revision(&answer.await?).ok_or_else(internal_error)?
     } else {
         let result = node.delete_range(&range, request, (deadline, origin), &mut position).await;
-        result.map_err(|fault| {
-            let mut problem = HttpError::from(fault);
+        result.map_err(|failure| {
+            let mut problem = HttpError::from(failure);
             if !position.is_empty() {
                 problem.extra_fields.get_or_insert_default().position =
                     Some(format_position(&position));

@@ -69,7 +69,7 @@ pub async fn respond(
     // Limit the number of such streams: each holds a view (a read-only copy) of the store, which
     // keeps deleted values in memory until the last line is sent.
     let permit = context.api.ndjson_permits.take(context.client.principal(), 1);
-    let permit = permit.ok_or_else(|| Failure::from_reason(Reason::Busy))?;
+    let permit = permit.ok_or_else(|| Failure::from(Reason::Busy))?;
     let lines_left = limit.unwrap_or(u64::MAX);
     selection.query.limit = lines_left.clamp(1, LINES_PER_CHUNK.into()) as u32;
     let (provenance, source) = match view_if_enough(&mut context, &selection).await? {

@@ -12,13 +12,14 @@ use warp::http::{HeaderValue, StatusCode};
 
 use crate::connection::body::BodyError;
 use crate::node::KvNode;
-use crate::node::access::{Outsider, Refusal as RightsRefusal};
+use crate::node::access::{Denial, Outsider};
 use kv_client::headers::REVISION;
 use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
 use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
 use kv_service::internal::rights::mask_tokens;
-use kv_service::internal::{Fault, RANGE_NEEDS_TAG, SEVERAL_CLUSTERS, Unready, several_clusters};
+use kv_service::internal::{Unready, several_clusters};
 use kv_service::params::{BadParam, KeyError};
+use kv_service::request::SEVERAL_CLUSTERS;
 use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
 use raft_core::internal::Shortage;
 
@@ -293,32 +294,23 @@ impl From<Unready> for Box<Problem> {
     }
 }
 
-impl From<Fault> for Box<Problem> {
-    fn from(fault: Fault) -> Box<Problem> {
-        let (key, outcome) = match fault {
-            Fault::Failure(failure) => return failure.into(),
-            Fault::DamagedValue { key, outcome } => (key, outcome),
-        };
-        let key = key.map_or(String::new(), |key| format!(" \"{}\"", key.escape_ascii()));
-        let problem = Problem::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "value-damaged",
-            "a value is damaged, and no member has sent a good copy",
-            format!(
-                "Try again when all members are up, or delete or write the key{key}. The node's log \
-                 names the file."
-            ),
-        );
-        Box::new(Problem { outcome, ..*problem })
-    }
-}
-
 fn problem_of(reason: Reason) -> Box<Problem> {
     const SECOND: Duration = Duration::from_secs(1);
-    if let Some(refusal) = RightsRefusal::of(&reason) {
-        return refusal.into();
-    }
     match reason {
+        Reason::Denied(denial) => denial.into(),
+        Reason::Unready(why) => problem_of(why.nearest_reason()),
+        Reason::DamagedValue { key } => {
+            let key = key.map_or(String::new(), |key| format!(" \"{}\"", key.escape_ascii()));
+            Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "value-damaged",
+                "a value is damaged, and no member has sent a good copy",
+                format!(
+                    "Try again when all members are up, or delete or write the key{key}. The node's log \
+                     names the file."
+                ),
+            )
+        }
         Reason::NoLeader => unavailable(
             "no-leader",
             "no leader was found in time",
@@ -485,15 +477,14 @@ fn problem_of(reason: Reason) -> Box<Problem> {
             let title = "the shard map was refused; the old one stays in force";
             Problem::new(StatusCode::CONFLICT, "map-refused", title, why)
         }
-        Reason::Invalid { why } if why == RANGE_NEEDS_TAG => problem_of(several_clusters(
+        Reason::RangeNeedsTag => problem_of(several_clusters(
             "and a transaction runs in one: give its range a prefix with a {tag}, or use GET /kv and \
              DELETE /kv, as kv list and kv delete --prefix do",
         )),
-        Reason::Invalid { why } if why.starts_with(SEVERAL_CLUSTERS) => Problem::new(
+        Reason::PartOfStore { advice } => Problem::new(
             StatusCode::BAD_REQUEST,
             "several-clusters",
-            "the answer would cover only one of several clusters",
-            format!("{why}."),
+            "the answer would cover only one of several clusters", format!("{SEVERAL_CLUSTERS}, {advice}."),
         ),
         Reason::Invalid { why } => Problem::invalid(format!("{why}.")),
         Reason::KeyNotFound => Problem::invalid("The transaction updates a key that does not exist."),
@@ -579,9 +570,9 @@ impl From<BodyError> for Box<Problem> {
     }
 }
 
-impl From<RightsRefusal> for Box<Problem> {
-    fn from(refusal: RightsRefusal) -> Box<Problem> {
-        use RightsRefusal::*;
+impl From<Denial> for Box<Problem> {
+    fn from(refusal: Denial) -> Box<Problem> {
+        use Denial::*;
         let (status, kind, title) = match refusal {
             NoToken | UnknownToken => {
                 (StatusCode::UNAUTHORIZED, "no-access", "a valid token is needed")
@@ -702,7 +693,7 @@ mod tests {
             (Reason::Forming, 503, "forming"),
             (Reason::Restoring, 503, "restoring"),
             (Reason::Invalid { why: why.clone() }, 400, "invalid"),
-            (Reason::damaged_value(), 500, "value-damaged"),
+            (Reason::DamagedValue { key: None }, 500, "value-damaged"),
             (Reason::TooManyKeys, 400, "too-many-keys"),
             (Reason::Moved(Box::new(moved)), 421, "moved"),
             (Reason::SeveralClusters { owners: BTreeMap::new() }, 409, "keys-apart"),
@@ -727,7 +718,7 @@ mod tests {
         for (reason, status, kind) in rows {
             for outcome in [None, Some(Outcome::NotApplied), Some(Outcome::Unknown)] {
                 let failure = Failure { reason: reason.clone(), outcome };
-                let problem = Box::<Problem>::from(Fault::from_wire(failure));
+                let problem = Box::<Problem>::from(failure);
                 assert_eq!((problem.status.as_u16(), problem.kind), (status, kind));
                 assert_eq!(problem.outcome, outcome);
             }

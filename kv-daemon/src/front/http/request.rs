@@ -33,7 +33,7 @@ use crate::sharding::written_in::WrittenIn;
 use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY, OWN_PART};
 use kv_client::json::ValueEncoding;
 use kv_service::admin::AdminError;
-use kv_service::internal::{Fault, SharedLimit, View, has_whole_range, several_clusters};
+use kv_service::internal::{SharedLimit, View, has_whole_range, several_clusters};
 use kv_service::key_range::KeyRange;
 use kv_service::params::{self, BadParam, Params};
 use kv_service::reference::Records;
@@ -167,14 +167,14 @@ impl<'a> RequestContext<'a> {
     /// The parts of the node that exist once the Raft node has started.
     pub fn require_serving(&self) -> Result<&'a RunningRaft, HttpError> {
         let raft = self.node.require_serving();
-        raft.map_err(|reason| Failure::from_reason(reason).into())
+        raft.map_err(|reason| Failure::from(reason).into())
     }
 
     /// Prepares a result of this node's store for JSON; see [`LargeValues::take`].
     pub fn load<T: Records + Send + 'static>(
         &self,
         result: T,
-    ) -> BoxFuture<'a, Result<(T, LargeValues), Fault>> {
+    ) -> BoxFuture<'a, Result<(T, LargeValues), Failure>> {
         Box::pin(LargeValues::take(self.node, result, form_of(self.encoding)))
     }
 

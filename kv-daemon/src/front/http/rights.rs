@@ -8,7 +8,7 @@ use kv_client::internal::rights::{
     UserUpdate,
 };
 use kv_service::internal::rights::{
-    self, Change, KeySet, Principal, ROOT, Refusal, Rights, TokenId, check_name,
+    self, Change, Denial, KeySet, Principal, ROOT, Rights, TokenId, check_name,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::params::{BadParam, percent_decode};
@@ -121,7 +121,7 @@ pub async fn add_token(mut context: RequestContext<'_>) -> Reply {
 
 /// `DELETE /auth/tokens/{id}`
 pub async fn revoke_token(context: RequestContext<'_>) -> Reply {
-    let id = TokenId::parse(context.path_param).ok_or(Refusal::NoSuchToken)?;
+    let id = TokenId::parse(context.path_param).ok_or(Denial::NoSuchToken)?;
     apply(context, vec![Change::RevokeToken(id)], None).await
 }
 
@@ -231,7 +231,7 @@ async fn changes_of(
     if let Some(password) = update.password {
         let hash = match password.is_empty() {
             true => None,
-            false => Some(shared.passwords.hash(password).await.map_err(Failure::from_reason)?),
+            false => Some(shared.passwords.hash(password).await.map_err(Failure::from)?),
         };
         changes.push(Change::SetPassword { user: user(), hash });
     }
@@ -267,7 +267,7 @@ fn users<'a>(
     users.map(describe).collect()
 }
 
-fn role(all: &Rights, name: &str) -> Result<Role, Refusal> {
+fn role(all: &Rights, name: &str) -> Result<Role, Denial> {
     let everything = (name == ROOT).then(|| (KeyRange::default(), rights::Modes::BOTH));
     let grants = everything
         .into_iter()

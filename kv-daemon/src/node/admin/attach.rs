@@ -224,7 +224,7 @@ impl Driver<'_> {
         match self.remote.forward(name, urls, (user, &request), deadline, deadline, 1).await.result
         {
             ForwardResult::Answered(result) => result.map(drop),
-            _ => Err(Failure::from_reason(Reason::Unreachable { cluster: name.clone() })),
+            _ => Err(Failure::from(Reason::Unreachable { cluster: name.clone() })),
         }
     }
 }

@@ -7,7 +7,7 @@ use carp::{ClusterName, Member, ShardMap};
 use kv_client::internal::MapTaken;
 use kv_client::json::map_changes::MapChanged;
 use kv_service::admin::map_change::map_refused_failure;
-use kv_service::internal::sharding::{Changed, Input, Intent, MapChanger, Requester};
+use kv_service::internal::sharding::{Changed, Input, MapChanger, Requester};
 use kv_service::internal::{Purpose, Unready};
 use kv_service::request::Failure;
 use raft_core::node::random_bits;
@@ -16,6 +16,7 @@ use super::map_steps::carry_out;
 use super::{Admin, not_applied};
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use kv_service::admin::map_change::MapChange;
 
 /// The name that a cluster without `--cluster-name` gets when a second cluster is added.
 const DEFAULT_CLUSTER_NAME: &str = "cluster-1";
@@ -36,7 +37,7 @@ pub fn node_urls(node: &KvNode, raft: &RunningRaft) -> Vec<String> {
 }
 
 /// Makes a change, and tells all clusters. Returns once the coordinator has the new map.
-pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Failure> {
+pub async fn change_map(admin: Admin<'_>, intent: MapChange) -> Result<MapTaken, Failure> {
     let Admin { node, raft, deadline, .. } = admin;
     node.require_floor().map_err(not_applied)?;
     admin.confirm().await?;
@@ -44,11 +45,11 @@ pub async fn change_map(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, Fa
     node.require_original().map_err(not_applied)?;
     // Its own rights may be outdated. A token of the file does not depend on them.
     let must_wait =
-        admin.arrival.client.depends_on_rights() || matches!(intent, Intent::FollowNodes { .. });
+        admin.arrival.client.depends_on_rights() || matches!(intent, MapChange::FollowNodes { .. });
     if must_wait && node.check_readiness(Purpose::Keys) == Err(Unready::RightsOfStore) {
         return Err(not_applied(Unready::RightsOfStore));
     }
-    let store = raft.whole_view().map_err(Failure::from_reason)?;
+    let store = raft.whole_view().map_err(Failure::from)?;
     let (cluster, map) = match store.ownership() {
         Some(ownership) => (ownership.cluster().clone(), ownership.shard_map().clone()),
         None => first_map(node, raft).map(|map| (map.coordinator().id.clone(), map))?,

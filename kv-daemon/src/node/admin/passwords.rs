@@ -7,7 +7,7 @@ use std::thread;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kv_service::internal::rights::{Refusal, Secret};
+use kv_service::internal::rights::{Denial, Secret};
 use kv_service::request::Reason;
 use tokio::sync::{Mutex, oneshot};
 
@@ -44,7 +44,7 @@ impl Default for Passwords {
 impl Passwords {
     pub async fn hash(&self, password: String) -> Result<String, Reason> {
         if PASSWORD_BYTES_MAX < password.len() {
-            return Err(Refusal::Invalid(format!(
+            return Err(Denial::Invalid(format!(
                 "A password has at most {PASSWORD_BYTES_MAX} bytes."
             ))
             .into());
@@ -90,13 +90,13 @@ impl Passwords {
 }
 
 /// Reads etcd's `hashedPassword`.
-pub fn decode_hash(encoded: &str) -> Result<String, Refusal> {
+pub fn decode_hash(encoded: &str) -> Result<String, Denial> {
     let hash = STANDARD.decode(encoded).ok().and_then(|it| String::from_utf8(it).ok());
     let is_usable = |hash: &String| {
         hash.parse().is_ok_and(|it: bcrypt::HashParts| (4..=COST_MAX).contains(&it.get_cost()))
     };
     hash.filter(is_usable).ok_or_else(|| {
-        Refusal::Invalid(format!(
+        Denial::Invalid(format!(
             "`hashedPassword` must be a bcrypt hash with a cost of 4 to {COST_MAX}, in base64."
         ))
     })

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use carp::ClusterName;
-use kv_service::internal::Fault;
 use kv_service::internal::rights::{Announcement, Change, RightsCommand, TOKEN_PREFIX, Token};
 use kv_service::request::{Failure, Outcome, Reason};
 use tokio::time::{sleep, timeout_at};
@@ -28,7 +27,7 @@ pub async fn change(
     client: &Client,
     changes: Vec<Change>,
     deadline: Instant,
-) -> Result<Changed, Fault> {
+) -> Result<Changed, Failure> {
     let not_applied = |reason: Reason| Failure { reason, outcome: Some(Outcome::NotApplied) };
     let raft = node.wait_for_raft(deadline).await.map_err(not_applied)?;
     node.require_original().map_err(not_applied)?;

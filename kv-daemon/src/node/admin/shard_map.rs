@@ -18,8 +18,7 @@ use kv_service::admin::map_change::{
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::internal::sharding::{
-    Finding, Intent, REPORT_TIMEOUT, check_access, check_quotas, check_rights, lost_data,
-    owns_slots,
+    Finding, REPORT_TIMEOUT, check_access, check_quotas, check_rights, lost_data, owns_slots,
 };
 use kv_service::request::{Answer, Failure, Reason, Request};
 use kv_service::sharding::Report;
@@ -33,12 +32,12 @@ use crate::node::{KvNode, RequestOrigin, clusters};
 use crate::sharding::acceptance::check_with_other_clusters;
 
 /// Returns once the change is in the map, without waiting for the slots to move.
-pub async fn change(admin: Admin<'_>, intent: Intent) -> Result<MapChanged, AdminError> {
+pub async fn change(admin: Admin<'_>, intent: MapChange) -> Result<MapChanged, AdminError> {
     Ok(take(admin, intent).await?.map)
 }
 
 /// The same, for a change that may take slots from this cluster without a move.
-pub async fn take(admin: Admin<'_>, intent: Intent) -> Result<MapTaken, AdminError> {
+pub async fn take(admin: Admin<'_>, intent: MapChange) -> Result<MapTaken, AdminError> {
     change_map(admin, intent).await.map_err(explain)
 }
 
@@ -48,7 +47,7 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     let has_map = admin.raft.store.ownership().is_some();
     let (cluster, json, map) = read_map(admin, file).await?;
     if has_map {
-        return change(admin, Intent::Change(MapChange::Replace(json))).await;
+        return change(admin, MapChange::Replace(json)).await;
     }
     admin.node.check_may_have_peers().map_err(AdminError::Failed)?;
     let remote = &admin.node.sharding.remote_clusters;

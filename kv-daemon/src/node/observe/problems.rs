@@ -2,7 +2,7 @@
 //! page and the log all show it. `docs/problems.md` has a row for each code.
 
 use kv_service::internal::owners::command_to_delete;
-use kv_service::internal::rights::{PrefixQuota, Principal, Refusal, Role};
+use kv_service::internal::rights::{Denial, PrefixQuota, Principal, Role};
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -208,7 +208,7 @@ fn reached_limit(pool: &Pool) -> Problem {
 
 fn missing_certificates(node: &KvNode) -> Option<String> {
     (node.rights.needs_certificates.load(Ordering::Relaxed) && node.has_unverified_peers())
-        .then(|| Refusal::needs_certificates().to_string().trim_end_matches('.').to_owned())
+        .then(|| Denial::needs_certificates().to_string().trim_end_matches('.').to_owned())
 }
 
 fn memory(node: &KvNode) -> Option<String> {

@@ -12,11 +12,12 @@ use raft_core::proposals::Outcome;
 use crate::node::clusters;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
-use kv_service::internal::Fault;
 use kv_service::internal::needs_upload;
 use kv_service::internal::rights::Principal;
 use kv_service::internal::serving::State;
 use kv_service::request::Answer;
+use kv_service::request::Failure;
+use kv_service::request::Reason;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::store::Store;
@@ -79,20 +80,21 @@ fn is_ready_leader(raft: &RunningRaft) -> bool {
 
 async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
     let mut timeout = node.deadlines().work;
-    match MoveCommand::decode(&command) {
-        Ok(MoveCommand::BeginImport(id, _)) => {
+    let Ok(decoded) = MoveCommand::decode(&command) else { return Input::Failed };
+    match &decoded {
+        MoveCommand::BeginImport(id, _) => {
             node.note_attempt(TASK, None);
             log::debug!("{id}: import");
         }
-        Ok(MoveCommand::ActivateImport(id, _)) => log::debug!("{id}: activate"),
-        Ok(MoveCommand::ImportPiece(id, piece)) => {
+        MoveCommand::ActivateImport(id, _) => log::debug!("{id}: activate"),
+        MoveCommand::ImportPiece(id, _) => {
             log::debug!("{id}: stage");
-            if !node.quota.meter.has_room_for_piece(&piece, &raft.store) {
-                return Input::Refused(ImportError::NoRoom);
-            }
             timeout = timeout.max(PIECE_TIMEOUT_MIN);
         }
         _ => {}
+    }
+    if let Some(refusal) = Input::of_full_store(&decoded, &node.quota.meter, &raft.store) {
+        return refusal;
     }
     let deadline = Instant::now() + timeout;
     let outcome = match needs_upload(&command, None, Layout::STANDARD) {
@@ -101,12 +103,7 @@ async fn propose(node: &KvNode, raft: &RunningRaft, command: Bytes) -> Input {
         }
         false => raft.handle.propose(command, Some(deadline)).await,
     };
-    match outcome {
-        Outcome::Applied { reply: Reply::WrongCluster(_), .. } => Input::Failed,
-        Outcome::Applied { .. } => Input::Done,
-        Outcome::Refused(refusal) => Input::of_refusal(refusal),
-        _ => Input::Failed,
-    }
+    Input::of_outcome(outcome)
 }
 
 async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> Input {
@@ -132,12 +129,12 @@ async fn ask_source(node: &KvNode, source: &Member, request: ShardRequest) -> In
         Instant::now() + timeout,
     )
     .await;
-    match result.map_err(Fault::from_wire) {
+    match result {
         Ok(Answer::Shard(answer)) => {
             node.note_attempt(TASK, None);
             Input::Answered(answer)
         }
-        Err(Fault::DamagedValue { .. }) => {
+        Err(Failure { reason: Reason::DamagedValue { .. }, .. }) => {
             let why = format!(
                 "a value is damaged in cluster {}: write or delete its key, which /health names there",
                 source.id

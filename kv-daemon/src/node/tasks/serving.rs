@@ -7,7 +7,7 @@ use carp::Epoch;
 use futures_util::future::join_all;
 use kv_client::ServerUrl;
 use kv_service::internal::serving::{Event, Input, Node, Step};
-use kv_service::internal::sharding::{Intent, MapOrder};
+use kv_service::internal::sharding::MapOrder;
 use kv_service::request::{Failure, Request};
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
@@ -22,6 +22,7 @@ use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::serving::store;
 use crate::spawn;
+use kv_service::admin::map_change::MapChange;
 
 const FOLLOW_TASK: &str = "list the new nodes in the shard map";
 
@@ -79,7 +80,7 @@ pub async fn run(node: Arc<KvNode>, disk: Arc<dyn Disk>) {
             }
             Step::Resign(epoch) => Input::Done(resign(&node, epoch).await.is_some()),
             Step::FollowNodes { listed, urls } => {
-                let followed = follow_nodes(&node, Intent::FollowNodes { listed, urls }).await;
+                let followed = follow_nodes(&node, MapChange::FollowNodes { listed, urls }).await;
                 conclude(&node, FOLLOW_TASK, followed.err().map(|it| format!("{:?}", it.reason)))
             }
         };
@@ -124,7 +125,7 @@ async fn resign(node: &KvNode, epoch: Epoch) -> Option<()> {
     Some(())
 }
 
-async fn follow_nodes(node: &KvNode, intent: Intent) -> Result<(), Failure> {
+async fn follow_nodes(node: &KvNode, intent: MapChange) -> Result<(), Failure> {
     let client = Client::trusted();
     let deadline = Instant::now() + node.deadlines().change;
     let admin = Admin::new(Arrival::local(node, &client, deadline))?;

@@ -16,7 +16,7 @@ use kv_client::internal::delegate::{
 use kv_client::internal::{ShownTtl, more_follows, resume_id, ttl_of_last_event};
 use kv_client::{Error, WatchOptions, WatchPosition, Watcher};
 use kv_service::internal::merger::{format_id, id_before};
-use kv_service::internal::rights::{Modes, Refusal};
+use kv_service::internal::rights::{Denial, Modes};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::command::routing_key;
@@ -218,8 +218,8 @@ impl FollowedWatch {
             Some(Error::InvalidRequest(it)) => {
                 return Reason::invalid(it.detail.trim_end_matches('.'));
             }
-            Some(Error::Denied(it)) if it.status == 401 => return Refusal::UnknownToken.into(),
-            Some(Error::Denied(it)) => return Refusal::Forbidden(it.detail).into(),
+            Some(Error::Denied(it)) if it.status == 401 => return Denial::UnknownToken.into(),
+            Some(Error::Denied(it)) => return Denial::Forbidden(it.detail).into(),
             Some(error) => log::debug!("a watch of other clusters has failed: {error}"),
             None => {}
         }

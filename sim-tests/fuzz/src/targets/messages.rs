@@ -73,8 +73,12 @@ pub fn forwarding(input: &[u8]) -> bool {
 
 /// Fuzzes the decoding of requests that come from another node or another cluster.
 pub fn requests(input: &[u8]) -> bool {
-    let Ok(request) = decode_request(&Bytes::copy_from_slice(input)) else { return false };
-    assert_eq!(decode_request(&encode_request(&request).to_bytes()).as_ref(), Ok(&request));
+    let Ok(envelope) = decode_request(&Bytes::copy_from_slice(input)) else { return false };
+    assert_eq!(
+        decode_request(&encode_request(envelope.clone()).to_bytes()).as_ref(),
+        Ok(&envelope)
+    );
+    let request = envelope.request;
     if let Some(command) = Command::encode_request(&request) {
         LogCommand::decode(&command).expect("a valid request becomes a valid command");
     }

@@ -2,7 +2,7 @@
 //! in without a right or past a doubt, no user is refused by rights that may be outdated, and the probes agree.
 
 use kv_service::internal::rights::{
-    Access, Applicant, Entrance, EntryStep, Exemption, LOGIN_PREFIX, Principal, Proof, Refusal,
+    Access, Applicant, Denial, Entrance, EntryStep, Exemption, LOGIN_PREFIX, Principal, Proof,
     Role, ShownToken, TOKEN_PREFIX, TokenId, Waits, awaits_rights, with_rights,
 };
 use kv_service::internal::{Purpose, Readiness, TokenGate, Unready};
@@ -149,14 +149,14 @@ impl Case {
     }
 
     /// What a refused client is told if the node cannot know its name.
-    fn refusal_of_stranger(&self, is_on: bool) -> Option<Refusal> {
+    fn refusal_of_stranger(&self, is_on: bool) -> Option<Denial> {
         match self.shown {
-            Nothing | ForwardedNobody => Some(Refusal::NoToken),
+            Nothing | ForwardedNobody => Some(Denial::NoToken),
             Certificate if !is_on && self.entrance.readiness.has_token_file => {
-                Some(Refusal::NoToken)
+                Some(Denial::NoToken)
             }
-            Junk | TokenWithOtherName | ForgedLogin => Some(Refusal::UnknownToken),
-            Token if !is_on => Some(Refusal::UnknownToken),
+            Junk | TokenWithOtherName | ForgedLogin => Some(Denial::UnknownToken),
+            Token if !is_on => Some(Denial::UnknownToken),
             _ => None,
         }
     }

@@ -299,9 +299,8 @@ impl Client {
                 // The server has no memory for the request.
                 Step::Execute(_) if bed.rng.below(16) == 0 => input = Input::Aborted,
                 Step::Execute(_) if call.contender.is_waiting() && bed.rng.below(16) == 0 => {
-                    let step = call
-                        .contender
-                        .step(Input::Answered(Err(Failure::from_reason(Reason::NoLeader))));
+                    let step =
+                        call.contender.step(Input::Answered(Err(Failure::from(Reason::NoLeader))));
                     bed.require(matches!(step, Step::Sleep(_)), || {
                         "a waiter gives up for lack of a leader".to_owned()
                     });

@@ -5,8 +5,7 @@
 
 use bytes::Bytes;
 use kv_service::internal::rights::{
-    Access, Change, EntryStep, Modes, Principal, Proof, Refusal, RightsCommand, Role, Token,
-    TokenId,
+    Access, Change, Denial, EntryStep, Modes, Principal, Proof, RightsCommand, Role, Token, TokenId,
 };
 use kv_service::internal::{Viewer, barrier};
 use kv_service::key_range::KeyRange;
@@ -22,6 +21,7 @@ use super::views::{is_open_in_doubt, visible_keys};
 use crate::kv::Kv;
 use crate::observers::marks::AddedMark;
 use crate::world::{ProcessId, Response, Testbed};
+use kv_service::request::Reason;
 
 const USER_COUNT: u8 = 2;
 const REQUESTS_MAX: usize = 4;
@@ -112,8 +112,12 @@ pub(super) fn life_of_user(number: u8, range: KeyRange) -> (Vec<Change>, Princip
     (grant, Principal::user(&name(), Proof::Token { id, ends_at: None }, false), revocations)
 }
 
-pub(super) fn refusal_in(result: &Result<Answer, Failure>) -> Option<Refusal> {
-    Refusal::of(&result.as_ref().err()?.reason)
+pub(super) fn refusal_in(result: &Result<Answer, Failure>) -> Option<Denial> {
+    if let Err(Failure { reason: Reason::Denied(it), .. }) = result {
+        Some(it.clone())
+    } else {
+        None
+    }
 }
 
 impl Story<'_, '_> {
@@ -165,8 +169,7 @@ impl Story<'_, '_> {
         let response = match viewed_at {
             Some(member) => {
                 let barrier = barrier(ReadLevel::Linearizable);
-                self.bed
-                    .send(member, Principal::Trusted.enclose(&barrier, &self.courier).into_owned())
+                self.bed.send(member, Principal::Trusted.enclose(&barrier, &self.courier))
             }
             None => self.send(&self.user.clone(), &request),
         };
@@ -198,13 +201,13 @@ impl Story<'_, '_> {
     ) -> Result<Answer, Failure> {
         let user = match enter_after_restart(store, self.user_number, barrier.is_ok()) {
             EntryStep::Admit(user) => user,
-            EntryStep::Refuse(_, why) => return Err(Failure::from_reason(why.into())),
+            EntryStep::Refuse(_, why) => return Err(Reason::from(why).into()),
             _ => return Err(barrier.expect_err("a node that has caught up lets a client wait")),
         };
         assert!(barrier.is_ok(), "a restarted node lets a client in before it has caught up");
         let view =
             Viewer { user, ..Viewer::default() }.view(store, KeyRange::with_prefix(b"team/"));
-        view.map_err(Failure::from_reason).and(barrier)
+        view.map_err(Failure::from).and(barrier)
     }
 
     fn viewer(&self) -> Viewer {
@@ -231,7 +234,7 @@ impl Story<'_, '_> {
         match self.ask(&admin, &request)? {
             Ok(Answer::Transaction(result)) => Some(Some(result.revision)),
             result => {
-                let is_repeated = matches!(refusal_in(&result), Some(Refusal::RoleExists(_)));
+                let is_repeated = matches!(refusal_in(&result), Some(Denial::RoleExists(_)));
                 self.bed
                     .require(is_repeated, || format!("a change of rights gets {result:?}"))
                     .map(|()| None)
@@ -269,15 +272,15 @@ impl Story<'_, '_> {
         self.change(grant)?;
         for (who, request, is_allowed) in [
             (&node, attach("other/b"), true),
-            (&user, lease(LeaseAction::Renew { id }), true),
-            (&colleague, lease(LeaseAction::Renew { id }), false),
+            (&user, lease(LeaseAction::Renew { id, with_keys: true }), true),
+            (&colleague, lease(LeaseAction::Renew { id, with_keys: true }), false),
             (&node, delete("other/"), true),
             (&user, attach("team/a"), true),
             (&node, attach("other/b"), true),
-            (&colleague, lease(LeaseAction::Renew { id }), true),
+            (&colleague, lease(LeaseAction::Renew { id, with_keys: true }), true),
             (&node, delete("other/"), true),
             (&node, attach("their/b"), true),
-            (&user, lease(LeaseAction::Renew { id }), true),
+            (&user, lease(LeaseAction::Renew { id, with_keys: true }), true),
             (&revoker, lease(LeaseAction::Show { id }), true),
             (&user, attach("team/c"), true),
             (&revoker, lease(LeaseAction::Revoke { id }), false),
@@ -328,7 +331,7 @@ impl Story<'_, '_> {
 
     fn send(&mut self, who: &Principal, request: &Request) -> Response<Kv> {
         let member = self.bed.any_member();
-        self.bed.send(member, who.enclose(request, &self.courier).into_owned())
+        self.bed.send(member, who.enclose(request, &self.courier))
     }
 
     fn tick(&mut self, goal: &str) -> Option<()> {
@@ -365,5 +368,5 @@ impl Story<'_, '_> {
 }
 
 fn is_decided(result: &Result<Answer, Failure>) -> bool {
-    result.is_ok() || refusal_in(result).is_some_and(|it| it != Refusal::Awaited)
+    result.is_ok() || refusal_in(result).is_some_and(|it| it != Denial::Awaited)
 }

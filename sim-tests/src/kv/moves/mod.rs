@@ -55,6 +55,7 @@ use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_
 use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
+use kv_service::store::command::Command;
 
 pub(super) struct MoveChecker {
     /// The first shard map of the run. All maps of a run have the same slots.
@@ -255,11 +256,12 @@ impl MoveChecker {
     ) -> CheckResult {
         let (keys, uses_lease) = match request {
             Request::Transaction { command, .. } => {
-                let command = match FileCommand::decode(command) {
-                    Some(Ok(FileCommand::Finish(finish))) => finish.command,
-                    _ => command.clone(),
-                };
-                let command = LogCommand::decode(&command).expect("the request was validated");
+                let command = LogCommand::Transaction(Command::clone(command), 0);
+                (routing_keys(&command), uses_lease(&command))
+            }
+            Request::Upload { part, .. } if let FileCommand::Finish(finish) = &**part => {
+                let command =
+                    LogCommand::decode(&finish.command).expect("the request was validated");
                 (routing_keys(&command), uses_lease(&command))
             }
             Request::Lease { action: LeaseAction::Revoke { .. }, .. } => (Vec::new(), true),

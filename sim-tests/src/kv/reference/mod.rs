@@ -425,6 +425,7 @@ impl ReferenceStore {
                 Predicate::RevisionNotAmong(revisions) => {
                     record.is_none_or(|it| !revisions.contains(&it.mod_revision))
                 }
+                other => unreachable!("no simulated client asks {other:?}"),
             }
         };
         let mut keys = self.records_of(&compare.keys).map(|(key, _)| key).peekable();
@@ -451,7 +452,7 @@ impl ReferenceStore {
                 Answer::Listed(ListResult { slots_digest: self.slots_digest(), ..page })
             }
             Request::Transaction { command, .. } => {
-                let command = Command::decode(command).expect("an answered command is valid");
+                let command = Command::clone(command);
                 if !self.can_serve_command(&LogCommand::Transaction(command.clone(), 0), false) {
                     return None;
                 }
@@ -469,6 +470,8 @@ impl ReferenceStore {
             | Request::Delete { .. }
             | Request::SetMap { .. }
             | Request::Shard(_)
+            | Request::Upload { .. }
+            | Request::Rights(_)
             | Request::Compact { .. } => {
                 unreachable!("the request is not a read of a client")
             }
@@ -483,7 +486,7 @@ impl ReferenceStore {
         sent_at: Time,
         actual_answer: &Answer,
     ) -> Answer {
-        let (LeaseAction::Renew { id } | LeaseAction::Show { id }) = action else {
+        let (LeaseAction::Renew { id, .. } | LeaseAction::Show { id }) = action else {
             unreachable!("the request is not a read")
         };
         let number = self.lease_number(*id);

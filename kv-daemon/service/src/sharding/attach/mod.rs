@@ -304,7 +304,9 @@ impl Attach {
     fn begin_again(&mut self, now: Time, reason: Reason) -> Next {
         self.answers.clear();
         match reason {
-            Reason::Invalid { .. } => Err(Failure { reason, outcome: Some(Outcome::NotApplied) }),
+            Reason::Invalid { .. } | Reason::Denied(_) => {
+                Err(Failure { reason, outcome: Some(Outcome::NotApplied) })
+            }
             _ => self.pause(now, reason),
         }
     }

@@ -64,7 +64,7 @@ pub enum Step {
     FindTwin(Vec<String>),
     /// Make the log of this cluster say that the map of this epoch has ousted it.
     Resign(Epoch),
-    /// Make this change of the map, as [`Intent::FollowNodes`](crate::admin::map_changer::Intent::FollowNodes).
+    /// Make this change of the map, as [`MapChange::FollowNodes`](crate::admin::map_change::MapChange::FollowNodes).
     FollowNodes {
         /// The URLs that the map has for this cluster.
         listed: Vec<String>,

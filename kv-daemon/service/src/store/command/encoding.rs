@@ -112,6 +112,11 @@ impl Command {
         encode_lists(&self.compares, &self.then, &self.otherwise)
     }
 
+    /// The length of what [`encode`](Command::encode) returns.
+    pub(crate) fn encoded_length(&self) -> usize {
+        1 + lists_length(&self.compares, &self.then, &self.otherwise)
+    }
+
     /// Decodes what [`encode`](Command::encode) returned. Keys and values are slices of `bytes`.
     #[doc(hidden)]
     pub fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
@@ -227,10 +232,32 @@ impl KeyOrRange {
     }
 }
 
+/// [`Predicate::HasNoTtl`] is written as "the version is less than this", in the log and in JSON. No
+/// version reaches it, and etcd's API never produces it.
+pub const NO_TTL_VERSION: u64 = u64::MAX - 1;
+
+/// [`Predicate::UnchangedSince`] is written as a list of revisions that begins with this impossible one.
+const UNCHANGED_MARK: u64 = u64::MAX;
+
+impl Predicate {
+    /// What a comparison with a number means, in the log and in JSON.
+    #[doc(hidden)]
+    pub fn decode_number(field: RecordField, relation: Relation, number: u64) -> Predicate {
+        match (field, relation, number) {
+            (RecordField::Version, Relation::Less, NO_TTL_VERSION) => Predicate::HasNoTtl,
+            _ => Predicate::Number(field, relation, number),
+        }
+    }
+}
+
 impl Compare {
     fn encoded_length(&self) -> usize {
         let test_length = match &self.predicate {
             Predicate::Number(_, _, number) => 1 + varint_length(*number),
+            Predicate::HasNoTtl => 1 + varint_length(NO_TTL_VERSION),
+            Predicate::UnchangedSince(revision) => {
+                1 + varint_length(UNCHANGED_MARK) + varint_length(*revision)
+            }
             Predicate::Value(_, value) => 1 + length_with_prefix(value),
             Predicate::RevisionAmong(revisions) | Predicate::RevisionNotAmong(revisions) => {
                 varint_length(revisions.len() as u64)
@@ -242,12 +269,12 @@ impl Compare {
 
     fn encode(&self, out: &mut impl BufMut) {
         out.put_u8(match &self.predicate {
-            Predicate::Number(RecordField::Version, ..) => 1,
+            Predicate::Number(RecordField::Version, ..) | Predicate::HasNoTtl => 1,
             Predicate::Number(RecordField::CreateRevision, ..) => 2,
             Predicate::Number(RecordField::ModRevision, ..) => 3,
             Predicate::Value(..) => 4,
             Predicate::RevisionAmong(_) => 5,
-            Predicate::RevisionNotAmong(_) => 6,
+            Predicate::RevisionNotAmong(_) | Predicate::UnchangedSince(_) => 6,
             Predicate::Number(RecordField::Lease, ..) => 7,
         });
         self.keys.encode(out);
@@ -255,6 +282,13 @@ impl Compare {
             Predicate::Number(_, relation, number) => {
                 relation.encode(out);
                 put_varint(out, *number);
+            }
+            Predicate::HasNoTtl => {
+                Relation::Less.encode(out);
+                put_varint(out, NO_TTL_VERSION);
+            }
+            Predicate::UnchangedSince(revision) => {
+                [2, UNCHANGED_MARK, *revision].into_iter().for_each(|it| put_varint(out, it));
             }
             Predicate::Value(relation, value) => {
                 relation.encode(out);
@@ -275,7 +309,7 @@ impl Compare {
         let keys = KeyOrRange::decode(reader)?;
         let read_number_test = |field, reader: &mut Reader<'_>| {
             let relation = Relation::decode(reader)?;
-            Ok(Predicate::Number(field, relation, reader.varint("number")?))
+            Ok(Predicate::decode_number(field, relation, reader.varint("number")?))
         };
         let predicate = match tag {
             1 => read_number_test(RecordField::Version, reader)?,
@@ -283,7 +317,12 @@ impl Compare {
             3 => read_number_test(RecordField::ModRevision, reader)?,
             4 => Predicate::Value(Relation::decode(reader)?, read_bytes(reader, "value")?),
             5 => Predicate::RevisionAmong(read_revisions(reader)?),
-            6 => Predicate::RevisionNotAmong(read_revisions(reader)?),
+            6 => match read_revisions(reader)? {
+                it if let [UNCHANGED_MARK, revision] = it[..] => {
+                    Predicate::UnchangedSince(revision)
+                }
+                revisions => Predicate::RevisionNotAmong(revisions),
+            },
             _ => read_number_test(RecordField::Lease, reader)?,
         };
         Ok(Compare { keys, predicate })

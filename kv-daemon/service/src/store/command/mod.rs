@@ -20,11 +20,12 @@ use carp::shard_map::Epoch;
 use carp::slots::hashed_part;
 use raft_core::state_machine::Malformed;
 
-pub use self::encoding::NESTING_DEPTH_MAX;
 pub(crate) use self::encoding::{COMPACT_TAG, TRANSACTION_TAG, decode_compact, encode_compact};
+pub use self::encoding::{NESTING_DEPTH_MAX, NO_TTL_VERSION};
 use crate::key_range::KeyRange;
 use crate::request::{
-    Condition, Expiry, ListQuery, Reason, Request, RevisionMatch, TTL_MS_RANGE, TransactionResult,
+    Condition, Denial, Expiry, KEY_BYTES_MAX, ListQuery, Reason, Request, RevisionMatch,
+    TTL_MS_RANGE, TransactionResult,
 };
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
@@ -71,6 +72,7 @@ pub struct Compare {
 
 /// What a [`Compare`] tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Predicate {
     /// Compares a numeric field of the record with the given number.
     Number(RecordField, Relation, u64),
@@ -80,6 +82,10 @@ pub enum Predicate {
     RevisionAmong(Vec<u64>),
     /// The `mod_revision` is none of these.
     RevisionNotAmong(Vec<u64>),
+    /// A single key has no time to live of its own. It holds for every range.
+    HasNoTtl,
+    /// Nothing has happened to a deleted key after this revision. Only the server can ask this.
+    UnchangedSince(u64),
 }
 
 /// A numeric field of a record.
@@ -114,7 +120,7 @@ pub enum Relation {
 pub enum Operation {
     /// Sets the value of a key.
     Put {
-        /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
+        /// 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
         /// At most [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX) bytes.
         value: Bytes,
@@ -128,7 +134,7 @@ pub enum Operation {
     /// Sets how long a key lives. A later put of the key clears the expiry. A key that begins or ceases
     /// to expire is written again with its value, which gives it a new revision.
     Expire {
-        /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
+        /// 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
         /// How long the key lives.
         expiry: Expiry,
@@ -142,7 +148,7 @@ pub enum Operation {
     Query(Box<Query>),
     /// Like a put, but the key must already exist, and the key keeps its expiry.
     PutKeepingExpiry {
-        /// 1 to [`KEY_BYTES_MAX`](crate::request::KEY_BYTES_MAX) bytes.
+        /// 1 to [`KEY_BYTES_MAX`] bytes.
         key: Bytes,
         /// The new value; `None` keeps the current value.
         value: Option<Bytes>,
@@ -155,7 +161,7 @@ pub enum Reply {
     /// The transaction was executed.
     Transaction(TransactionResult),
     /// The transaction is valid, but the store does not execute it. Nothing was changed.
-    Refused(Refusal),
+    Aborted(Abort),
     /// A lease was created.
     Granted {
         /// The id of the lease.
@@ -198,6 +204,11 @@ pub enum Reply {
         /// The oldest revision that can be read.
         oldest: u64,
     },
+    /// The rights do not allow the command. Nothing was changed.
+    Denied(Denial),
+    /// The command lacks chunks, or the order of some values. Nothing was changed, and the leader
+    /// prepares the command again.
+    Unprepared,
     /// The bytes are not a valid command. Nothing was changed.
     Malformed(Malformed),
     /// Some of the keys belong to another cluster. Nothing was changed.
@@ -225,7 +236,7 @@ pub enum Reply {
 
 /// Why the store does not execute a valid transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Abort {
     /// The transaction's ranges cover more than 100,000 keys, or it would leave more than 100,000
     /// keys attached to one lease.
     TooManyKeys,
@@ -250,17 +261,17 @@ pub enum Refusal {
     },
 }
 
-impl From<Refusal> for Reason {
-    fn from(refusal: Refusal) -> Reason {
+impl From<Abort> for Reason {
+    fn from(refusal: Abort) -> Reason {
         match refusal {
-            Refusal::TooManyKeys => Reason::TooManyKeys,
-            Refusal::ResultsTooLarge => Reason::invalid(
+            Abort::TooManyKeys => Reason::TooManyKeys,
+            Abort::ResultsTooLarge => Reason::invalid(
                 "the results of the transaction are larger than 8 MiB; read less at a time",
             ),
-            Refusal::NoLease { id } => Reason::NoLease { id },
-            Refusal::KeyNotFound => Reason::KeyNotFound,
-            Refusal::Compacted { oldest } => Reason::Compacted { oldest },
-            Refusal::FutureRevision { current } => Reason::FutureRevision { current },
+            Abort::NoLease { id } => Reason::NoLease { id },
+            Abort::KeyNotFound => Reason::KeyNotFound,
+            Abort::Compacted { oldest } => Reason::Compacted { oldest },
+            Abort::FutureRevision { current } => Reason::FutureRevision { current },
         }
     }
 }
@@ -301,8 +312,7 @@ impl Command {
     /// The request that executes this transaction.
     #[doc(hidden)]
     pub fn into_request(self) -> Request {
-        let (command, only_reads) = (self.encode(), self.only_reads());
-        Request::Transaction { command, only_reads, idempotency_key: None }
+        Request::Transaction { command: self.into(), idempotency_key: None }
     }
 
     /// Whether either branch of the transaction gives a key a time to live or a lease.
@@ -340,9 +350,13 @@ impl Command {
     }
 
     /// Checks a client's transaction against the limits that are the same on every node.
-    /// `encoded_bytes` is the length of the encoded transaction.
     #[doc(hidden)]
-    pub fn validate(&self, encoded_bytes: usize) -> Result<(), Reason> {
+    pub fn validate(&self) -> Result<(), Reason> {
+        self.validate_as(self.encoded_length())
+    }
+
+    /// The same for a transaction whose entry has this length.
+    pub(crate) fn validate_as(&self, encoded_bytes: usize) -> Result<(), Reason> {
         let size = self.estimate_size();
         let counted_bytes = encoded_bytes.max(size.estimated_bytes) - size.largest_value_bytes;
         if TRANSACTION_BYTES_MAX < counted_bytes {
@@ -351,7 +365,7 @@ impl Command {
                  this one has {counted_bytes} bytes"
             )));
         }
-        self.validate_branches().map(drop)
+        self.validate_branches(NESTING_DEPTH_MAX).map(drop)
     }
 
     /// The size of the largest value that the transaction writes.
@@ -463,7 +477,12 @@ impl Command {
 
     /// Validates both branches, including nested transactions: no branch may put a key twice, and
     /// list queries and times to live must be valid. Returns the keys that either branch puts.
-    fn validate_branches(&self) -> Result<BTreeSet<&[u8]>, Reason> {
+    fn validate_branches(&self, depth_max: usize) -> Result<BTreeSet<&[u8]>, Reason> {
+        if depth_max == 0 {
+            return Err(Reason::invalid(format!(
+                "transactions can be nested {NESTING_DEPTH_MAX} deep"
+            )));
+        }
         let mut all_put_keys = BTreeSet::new();
         for branch in [&self.then, &self.otherwise] {
             let mut put_keys: BTreeSet<&[u8]> = BTreeSet::new();
@@ -472,11 +491,21 @@ impl Command {
                     Operation::Put { key, .. } | Operation::PutKeepingExpiry { key, .. } => {
                         (!put_keys.insert(key)).then_some(key.as_ref())
                     }
-                    Operation::Transaction(inner) => {
-                        inner.validate_branches()?.into_iter().find(|key| !put_keys.insert(key))
-                    }
+                    Operation::Transaction(inner) => inner
+                        .validate_branches(depth_max - 1)?
+                        .into_iter()
+                        .find(|key| !put_keys.insert(key)),
                     Operation::List(query) => {
                         query.validate().map_err(Reason::invalid)?;
+                        if query
+                            .after
+                            .as_ref()
+                            .is_some_and(|it| !(1..=KEY_BYTES_MAX).contains(&it.len()))
+                        {
+                            return Err(Reason::invalid(
+                                "a list continues after a key of 1 to 4096 bytes",
+                            ));
+                        }
                         None
                     }
                     Operation::Expire { expiry: Expiry::After { ttl_ms }, .. }
@@ -542,6 +571,8 @@ fn transaction_parts(request: &Request) -> Option<(Vec<Compare>, Operation, Opti
         }
         Request::Get { .. }
         | Request::Transaction { .. }
+        | Request::Upload { .. }
+        | Request::Rights(_)
         | Request::Lease { .. }
         | Request::List { .. }
         | Request::SetMap { .. }
@@ -571,17 +602,11 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
     predicates.map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate }).collect()
 }
 
-/// From level 9 on, a single key has no time to live of its own. Logs store
-/// this as a bound that no version reaches, and that etcd's API never produces. Older servers and lower levels
-/// take it literally, so there it always holds.
-pub(crate) const HAS_NO_TTL: Predicate =
-    Predicate::Number(RecordField::Version, Relation::Less, u64::MAX - 1);
-
 /// The conditions that a key has neither a lease nor a time to live. It can get either without a new
 /// revision.
 #[doc(hidden)]
 pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
-    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), HAS_NO_TTL]
+    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), Predicate::HasNoTtl]
         .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })
 }
 
@@ -590,18 +615,6 @@ impl Predicate {
     pub const EXISTS: Predicate = Predicate::Number(RecordField::Version, Relation::Greater, 0);
     /// The key does not exist.
     pub const ABSENT: Predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
-
-    /// Nothing has happened to a deleted key after this revision. Logs store this as a
-    /// list that begins with an impossible revision. Below level 8, it holds for every deleted key.
-    pub(super) fn unchanged_since(revision: u64) -> Predicate {
-        Predicate::RevisionNotAmong(vec![u64::MAX, revision])
-    }
-
-    /// The reverse of `unchanged_since`.
-    pub(super) fn as_unchanged_since(&self) -> Option<u64> {
-        let Predicate::RevisionNotAmong(revisions) = self else { return None };
-        if let [u64::MAX, revision] = revisions[..] { Some(revision) } else { None }
-    }
 }
 
 impl Relation {

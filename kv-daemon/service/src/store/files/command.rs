@@ -18,7 +18,7 @@ use raft_core::values::VALUE_BYTES_MAX;
 use raft_core::values::ValueStore;
 
 use super::Layout;
-use crate::reader::{Reader, put_varint};
+use crate::reader::{Reader, put_varint, varint_length};
 use crate::request::Request;
 use crate::store::LogCommand;
 use crate::store::command::Command;
@@ -109,36 +109,56 @@ impl FileCommand {
         command.first() == Some(&FILES_TAG)
     }
 
-    /// Whether an encoded command is a `Stage` or an `Abandon`.
-    pub(crate) fn is_staging(command: &[u8]) -> bool {
-        matches!(command, [FILES_TAG, 3 | 4, ..])
+    /// The transaction that the command finishes.
+    pub(crate) fn transaction(&self) -> Option<Command> {
+        let FileCommand::Finish(finish) = self else { return None };
+        LogCommand::decode(&finish.command).ok()?.transaction_mut().map(std::mem::take)
+    }
+
+    /// The length of what [`encode`](FileCommand::encode) returns.
+    pub(crate) fn encoded_length(&self) -> usize {
+        let (_, numbers, strings) = self.fields();
+        let numbers = numbers.into_iter().map(varint_length);
+        2 + numbers
+            .chain(strings.iter().map(|it| varint_length(it.len() as u64) + it.len()))
+            .sum::<usize>()
+    }
+
+    /// The action, the numbers and the byte strings.
+    fn fields(&self) -> (u8, Vec<u64>, Vec<Bytes>) {
+        match self {
+            FileCommand::Start(it) => {
+                (1, vec![it.threshold_bytes as u64, it.chunk_bytes as u64], vec![])
+            }
+            FileCommand::Convert => (2, vec![], vec![]),
+            FileCommand::Stage { upload, first, chunks } => {
+                (3, vec![*upload, *first, chunks.len() as u64], chunks.clone())
+            }
+            FileCommand::Abandon(upload) => (4, vec![*upload], vec![]),
+            FileCommand::Finish(it) => {
+                let head = [it.upload, it.fingerprint, it.chunk_counts.len() as u64];
+                let numbers = [&head[..], &it.chunk_counts].concat();
+                (5, numbers, vec![it.ranking.clone(), it.command.clone()])
+            }
+        }
     }
 
     /// Encodes the command for the log.
     pub fn encode(&self) -> Bytes {
-        let (action, numbers, strings): (u8, Vec<u64>, &[Bytes]) = match self {
-            FileCommand::Start(it) => {
-                (1, vec![it.threshold_bytes as u64, it.chunk_bytes as u64], &[])
-            }
-            FileCommand::Convert => (2, Vec::new(), &[]),
-            FileCommand::Stage { upload, first, chunks } => {
-                (3, vec![*upload, *first, chunks.len() as u64], chunks)
-            }
-            FileCommand::Abandon(upload) => (4, vec![*upload], &[]),
-            FileCommand::Finish(it) => {
-                let head = [it.upload, it.fingerprint, it.chunk_counts.len() as u64];
-                let numbers = [&head[..], &it.chunk_counts].concat();
-                (5, numbers, &[it.ranking.clone(), it.command.clone()])
-            }
-        };
+        let (action, numbers, strings) = self.fields();
         let mut out = vec![FILES_TAG, action];
         numbers.into_iter().for_each(|number| put_varint(&mut out, number));
         out.reserve_exact(strings.iter().map(|string| 5 + string.len()).sum());
         for string in strings {
             put_varint(&mut out, string.len() as u64);
-            out.extend_from_slice(string);
+            out.extend_from_slice(&string);
         }
         out.into()
+    }
+
+    /// The request that brings this part of an upload to the leader.
+    pub fn into_request(self) -> Request {
+        Request::Upload { part: self.into(), idempotency_key: None }
     }
 
     /// Decodes a command; `None` if it is of another kind.
@@ -185,27 +205,6 @@ impl FileCommand {
             }
             action => return Err(reader.malformed(format_args!("action {action} is unknown"))),
         })
-    }
-}
-
-impl Command {
-    /// Decodes the command of a [`Request::Transaction`], also if it finishes an upload.
-    pub(crate) fn decode_within_upload(command: &Bytes) -> Option<Command> {
-        match FileCommand::decode(command) {
-            None => Command::decode(command).ok(),
-            Some(Ok(FileCommand::Finish(finish))) => {
-                LogCommand::decode(&finish.command).ok()?.transaction_mut().map(std::mem::take)
-            }
-            Some(_) => None,
-        }
-    }
-}
-
-impl Request {
-    /// Whether the request carries a [`FileCommand`] to the leader, in the place of a transaction.
-    #[doc(hidden)]
-    pub fn is_part_of_upload(&self) -> bool {
-        matches!(self, Request::Transaction { command, only_reads: false, .. } if FileCommand::is_kind_of(command))
     }
 }
 

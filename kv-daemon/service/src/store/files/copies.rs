@@ -5,21 +5,20 @@ use super::Value;
 use crate::reference::{REFERENCE_BIT, Records};
 use crate::request::{Answer, Request};
 use crate::store::Store;
-use crate::store::command::Command;
 use crate::store::query::Query;
 use crate::store::transaction::RANGE_KEYS_MAX;
 
 /// Replaces the values above `length_max` in the answer to a transaction by the store's references,
 /// as far as it has them. Hashes these values.
 pub fn replace_copies(store: &Store, request: &Request, answer: &mut Answer, length_max: usize) {
-    let (Request::Transaction { command, .. }, Answer::Transaction(result), Some(layout)) =
-        (request, answer, store.layout())
+    let (Some(command), Answer::Transaction(result), Some(layout)) =
+        (request.transaction(), answer, store.layout())
     else {
         return;
     };
     let revision = result.revision.checked_sub(1);
-    let ranges = Command::decode_within_upload(command).map(|it| it.key_ranges());
-    let queries = ranges.into_iter().flatten().map(|it| Query { revision, ..Query::of(it) });
+
+    let queries = command.key_ranges().into_iter().map(|it| Query { revision, ..Query::of(it) });
     let queries = Vec::from_iter(queries);
     let values = queries.iter().flat_map(|query| store.values_of(query)).take(RANGE_KEYS_MAX);
     let references = Vec::from_iter(values.filter_map(|value| match value {

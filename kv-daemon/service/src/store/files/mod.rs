@@ -39,33 +39,6 @@ use crate::rights::Principal;
 /// The level that values in files need.
 pub const FILES_LEVEL: u32 = 3;
 
-/// The reply to a command that lacks chunks, or the order of some values.
-pub const UNPREPARED: Reply = Reply::ImportStep { changed: false };
-
-/// What has become of a client's command.
-#[derive(Debug, PartialEq)]
-pub(crate) enum Applied {
-    Reply(Reply),
-    /// The command lacks chunks, or the order of some values. Nothing was changed, and the leader
-    /// prepares the command again.
-    Unprepared,
-}
-
-impl From<Reply> for Applied {
-    fn from(reply: Reply) -> Applied {
-        if reply == UNPREPARED { Applied::Unprepared } else { Applied::Reply(reply) }
-    }
-}
-
-impl From<Applied> for Reply {
-    fn from(applied: Applied) -> Reply {
-        match applied {
-            Applied::Reply(reply) => reply,
-            Applied::Unprepared => UNPREPARED,
-        }
-    }
-}
-
 /// What a store has once it keeps values in files.
 #[derive(Clone)]
 pub(crate) struct Files {

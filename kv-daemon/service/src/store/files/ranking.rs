@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_core::types::LogPosition;
 
-use super::{Applied, Files, Layout, Prepared, Value};
+use super::{Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
 use crate::request::{EventId, ListResult, Reason};
-use crate::store::command::{Command, KeyOrRange, Operation, Predicate, Refusal, Relation, Reply};
+use crate::store::command::{Abort, Command, KeyOrRange, Operation, Predicate, Relation, Reply};
 use crate::store::query::{Query, SortBy};
 use crate::store::transaction::RANGE_KEYS_MAX;
 use crate::store::{LogCommand, Store};
@@ -88,22 +88,21 @@ impl Store {
 
     /// Executes a transaction that only reads. Waits for the disk if it orders values.
     #[doc(hidden)]
-    pub fn read_transaction(mut self, command: &Bytes) -> Result<Reply, Reason> {
-        let decoded = Command::decode(command).map_err(|why| Reason::Invalid { why: why.0 })?;
+    pub fn read_transaction(mut self, command: &Command) -> Result<Reply, Reason> {
         let mut prepared = Prepared::default();
-        prepared.ranking = Ranking::decode(&self.read_ranking(&decoded)?);
-        let command = LogCommand::Transaction(decoded, command.len());
-        Ok(self.apply_prepared(LogPosition::default(), command, &prepared, None).into())
+        prepared.ranking = Ranking::decode(&self.read_ranking(command)?);
+        let command = LogCommand::Transaction(command.clone(), command.encoded_length());
+        Ok(self.apply_prepared(LogPosition::default(), command, &prepared, None))
     }
 
     /// Like [`Store::query`], but can sort values in files, for which it waits for the disk. The
-    /// outer error is [`Reason::damaged_value`].
+    /// outer error is [`Reason::DamagedValue`].
     #[doc(hidden)]
     pub fn read_query(
         &self,
         query: &Query,
         bytes_max: usize,
-    ) -> Result<Result<ListResult, Refusal>, Reason> {
+    ) -> Result<Result<ListResult, Abort>, Reason> {
         let values = (query.sort_by == SortBy::Value).then(|| self.values_of(query).collect());
         let ranking = self.read_ranking_of(self.if_any_is_filed(values.unwrap_or_default()))?;
         Ok(self.ranked_query(query, bytes_max, &Ranking::decode(&ranking)))
@@ -114,19 +113,17 @@ impl Store {
         &self,
         command: &Command,
         prepared: &Prepared,
-    ) -> Result<(), Applied> {
-        let values = self
-            .values_to_rank(command, prepared)
-            .map_err(|why| Applied::Reply(Reply::Refused(why)))?;
+    ) -> Result<(), Reply> {
+        let values = self.values_to_rank(command, prepared).map_err(|why| Reply::Aborted(why))?;
         let is_ranked = |value| prepared.ranking.rank(self, value).is_some();
-        if values.into_iter().all(is_ranked) { Ok(()) } else { Err(Applied::Unprepared) }
+        if values.into_iter().all(is_ranked) { Ok(()) } else { Err(Reply::Unprepared) }
     }
 
     fn values_to_rank<'a>(
         &'a self,
         command: &'a Command,
         prepared: &Prepared,
-    ) -> Result<Vec<Value<'a>>, Refusal> {
+    ) -> Result<Vec<Value<'a>>, Abort> {
         if self.files.is_none() || !command.orders_values() {
             return Ok(Vec::new());
         }
@@ -141,7 +138,7 @@ impl Store {
         &'a self,
         command: &'a Command,
         candidates: &mut Candidates<'a>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Abort> {
         for compare in &command.compares {
             let Some(wanted) = ordered_against(&compare.predicate) else { continue };
             candidates.add([Value::Inline(wanted)])?;
@@ -204,11 +201,11 @@ impl Store {
 }
 
 impl<'a> Candidates<'a> {
-    fn add(&mut self, values: impl IntoIterator<Item = Value<'a>>) -> Result<(), Refusal> {
+    fn add(&mut self, values: impl IntoIterator<Item = Value<'a>>) -> Result<(), Abort> {
         /// Each of two branches may visit `RANGE_KEYS_MAX` keys.
         const COUNT_MAX: usize = 2 * RANGE_KEYS_MAX;
         self.values.extend(values.into_iter().take(COUNT_MAX + 1));
-        if self.values.len() <= COUNT_MAX { Ok(()) } else { Err(Refusal::TooManyKeys) }
+        if self.values.len() <= COUNT_MAX { Ok(()) } else { Err(Abort::TooManyKeys) }
     }
 }
 

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use raft_core::types::LogPosition;
 
-use super::{Applied, Files, Finish, Ranking, Value};
+use super::{Files, Finish, Ranking, Value};
 use crate::reference::length_of;
 use crate::rights::Principal;
 use crate::store::command::{Command, Operation, Reply};
@@ -92,7 +92,7 @@ impl Store {
         position: LogPosition,
         finish: Finish,
         guard: Option<&Principal>,
-    ) -> Applied {
+    ) -> Reply {
         let prepared = self.files.as_ref().and_then(|files| files.prepare(&finish));
         let reply = match (prepared, LogCommand::decode(&finish.command)) {
             (Some(prepared), Ok(mut command)) => {
@@ -105,11 +105,11 @@ impl Store {
                 }
                 self.apply_prepared(position, command, &prepared, guard)
             }
-            _ => Applied::Unprepared,
+            _ => Reply::Unprepared,
         };
         // After a pause, the same command comes again.
         if let Some(files) = &mut self.files
-            && reply != Applied::Reply(Reply::WrongCluster(WrongCluster::Frozen))
+            && reply != Reply::WrongCluster(WrongCluster::Frozen)
         {
             files.drop_upload(finish.upload);
         }

@@ -122,13 +122,10 @@ fn a_repeated_transaction_gets_its_answer_from_the_owner_of_its_first_key() {
 fn a_range_delete_is_not_applied_again_where_its_keys_have_moved() {
     let (mut clusters, key) = start_move();
     let delete = Operation::Delete(KeyOrRange::Range(KeyRange::default()));
-    let delete = Command { then: vec![delete], ..Command::default() }.encode();
-    let request = Request::Transaction {
-        command: delete.clone(),
-        only_reads: false,
-        idempotency_key: Some(bytes("retry")),
-    };
-    let command = encode_with_idempotency_key(&bytes("retry"), &delete, ValuesInAnswer::Keep);
+    let delete = Command { then: vec![delete], ..Command::default() };
+    let request = delete.clone().into_request().with_idempotency_key(Some(bytes("retry")));
+    let command =
+        encode_with_idempotency_key(&bytes("retry"), &delete.encode(), ValuesInAnswer::Keep);
     clusters.apply(A, &command);
     clusters.put(A, &key, "2");
     clusters.import_until(B, &key, SlotState::Serving);

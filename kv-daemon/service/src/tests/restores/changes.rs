@@ -10,7 +10,7 @@ use raft_core::types::Time;
 use super::*;
 use crate::admin::map_change::MapChange;
 use crate::internal::sharding::{
-    Absence, Changed, ClientAccess, Input, Intent, MapChanger, Requester, Step,
+    Absence, Changed, ClientAccess, Input, MapChanger, Requester, Step,
 };
 use crate::request::Failure;
 use crate::rights::Principal;
@@ -26,13 +26,13 @@ struct Done {
 }
 
 /// `b` has `map`, and one key.
-fn run(intent: Intent, map: &ShardMap, a: Finding, c: Finding) -> Result<Done, Failure> {
+fn run(intent: MapChange, map: &ShardMap, a: Finding, c: Finding) -> Result<Done, Failure> {
     run_slowly(intent, map, (a, c), ms(0), ms(10_000))
 }
 
 /// No node of `c` answers before `wakes_at`.
 fn run_slowly(
-    intent: Intent,
+    intent: MapChange,
     map: &ShardMap,
     (a, c): (Finding, Finding),
     wakes_at: Time,
@@ -94,8 +94,8 @@ fn requester(deadlines: Deadlines) -> Requester {
     }
 }
 
-fn pause() -> Intent {
-    Intent::Change(MapChange::SetPaused(true))
+fn pause() -> MapChange {
+    MapChange::SetPaused(true)
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn disputed_owners_stop_a_change() {
 fn an_adopted_map_goes_to_its_coordinator_or_its_source_first_and_then_here() {
     let (ours, theirs) = (paced(&first_map(), 1), moved("b", "c", 2));
     for (a, receivers) in [(reporting("a", &ours), "a b c"), (emptied(), "c b")] {
-        let adopt = Intent::Adopt { from: name("c"), accepts_data_loss: true };
+        let adopt = MapChange::Adopt { from: name("c"), accepts_data_loss: true };
         let done = run(adopt, &ours, a, reporting("c", &theirs)).unwrap();
         assert_eq!((&*done.receivers, done.changed.dropped_keys), (receivers, 1));
     }
@@ -119,7 +119,7 @@ fn an_adopted_map_goes_to_its_coordinator_or_its_source_first_and_then_here() {
 #[test]
 fn a_map_with_the_same_owners_is_adopted_without_loss() {
     let [ours, theirs] = [1, 2].map(|it| paced(&first_map(), it));
-    let adopt = Intent::Adopt { from: name("a"), accepts_data_loss: false };
+    let adopt = MapChange::Adopt { from: name("a"), accepts_data_loss: false };
     let changed = run(adopt, &ours, reporting("a", &theirs), silent()).unwrap().changed;
     assert_eq!((changed.map.pace(), changed.dropped_keys), (theirs.pace(), 0));
 }
@@ -127,7 +127,7 @@ fn a_map_with_the_same_owners_is_adopted_without_loss() {
 #[test]
 fn a_silent_member_is_removed_only_by_forgetting_it() {
     let map = crate::tests::ownership::map_after(&first_map(), Change::Drain(name("c")));
-    let remove = Intent::Change(MapChange::Members(Change::Remove(name("c"))));
+    let remove = MapChange::Members(Change::Remove(name("c")));
     assert_refused(run(remove, &map, reporting("a", &map), silent()), "has to confirm");
 }
 
@@ -153,7 +153,7 @@ fn a_slot_that_was_leaving_a_forgotten_member_goes_to_its_target() {
 #[test]
 fn a_cluster_that_has_just_been_added_makes_changes() {
     let added = MapChange::Members(Change::Add(first_map().members()[1].clone()))
-        .apply(without("b"))
+        .apply(without("b"), &name("a"), &[])
         .unwrap();
     run(pause(), &without("b"), reporting("a", &added), silent()).unwrap();
 }
@@ -161,12 +161,12 @@ fn a_cluster_that_has_just_been_added_makes_changes() {
 #[test]
 fn adopting_the_own_map_says_where_to_run_the_command() {
     let [ours, theirs] = [1, 2].map(|it| paced(&first_map(), it));
-    let adopt = Intent::Adopt { from: name("b"), accepts_data_loss: false };
+    let adopt = MapChange::Adopt { from: name("b"), accepts_data_loss: false };
     assert_refused(run(adopt, &ours, reporting("a", &theirs), silent()), "adopt b -s http://a:1");
 }
 
 /// Runs a change for which `c` reports only after two seconds.
-fn run_with_late(intent: Intent, c: Finding) -> Result<Done, Failure> {
+fn run_with_late(intent: MapChange, c: Finding) -> Result<Done, Failure> {
     let a = reporting("a", &first_map());
     run_slowly(intent, &first_map(), (a, c), ms(2000), ms(5000))
 }
@@ -176,7 +176,7 @@ fn a_cluster_without_a_key_is_added_only_beside_another_one() {
     for (encrypts, is_added) in [(Some(true), false), (None, false), (Some(false), true)] {
         let plain = Member::new(name("plain"), vec!["http://plain:1".to_owned()]);
         let c = Finding { encrypts, ..reporting("c", &first_map()) };
-        let result = run_with_late(Intent::Change(MapChange::Members(Change::Add(plain))), c);
+        let result = run_with_late(MapChange::Members(Change::Add(plain)), c);
         match is_added {
             true => drop(result.unwrap()),
             false => assert_refused(result, "--encryption-key-file"),
@@ -201,9 +201,9 @@ fn a_longer_election_timeout_gives_nodes_longer_to_report_but_leaves_time_for_th
     assert_eq!(first_timeout(3000, ms(5000)), 2500);
 }
 
-fn add(new: &str) -> Intent {
+fn add(new: &str) -> MapChange {
     let member = Member::new(name(new), vec![NEW_URL.to_owned()]);
-    Intent::Change(MapChange::Members(Change::Add(member)))
+    MapChange::Members(Change::Add(member))
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_cluster_is_added_only_with_all_members_and_without_a_history() {
 
 #[test]
 fn a_store_without_an_id_pins_a_slot_once_all_members_answer() {
-    let pin = || Intent::Pin(b"tag"[..].into(), name("c"));
+    let pin = || MapChange::Pin(b"tag"[..].into(), name("c"));
     let done = run_with_late(pin(), reporting("c", &first_map())).unwrap();
     assert_eq!(done.changed.map.pinned_slots().len(), 1);
     for c in [silent(), emptied()] {
@@ -242,7 +242,7 @@ fn a_member_without_an_id_keeps_one_of_its_urls() {
     let change = |urls: &[&str]| {
         let urls = urls.iter().map(|it| it.to_string()).collect();
         let file = edited(&first_map(), |it| it.set_urls(&name("c"), urls).unwrap()).to_json();
-        run_with_late(Intent::Change(MapChange::Replace(file.into())), silent())
+        run_with_late(MapChange::Replace(file.into()), silent())
     };
     change(&["http://c:1", NEW_URL]).unwrap();
     assert_refused(change(&[NEW_URL]), "kv carp attach c=URL");

@@ -10,6 +10,7 @@ use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
 use crate::internal::{Admission, Purpose, Readiness, Unready};
 use crate::quota::Meter;
 use crate::request::Reason;
+use carp::ClusterName;
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
@@ -56,8 +57,8 @@ fn refusal(
     }
 }
 
-fn map_missing_after(millis: u128) -> Option<(u128, Reason)> {
-    Some((millis, Reason::MapMissing { cluster: name("b") }))
+fn unready_after(millis: u128, why: fn(ClusterName) -> Unready) -> Option<(u128, Reason)> {
+    Some((millis, Reason::Unready(why(name("b")))))
 }
 
 #[test]
@@ -79,8 +80,8 @@ fn a_write_waits_for_the_newest_map_until_its_deadline() {
     let write =
         |place| refusal(&restored("b", &first_map()), in_place(place), (ME, Phase::Serving), "b");
     assert_eq!(write(State::Member), None);
-    assert_eq!(write(State::Restarted), map_missing_after(5000));
-    assert_eq!(write(State::NotTheMember), map_missing_after(2000));
+    assert_eq!(write(State::Restarted), unready_after(5000, Unready::NewestMap));
+    assert_eq!(write(State::NotTheMember), unready_after(2000, Unready::NotTheMember));
 }
 
 #[test]
@@ -123,8 +124,8 @@ fn a_node_with_an_empty_log_reads_no_keys() {
 fn a_follower_forwards_nothing_once_it_is_not_the_member() {
     let (store, follower) = (cluster("b", &first_map()), (OTHER, Phase::Serving));
     let write = |state, owner| refusal(&store, in_place(state), follower, owner);
-    assert_eq!(write(State::NotTheMember, "a"), map_missing_after(2000));
-    assert_eq!(write(State::NotTheMember, "b"), map_missing_after(2000));
+    assert_eq!(write(State::NotTheMember, "a"), unready_after(2000, Unready::NotTheMember));
+    assert_eq!(write(State::NotTheMember, "b"), unready_after(2000, Unready::NotTheMember));
     assert_eq!(write(State::Restarted, "b"), None);
 }
 
@@ -133,5 +134,5 @@ fn restored_data_is_not_the_member_whatever_its_node_knows() {
     let mut store = restored("b", &first_map());
     store.give_up_place();
     let write = refusal(&store, Readiness::default(), (ME, Phase::Serving), "b");
-    assert_eq!(write, map_missing_after(2000));
+    assert_eq!(write, unready_after(2000, Unready::NotTheMember));
 }

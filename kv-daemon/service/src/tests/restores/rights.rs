@@ -29,15 +29,15 @@ fn with_rights_on(mut store: SharedStore) -> SharedStore {
 fn ends_wait(store: &SharedStore, others: [Option<&SharedStore>; 2]) -> bool {
     let (asker, known) =
         (store.ownership().unwrap().cluster().clone(), store.view().rights().stamp());
-    let fetch = RightsCommand::Fetch { asker, known }.encode();
+    let fetch = RightsCommand::Fetch { asker, known };
     let results = others.map(|it| match it {
         Some(other) => Ok(Answer::Transaction(other.view().report_rights(&fetch))),
-        None => Err(Failure::from_reason(Reason::Deadline)),
+        None => Err(Failure::from(Reason::Deadline)),
     });
-    let Some(Request::Transaction { command, .. }) = conclude_poll(store, &results) else {
+    let Some(Request::Rights(command)) = conclude_poll(store, &results) else {
         return false;
     };
-    store.clone().apply(position_at(4), &command);
+    store.clone().apply(position_at(4), &command.encode());
     !awaits_rights(store, true)
 }
 

@@ -137,16 +137,16 @@ impl Shared {
                 forwarded.link
             ));
         }
-        let request = decode_request(&forwarded.request).map_err(|error| error.to_string())?;
+        let envelope = decode_request(&forwarded.request).map_err(|error| error.to_string())?;
         let id = forwarded.id;
         let permit = request_permits.clone().try_acquire_owned();
         let (Ok(permit), Some(service)) = (permit, self.service.get()) else {
-            let outcome = request.is_write().then_some(Outcome::NotApplied);
+            let outcome = envelope.request.is_write().then_some(Outcome::NotApplied);
             let busy = Err(Failure { reason: Reason::Busy, outcome });
             queue_answer(answers, id, encode_result(&busy));
             return Ok(true);
         };
-        let call = service.call(request, forwarded.time_left, forwarded.hops);
+        let call = service.call(envelope, forwarded.time_left, forwarded.hops);
         let answers = answers.clone();
         spawn::task(async move {
             let result = call.await;

@@ -29,7 +29,7 @@ use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use kv_service::call::ForwardResult;
 use kv_service::codec::{EncodedMessage, decode_result, encode_request};
 use kv_service::frame::{append_request_frame, read_answer, take_frame};
-use kv_service::request::Request;
+use kv_service::internal::rights::Envelope;
 
 /// A connection that loses packets can be silent for so long, and still deliver its answers.
 const SLOW_PEER_SILENCE: Duration = Duration::from_secs(4);
@@ -76,7 +76,7 @@ struct Caller {
 pub(in crate::cluster::transport) async fn forward(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
-    request: &Request,
+    request: Envelope,
     deadline: Instant,
     give_up: impl Future<Output = ()>,
     hops: u8,

@@ -18,7 +18,8 @@ use kv_proto::event::EventType;
 use kv_proto::status::{Code, Status};
 use kv_proto::watch_create_request::FilterType;
 use kv_proto::{KeyValue, WatchCreateRequest, WatchResponse};
-use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchSource, WatchStep};
+use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchSource, WatchStep};
+use kv_service::request::Failure;
 use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
@@ -164,8 +165,8 @@ impl Watcher {
             let events = call.context.require_serving()?.reader.load(events).await;
             let events = match events {
                 Ok(events) => events.into_iter().map(to_etcd_event).collect(),
-                Err(fault @ Fault::DamagedValue { .. }) => {
-                    return Ok(ended(&status_from_failure(fault).message));
+                Err(failure @ Failure { reason: Reason::DamagedValue { .. }, .. }) => {
+                    return Ok(ended(&status_from_failure(failure).message));
                 }
                 // After this error, clients resume their watches.
                 Err(_) => return Err(Status::TIMED_OUT),

@@ -27,11 +27,10 @@ use crate::sharding::remote::{
 };
 use kv_client::headers::{CLUSTER, TIME_LEFT};
 use kv_service::codec::{decode_request, encode_result};
-use kv_service::internal::Fault;
-use kv_service::internal::rights::Refusal;
+use kv_service::internal::rights::Denial;
 use kv_service::internal::serving::Event;
 use kv_service::internal::sharding::Verdict;
-use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request};
+use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request, Unready};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use raft_core::bootstrap::address::canonical_address;
@@ -62,7 +61,7 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let origin = RequestOrigin { client, map_epoch: None, ..context.origin()? };
     // Rights may have been turned on while the body arrived.
     if !context.node.has_certificates() && context.node.has_rights_on() {
-        return Err(Refusal::needs_certificates().into());
+        return Err(Denial::needs_certificates().into());
     }
     if request.is_part_of_upload() {
         return Err(invalid_body("uploads stay within a cluster".to_owned()));
@@ -143,7 +142,9 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     if context.node.has_rights_on() {
         response.headers_mut().insert(&RIGHTS_HEADER, 1.into());
     }
-    if is_misdirected && matches!(node.require_original(), Err(Reason::MapMissing { .. })) {
+    if is_misdirected
+        && matches!(node.require_original(), Err(Reason::Unready(Unready::NotTheMember(_))))
+    {
         response.headers_mut().insert(&NOT_MEMBER_HEADER, 1.into());
     }
     response.headers_mut().insert(&ENCRYPTS_HEADER, u16::from(context.node.encrypts()).into());
@@ -171,7 +172,7 @@ async fn list(
     ttls: &mut Option<Vec<Option<u64>>>,
 ) -> Result<Answer, Failure> {
     let Request::List { query, revision, level } = request else {
-        return Err(Failure::from_reason(Reason::invalid("only a list has times to live")));
+        return Err(Failure::from(Reason::invalid("only a list has times to live")));
     };
     let (page, of_page) = node.own_page((query, revision, level), true, deadline, origin).await?;
     *ttls = Some(of_page);
@@ -194,15 +195,14 @@ async fn serve(
                 .node
                 .whole_store(&origin.client, ReadLevel::Linearizable, deadline)
                 .await
-                .map_err(Failure::from_reason)?;
-            let raft = shared.node.require_serving().map_err(Failure::from_reason)?;
+                .map_err(Failure::from)?;
+            let raft = shared.node.require_serving().map_err(Failure::from)?;
             Ok(Answer::Shard(
-                raft.reader.run(move || request.read(&store).map_err(Fault::of_reading)).await?,
+                raft.reader.run(move || request.read(&store).map_err(Failure::from)).await?,
             ))
         }
         Request::Shard(request) if *request == ShardRequest::Holdings => {
-            let holdings =
-                own_holdings(&shared.node, deadline).await.map_err(Failure::from_reason)?;
+            let holdings = own_holdings(&shared.node, deadline).await.map_err(Failure::from)?;
             Ok(Answer::Shard(ShardAnswer::Holdings(holdings.into())))
         }
         Request::Get { key, revision: None, level } => {

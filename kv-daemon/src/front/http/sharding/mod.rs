@@ -25,7 +25,7 @@ use crate::front::http::request::{HttpError, RequestContext};
 /// The shard map and the slots of this cluster; refuses the request if there is no map.
 fn require_shard_map(context: &RequestContext<'_>) -> Result<Arc<Ownership>, HttpError> {
     let ownership = require_ownership(context)?;
-    context.node.require_original().map_err(Failure::from_reason)?;
+    context.node.require_original().map_err(Failure::from)?;
     Ok(ownership)
 }
 

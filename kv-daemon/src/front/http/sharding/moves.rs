@@ -8,7 +8,6 @@ use kv_client::internal::{AdoptMapRequest, AttachRequest, MoveTagRequest};
 use kv_client::json::map_changes::{AddClusterRequest, LimitRequest, UpdateClusterRequest};
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::attach::Wish;
-use kv_service::internal::sharding::Intent;
 use warp::http::StatusCode;
 
 use super::change::CHANGE_BYTES_MAX;
@@ -71,7 +70,7 @@ pub async fn move_tag(mut context: RequestContext<'_>) -> Result<Response, HttpE
         return Err(Problem::invalid("The tag must not be empty.".to_owned()));
     }
     require_shard_map(&context)?;
-    let changed = shard_map::change(context.local_admin()?, Intent::Pin(tag.into(), to)).await?;
+    let changed = shard_map::change(context.local_admin()?, MapChange::Pin(tag.into(), to)).await?;
     Ok(context.json(&changed))
 }
 
@@ -109,7 +108,7 @@ pub async fn adopt(mut context: RequestContext<'_>) -> Result<Response, HttpErro
     let body = context.read_body(CHANGE_BYTES_MAX).await?.bytes;
     let AdoptMapRequest { from, accept_data_loss } = parse_json(&body, r#"{"from":"b"}"#)?;
     let from = member_named(&context, from.as_str().as_bytes())?.id;
-    let intent = Intent::Adopt { from, accepts_data_loss: accept_data_loss };
+    let intent = MapChange::Adopt { from, accepts_data_loss: accept_data_loss };
     let taken = shard_map::take(context.local_admin()?, intent).await?;
     Ok(context.json(&taken))
 }
@@ -137,7 +136,7 @@ async fn change_map_and_respond(
     context: RequestContext<'_>,
     change: MapChange,
 ) -> Result<Response, HttpError> {
-    let changed = shard_map::change(context.local_admin()?, Intent::Change(change)).await?;
+    let changed = shard_map::change(context.local_admin()?, change).await?;
     Ok(context.json(&changed))
 }
 

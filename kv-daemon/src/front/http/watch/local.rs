@@ -6,7 +6,7 @@ use carp::Moved;
 use kv_client::internal::WithTtl;
 use kv_client::json::EventJson;
 use kv_service::internal::merger::{format_id, id_before};
-use kv_service::internal::{Batching, Fault, WatchEnd, WatchOptions, WatchStep};
+use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchStep};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Event, EventId, Reason};
 use kv_service::store::Compacted;
@@ -26,6 +26,7 @@ use crate::lifecycle::Stage;
 use crate::node::watches::{Start, Wanted, WatchDriver, position_before};
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use kv_service::request::Failure;
 
 /// How often an idle watch wakes up to check the client's token and to see if a `progress` event is
 /// due.
@@ -116,7 +117,7 @@ impl LocalEvents {
                 let (id, ttl_ms) = (event.id, self.unsent_ttls.next().flatten());
                 match self.load_and_encode(event, ttl_ms).await {
                     Ok(encoded) => return Some(Step::Send(encoded)),
-                    Err(fault) if fault.is_busy() => {}
+                    Err(failure) if failure.is_busy() => {}
                     // The client resumes at this event, perhaps on another node.
                     Err(_) => return None,
                 }
@@ -196,7 +197,7 @@ impl LocalEvents {
         &mut self,
         event: Event,
         ttl_ms: Option<u64>,
-    ) -> Result<sse::Event, Fault> {
+    ) -> Result<sse::Event, Failure> {
         let Wanted { node, client, memory, with_previous, .. } = &*self.request.wanted;
         // Loading and measuring are slow, so first see whether it can succeed.
         let (user, bytes) = (client.principal(), Batching::Events.event_bytes(&event) as u64);

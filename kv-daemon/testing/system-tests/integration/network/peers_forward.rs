@@ -101,7 +101,13 @@ fn a_request_that_times_out_is_reported_as_unanswered() {
         }
     };
     let request = put(10);
-    let call = one.peers.forward(NodeId(2), &request, Instant::now() + LONG_TIMEOUT, timer, 1);
+    let call = one.peers.forward(
+        NodeId(2),
+        request.clone().into(),
+        Instant::now() + LONG_TIMEOUT,
+        timer,
+        1,
+    );
     assert_eq!(one.block_on(call), ForwardResult::Unanswered);
 }
 
@@ -111,7 +117,8 @@ fn a_request_that_times_out_is_reported_as_unanswered() {
 fn an_answer_after_the_deadline_is_still_used() {
     let (one, _two) = start_pair();
     let (request, deadline) = (put(10), Instant::now());
-    let answer = one.peers.forward(NodeId(2), &request, deadline, std::future::pending(), 1);
+    let answer =
+        one.peers.forward(NodeId(2), request.clone().into(), deadline, std::future::pending(), 1);
     assert_eq!(revision_of(one.block_on(answer)), 10);
 }
 

@@ -122,7 +122,8 @@ impl Shared {
             let payload = |body: &[u8]| {
                 body.get(CHECKSUM_BYTES..).filter(|_| is_from_cluster).map(Bytes::copy_from_slice)
             };
-            if let Some(Ok(Request::Shard(request))) = payload(&body).map(|it| decode_request(&it))
+            if let Some(Ok(Request::Shard(request))) =
+                payload(&body).map(|it| decode_request(&it).map(|it| it.request))
             {
                 self.pass(|_| step_of_request(&request));
             }

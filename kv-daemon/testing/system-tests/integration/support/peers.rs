@@ -19,6 +19,7 @@ use kv_client::stream::Stream;
 use kv_daemon::cluster::transport::{
     LocalNode, PeerServer, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
 };
+use kv_service::internal::rights::Envelope;
 use kv_service::request::{Answer, Failure, Request};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
@@ -202,7 +203,7 @@ impl Node {
         let runtime = self.runtime.as_ref().expect("the node is running");
         runtime.spawn(async move {
             let deadline_timer = tokio::time::sleep_until(deadline.into());
-            peers.forward(to, &request, deadline, deadline_timer, 1).await
+            peers.forward(to, request.into(), deadline, deadline_timer, 1).await
         })
     }
 
@@ -384,7 +385,7 @@ impl FakeService {
 impl Service for FakeService {
     fn call(
         &self,
-        request: Request,
+        Envelope { request, .. }: Envelope,
         _time_left: Duration,
         hops: u8,
     ) -> Pin<Box<dyn Future<Output = Result<Answer, Failure>> + Send>> {

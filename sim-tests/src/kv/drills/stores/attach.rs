@@ -110,7 +110,10 @@ impl Cluster {
         let Some(member) = member else {
             return Heard::Holdings(self.holdings().await.into(), Some(self.access));
         };
-        match self.send(&member, Headers::default(), (ShardRequest::Holdings.into(), 1)).await {
+        match self
+            .send(&member, Headers::default(), (Request::from(ShardRequest::Holdings), 1))
+            .await
+        {
             Ok((other, Ok(Answer::Shard(ShardAnswer::Holdings(it))))) => {
                 Heard::Holdings(it, Some(other.access))
             }
@@ -136,7 +139,7 @@ impl Cluster {
         let Some(member) = member_at(address) else {
             return self.serve_as(user.clone(), request, 0).await.map(drop);
         };
-        let request = user.enclose(&request, &SharedStore::new()).into_owned();
+        let request = user.enclose(&request, &SharedStore::new());
         let sent = self.send(&member, Headers::default(), (request, 1)).await;
         sent.map_err(|it| it.failure(&member))?.1.map(drop)
     }

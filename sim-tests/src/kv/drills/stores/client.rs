@@ -123,7 +123,7 @@ impl Client {
         let request = match world.below(40) {
             0 => on_lease(LeaseAction::Revoke { id }),
             1..14 => grant,
-            14..27 => on_lease(LeaseAction::Renew { id }),
+            14..27 => on_lease(LeaseAction::Renew { id, with_keys: true }),
             _ => on_lease(LeaseAction::Show { id }),
         };
         match store.compare(&via, request).await? {

@@ -16,8 +16,7 @@ use kv_service::internal::rights::{
 };
 use kv_service::internal::serving::{Event, Record, Serving, State};
 use kv_service::internal::sharding::{
-    ClientAccess, Input, Intent, MapChanger, MapFile, MapSync, REVISION_BUMP, Requester, Step,
-    StoreId,
+    ClientAccess, Input, MapChanger, MapFile, MapSync, REVISION_BUMP, Requester, Step, StoreId,
 };
 use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
@@ -35,6 +34,8 @@ use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 use super::World;
 use super::executor::{Checked, unless};
 use super::restore::restore;
+use kv_service::admin::map_change::MapChange;
+use kv_service::internal::rights::Envelope;
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Within this time, a problem with the map is reported, or its report ends.
@@ -264,8 +265,8 @@ impl Cluster {
         }
     }
 
-    pub async fn serve(&self, request: Request, hops: u8) -> Result<Answer, Failure> {
-        let (user, request) = Principal::open(request);
+    pub async fn serve(&self, request: impl Into<Envelope>, hops: u8) -> Result<Answer, Failure> {
+        let (user, request) = request.into().open();
         self.serve_as(user, request, hops).await
     }
 
@@ -306,12 +307,8 @@ impl Cluster {
                     None => call::Input::WrongCluster,
                 },
                 call::Step::ForwardToCluster { cluster, urls, hops } => {
-                    if let Err(reason) = self.verdict().check_speaking_with(store) {
-                        let outcome = call.request().is_write().then_some(Outcome::NotApplied);
-                        break Err(Failure { reason, outcome });
-                    }
                     let (to, request) =
-                        (Member::new(cluster, urls), request_to_forward(&call, store).into_owned());
+                        (Member::new(cluster, urls), request_to_forward(&call, store));
                     call::Input::Forwarded(Box::pin(self.forward(&to, request, hops)).await)
                 }
                 call::Step::WaitToRetry { until } => {
@@ -335,10 +332,10 @@ impl Cluster {
 
     #[cfg(test)]
     pub async fn serve_for(&self, user: &Principal, request: Request) -> Checked<Answer> {
-        self.must(user.enclose(&request, &self.store).into_owned()).await
+        self.must(user.enclose(&request, &self.store)).await
     }
 
-    pub async fn must(&self, request: Request) -> Checked<Answer> {
+    pub async fn must(&self, request: impl Into<Envelope>) -> Checked<Answer> {
         self.serve(request, 0).await.map_err(|it| format!("{} answers {it:?}", self.name))
     }
 
@@ -379,9 +376,7 @@ impl Cluster {
                 let sends = members.iter().map(async |member| {
                     let (cluster, map_json) = (member.id.clone(), map_json.clone());
                     let request = Request::SetMap { cluster, map_json };
-                    self.ask(member, user.enclose(&request, &self.store).into_owned())
-                        .await
-                        .map(drop)
+                    self.ask(member, user.enclose(&request, &self.store)).await.map(drop)
                 });
                 Input::Sent(self.world.executor.join_all(sends).await)
             }
@@ -399,7 +394,7 @@ impl Cluster {
     /// `first_map` is the one that it makes if it has none.
     pub async fn change_map(
         self: &Rc<Self>,
-        intent: Intent,
+        intent: MapChange,
         first_map: &ShardMap,
     ) -> Result<ShardMap, Failure> {
         self.change_map_as(self.world.operator(), intent, first_map).await
@@ -408,11 +403,11 @@ impl Cluster {
     pub async fn change_map_as(
         self: &Rc<Self>,
         user: Principal,
-        intent: Intent,
+        intent: MapChange,
         first_map: &ShardMap,
     ) -> Result<ShardMap, Failure> {
         let (world, view) = (&self.world, self.store.view());
-        self.verdict().check_speaking(&view).map_err(Failure::from_reason)?;
+        self.verdict().check_speaking(&view).map_err(Failure::from)?;
         let map = view.ownership().map_or(first_map, |it| it.shard_map()).clone();
         let (cluster, access) = (self.name.clone(), self.access);
         let requester = Requester {
@@ -519,7 +514,7 @@ impl Cluster {
                     _ => importer::Input::Done,
                 },
                 importer::Step::Ask(source, request) => match self
-                    .ask(&source, request.into())
+                    .ask(&source, Request::from(request))
                     .await
                 {
                     Ok(Answer::Shard(it)) if world.below(100) != 0 => importer::Input::Answered(it),

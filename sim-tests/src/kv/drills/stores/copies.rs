@@ -1,7 +1,7 @@
 //! A member's backup is restored beside the running store: as a copy, or alone. Neither passes for the member.
 
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::sharding::{Intent, Receiver, Sender, StoreId, Verdict};
+use kv_service::internal::sharding::{Receiver, Sender, StoreId, Verdict};
 use kv_service::request::Request;
 
 use super::client::{KEY_COUNT, get, key};
@@ -42,7 +42,7 @@ impl Store {
             ensure!(verdict == Verdict::Misdirected, "a copy answers {request:?} with {verdict:?}");
         }
         expect_failure(copy.serve(get(key(0)), 0).await, "MapMissing")?;
-        let changed = copy.change_map(Intent::Change(MapChange::LimitCopyRate(1)), map).await;
+        let changed = copy.change_map(MapChange::LimitCopyRate(1), map).await;
         expect_failure(changed, "MapMissing")
     }
 }

@@ -7,7 +7,7 @@ use carp::internal::cluster_id_in;
 use carp::{Epoch, Member, ShardMap};
 use kv_service::call::ForwardResult;
 use kv_service::internal::has_history;
-use kv_service::internal::rights::{Principal, has_own_quotas, with_rights};
+use kv_service::internal::rights::{has_own_quotas, with_rights};
 use kv_service::internal::serving::Event;
 use kv_service::internal::sharding::{Absence, Finding, Receiver, Sender, StoreId, Verdict};
 use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
@@ -16,7 +16,10 @@ use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 
 use super::cluster::Cluster;
+use crate::app::App;
+use crate::kv::Kv;
 use crate::observers::marks::AddedMark;
+use kv_service::internal::rights::Envelope;
 
 /// What a request says about its sender. With the default, it comes from no store.
 #[derive(Default)]
@@ -78,12 +81,12 @@ impl Cluster {
         &self,
         to: &Member,
         headers: Headers,
-        (request, hops): (Request, u8),
+        (request, hops): (impl Into<Envelope>, u8),
     ) -> Result<(Rc<Cluster>, Result<Answer, Failure>), Miss> {
         self.world.delay().await;
         let other = self.reach(to).ok_or(Miss::Unreachable)?;
-        let answer = other.while_running(other.receive(to, headers, (request, hops))).await;
-        let answer = answer.ok_or(Miss::Unanswered)??;
+        let answer = other.while_running(other.receive(to, headers, (request.into(), hops))).await;
+        let answer = answer.ok_or(Miss::Unanswered)??.or_else(|it| Kv::reencode_answer(Err(it)));
         self.world.delay().await;
         if self.world.is_cut(self, &other) { Err(Miss::Unanswered) } else { Ok((other, answer)) }
     }
@@ -92,10 +95,10 @@ impl Cluster {
         &self,
         meant: &Member,
         Headers { sender, meant_id, caller }: Headers,
-        (request, hops): (Request, u8),
+        (request, hops): (Envelope, u8),
     ) -> Result<Result<Answer, Failure>, Miss> {
         self.asked_count.set(self.asked_count.get() + 1);
-        let (sender, (_, opened)) = (Sender::parse(&sender), Principal::open(request.clone()));
+        let (sender, opened) = (Sender::parse(&sender), request.request.clone());
         sender.check(&self.store).map_err(Miss::OtherStore)?;
         let own_name = Some(&self.name).filter(|it| sender.map_name.is_some() && **it == meant.id);
         let as_member = own_name.filter(|_| sender.store_id.is_some() && meant_id != Some(self.id));
@@ -127,7 +130,12 @@ impl Cluster {
         Ok(result)
     }
 
-    pub async fn forward(&self, to: &Member, request: Request, hops: u8) -> ForwardResult {
+    pub async fn forward(
+        &self,
+        to: &Member,
+        request: impl Into<Envelope>,
+        hops: u8,
+    ) -> ForwardResult {
         match self.send(to, Headers::of(&self.store, to), (request, hops)).await {
             Ok((_, result)) => ForwardResult::Answered(result),
             Err(Miss::Unanswered) => ForwardResult::Unanswered,
@@ -135,7 +143,7 @@ impl Cluster {
         }
     }
 
-    pub async fn ask(&self, to: &Member, request: Request) -> Result<Answer, Failure> {
+    pub async fn ask(&self, to: &Member, request: impl Into<Envelope>) -> Result<Answer, Failure> {
         if to.id == self.name {
             return self.serve(request, 0).await;
         }
@@ -169,7 +177,7 @@ impl Cluster {
     }
 
     pub async fn survey(&self, member: &Member, known_epoch: Epoch, timeout: Duration) -> Finding {
-        let request = ShardRequest::Report { known_epoch }.into();
+        let request = Request::from(ShardRequest::Report { known_epoch });
         let (is_own, other) = (member.id == self.name, self.reach(member));
         let asked = if is_own { Some(self) } else { other.as_deref() };
         if let Err(absence) = self.await_leader_of(asked, timeout).await {

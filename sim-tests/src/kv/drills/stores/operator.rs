@@ -9,7 +9,7 @@ use carp::{Change, ClusterName, Member, ShardMap, SlotBits};
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::attach::Wish;
 use kv_service::internal::has_history;
-use kv_service::internal::sharding::{ClientAccess, Intent, MapFile, StoreId};
+use kv_service::internal::sharding::{ClientAccess, MapFile, StoreId};
 use kv_service::request::Failure;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
 use raft_core::state_machine::StateMachine;
@@ -251,7 +251,7 @@ impl Store {
             (5, _) if world.below(2) == 0 => {
                 return drop(self.any_member().attach(Wish::default()).await);
             }
-            (5, _) => Intent::Change(MapChange::CancelMoves),
+            (5, _) => MapChange::CancelMoves,
             _ => members(Change::Weight(member, 20 + world.below(400) as u32)),
         };
         // Many of these changes are impossible.
@@ -277,7 +277,7 @@ impl Store {
 
     async fn pin(&self) -> Checked {
         let (key, to) = (key(self.world.below(KEY_COUNT)), self.any_member());
-        let intent = Intent::Pin(key.clone(), to.name.clone());
+        let intent = MapChange::Pin(key.clone(), to.name.clone());
         if self.change(intent).await.is_err() {
             return Ok(());
         }
@@ -440,7 +440,7 @@ impl Store {
         self.clusters.borrow_mut().retain(|it| it.is_running());
     }
 
-    pub(super) async fn change(&self, intent: Intent) -> Result<ShardMap, Failure> {
+    pub(super) async fn change(&self, intent: MapChange) -> Result<ShardMap, Failure> {
         let via = self.any_member();
         // A cluster that has just been added notices that with its next step.
         if !via.speaks() {
@@ -449,7 +449,7 @@ impl Store {
         via.change_map(intent, &self.first_map).await
     }
 
-    pub(super) async fn must(&self, intent: Intent) -> Checked {
+    pub(super) async fn must(&self, intent: MapChange) -> Checked {
         self.change(intent.clone())
             .await
             .map(drop)
@@ -503,6 +503,6 @@ pub(super) fn name(text: &str) -> ClusterName {
     ClusterName::new(text).expect("the name is valid")
 }
 
-pub(super) fn members(change: Change) -> Intent {
-    Intent::Change(MapChange::Members(change))
+pub(super) fn members(change: Change) -> MapChange {
+    MapChange::Members(change)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_service::internal::history::{UndoPlan, UndoScope, summarize};
-use kv_service::internal::rights::{Change, Refusal, awaits_rights, prefix_quotas};
+use kv_service::internal::rights::{Change, Denial, awaits_rights, prefix_quotas};
 use kv_service::internal::size_of_range;
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Condition, Request};
@@ -149,7 +149,8 @@ async fn check_write(via: &Cluster, key: Bytes, (request, length): Write) -> Che
     };
     let charge = |length: Option<usize>| length.map_or(0, |it| (200 + key.len() + it) as u64);
     let growth = charge(length).saturating_sub(charge(record.map(|it| it.value.len())));
-    if let Some(Refusal::OverQuota { used, limit, .. }) = refusal_in(&via.serve(request, 0).await) {
+    if let Some(Denial::OverQuota(over)) = refusal_in(&via.serve(request, 0).await) {
+        let (used, limit) = (over.used, over.limit);
         ensure!(
             key.starts_with(PREFIX) && limit.saturating_sub(used) < growth,
             "{key:?} may not grow by {growth} at {used} of {limit} bytes"

@@ -4,8 +4,8 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
 use kv_service::internal::{
-    Fault, ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision,
-    judge_page, list_at_owner, page_of, page_of_owner, pause_before_restart,
+    ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision, judge_page,
+    list_at_owner, page_of, page_of_owner, pause_before_restart,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Failure, ListQuery, ListResult, ListShape, Outcome, ReadLevel, Request};
@@ -72,7 +72,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) async fn delete(&self, via: &Cluster, request: Request) -> Result<u64, Fault> {
+    pub(super) async fn delete(&self, via: &Cluster, request: Request) -> Result<u64, Failure> {
         let mut delete = RangeDelete::new(request);
         loop {
             let survey = self.list_everywhere(via, &RangeDelete::survey()).await;
@@ -84,21 +84,24 @@ impl Store {
             for remote in RangeDelete::clusters(ownership.as_deref()) {
                 let request = request.clone();
                 match remote {
-                    None => delete
-                        .on_own_answer(via.serve(request, 0).await.map_err(Fault::from_wire))?,
+                    None => delete.on_own_answer(via.serve(request, 0).await)?,
                     Some(it) => delete.on_answer(&it.id, via.forward(it, request, 1).await)?,
                 }
                 if let Some(page) = delete.check_answer(remote, &via.store)? {
                     let page = self.fetch_page(via, page, self.world.now() + REQUEST_TIMEOUT / 10);
-                    RangeDelete::on_old_page(page.await.map_err(Fault::from))?;
+                    RangeDelete::on_old_page(page.await.map_err(Failure::from))?;
                 }
             }
         }
     }
 
-    pub(super) async fn list(&self, via: &Cluster, query: &ListQuery) -> Result<ListResult, Fault> {
+    pub(super) async fn list(
+        &self,
+        via: &Cluster,
+        query: &ListQuery,
+    ) -> Result<ListResult, Failure> {
         if let Some(request) = list_at_owner(query)
-            && let Some(page) = page_of_owner(via.serve(request, 0).await.map_err(Fault::from_wire))
+            && let Some(page) = page_of_owner(via.serve(request, 0).await)
         {
             return page;
         }
@@ -109,7 +112,7 @@ impl Store {
         &self,
         via: &Cluster,
         query: &ListQuery,
-    ) -> Result<(ListResult, (Vec<u64>, Position)), Fault> {
+    ) -> Result<(ListResult, (Vec<u64>, Position)), Failure> {
         let begin = || Listing::new(query.clone(), via.store.ownership().as_deref());
         let (mut listing, mut pages, deadline) =
             (begin(), Vec::new(), self.world.now() + REQUEST_TIMEOUT / 10);
@@ -120,7 +123,7 @@ impl Store {
                         for request in requests {
                             pages.push(self.fetch_page(via, request, deadline).await?);
                         }
-                        Ok::<(), Fault>(())
+                        Ok::<(), Failure>(())
                     };
                     match fetching.await {
                         Ok(()) => continue,

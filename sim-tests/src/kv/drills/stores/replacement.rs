@@ -8,7 +8,7 @@ use bytes::Bytes;
 use carp::Change;
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::serving::State;
-use kv_service::internal::sharding::{Intent, Seat};
+use kv_service::internal::sharding::Seat;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 
@@ -117,7 +117,7 @@ impl Store {
         let count = if self.map().coordinator().id == lost.name { self.world.below(5) } else { 0 };
         for _ in 0..count {
             let limit = MapChange::LimitCopyRate((1 << 40) + self.world.below(1 << 40));
-            lost.change_map(Intent::Change(limit), &self.first_map).await.map_err(text)?;
+            lost.change_map(limit, &self.first_map).await.map_err(text)?;
         }
         self.retire([lost].into_iter());
         self.loss_count.set(self.loss_count.get() + 1);

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::rights::{
-    Announcement, Change, Modes, Principal, ROOT, Refusal, RightsCommand, awaits_rights,
+    Announcement, Change, Denial, Modes, Principal, ROOT, RightsCommand, awaits_rights,
     renew_rights, with_rights,
 };
-use kv_service::internal::sharding::Intent;
 use kv_service::internal::{TokenGate, Viewer};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{
@@ -96,8 +95,7 @@ impl Store {
     /// Returns the number of clusters that it has not reached.
     async fn change_rights(&self, via: &Cluster, changes: Vec<Change>) -> Checked<usize> {
         let request = RightsCommand::request_for(changes, false).map_err(|it| it.to_string())?;
-        let result =
-            via.serve(Principal::Trusted.enclose(&request, &via.store).into_owned(), 0).await;
+        let result = via.serve(Principal::Trusted.enclose(&request, &via.store), 0).await;
         let announcement = result.as_ref().ok().and_then(Announcement::of);
         let announcement =
             announcement.ok_or_else(|| format!("a change of rights gets {result:?}"))?;
@@ -121,7 +119,7 @@ impl Store {
         let map = self.map();
         let [coordinator, other] = [0, 1].map(|it| self.cluster(&map.members()[it].id));
         let limit = async |bytes_per_s| {
-            let intent = Intent::Change(MapChange::LimitCopyRate(bytes_per_s));
+            let intent = MapChange::LimitCopyRate(bytes_per_s);
             other.change_map_as(admin.clone(), intent, &self.first_map).await
         };
         let gets_backup = || {
@@ -154,7 +152,7 @@ impl Store {
     async fn ask_removed_machine(&self) -> Checked {
         let (via, request) = (self.any_member(), self.any_request(key(0), true));
         via.is_removed.set(true);
-        match via.serve(Principal::Trusted.enclose(&request, &via.store).into_owned(), 0).await {
+        match via.serve(Principal::Trusted.enclose(&request, &via.store), 0).await {
             Err(Failure { reason: Reason::Removed { .. }, .. }) => Ok(()),
             result => Err(format!("a removed node answers {result:?}")),
         }
@@ -237,9 +235,8 @@ impl Store {
         if let Some(key) = own_key {
             let get =
                 Request::Get { key, revision: None, level: ReadLevel::Stale { max_stale: None } };
-            let result =
-                backup.0.serve(revoked.enclose(&get, &backup.0.store).into_owned(), 0).await;
-            if refusal_in(&result) != Some(Refusal::Awaited) {
+            let result = backup.0.serve(revoked.enclose(&get, &backup.0.store), 0).await;
+            if refusal_in(&result) != Some(Denial::Awaited) {
                 return Err(format!(
                     "a restored cluster answers {result:?} by the rights of its backup"
                 ));
@@ -258,7 +255,7 @@ impl Store {
             let request = self.any_request(key, is_own);
             // A cluster that has no map yet is no part of the store.
             if via.store.ownership().is_some() {
-                let result = via.serve(who.enclose(&request, &via.store).into_owned(), 0).await;
+                let result = via.serve(who.enclose(&request, &via.store), 0).await;
                 let is_right = if is_allowed && is_own {
                     result.is_ok()
                 } else {
@@ -288,8 +285,7 @@ impl Store {
             4 => of(Operation::Get(key)).into_request(),
             5 => of(Operation::Transaction(of(put).into())).into_request(),
             6 => Request::Transaction {
-                command: of(Operation::Delete(KeyOrRange::One(key))).encode(),
-                only_reads: false,
+                command: of(Operation::Delete(KeyOrRange::One(key))).into(),
                 idempotency_key: Some(self.world.below(u64::MAX).to_string().into()),
             },
             7 => of(Operation::List(query.into())).into_request(),

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use carp::Epoch;
 use kv_service::internal::serving::{Event, Input, Node, State, Step, Verdict};
-use kv_service::internal::sharding::{Intent, MapOrder, REPORT_TIMEOUT};
+use kv_service::internal::sharding::{MapOrder, REPORT_TIMEOUT};
 use kv_service::request::Request;
 
 use super::cluster::Cluster;
 use super::executor::Checked;
+use kv_service::admin::map_change::MapChange;
 
 /// Nothing wakes a task of the drill.
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(100);
@@ -78,7 +79,7 @@ impl Cluster {
                 }
                 Step::FollowNodes { listed, urls } => {
                     let own = self.store.ownership().ok_or("it follows without a map")?;
-                    let intent = Intent::FollowNodes { listed, urls };
+                    let intent = MapChange::FollowNodes { listed, urls };
                     Input::Done(self.change_map(intent, own.shard_map()).await.is_ok())
                 }
             };

@@ -160,8 +160,8 @@ impl<A: App> Testbed<'_, A> {
         self.state(process).and(self.world.raft_on(process.machine)).map(|it| it.status())
     }
 
-    pub(crate) fn send(&mut self, to: ProcessId, request: A::Request) -> Response<A> {
-        self.world.ask_for_response(to.machine, request)
+    pub(crate) fn send(&mut self, to: ProcessId, request: impl Into<A::Request>) -> Response<A> {
+        self.world.ask_for_response(to.machine, request.into())
     }
 
     pub(crate) fn propose(&mut self, leader: ProcessId, command: Bytes) {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use kv_service::internal::attach::{Heard, Input, Step, Wish};
-use kv_service::internal::sharding::{Intent, MapOrder};
+use kv_service::internal::sharding::MapOrder;
 use kv_service::request::Failure;
 use kv_service::store::level::LEVEL_MAX;
 
@@ -16,9 +16,10 @@ use crate::kv::drills::stores::attach::attaching;
 use crate::kv::drills::stores::cluster::{Cluster, lost_leader};
 use crate::kv::drills::stores::executor::unless;
 use crate::observers::marks::AddedMark;
+use kv_service::admin::map_change::MapChange;
 
 impl Schedule {
-    pub(super) fn begin_change(self: &Rc<Self>, via: &Rc<Cluster>, intent: Intent) {
+    pub(super) fn begin_change(self: &Rc<Self>, via: &Rc<Cluster>, intent: MapChange) {
         let (schedule, cluster) = (Rc::clone(self), Rc::clone(via));
         via.spawn(async move {
             let Some(own) = cluster.store.ownership() else { return Ok(()) };

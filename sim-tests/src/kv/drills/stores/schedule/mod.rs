@@ -12,7 +12,7 @@ use bytes::Bytes;
 use carp::{Change, ClusterName, ShardMap, Slot, SlotBits, SlotState};
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::attach::Wish;
-use kv_service::internal::sharding::{ClientAccess, Intent};
+use kv_service::internal::sharding::ClientAccess;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 
@@ -223,11 +223,11 @@ impl Schedule {
             (Action::Move, Some(map)) => {
                 self.trap.set(world.pick(&TRAPS).filter(|_| world.below(2) == 0));
                 let (to, tag) = (self.any(map.members()).id, self.any(&self.tags));
-                self.begin_change(&x, Intent::Pin(key_of(tag, 0), to));
+                self.begin_change(&x, MapChange::Pin(key_of(tag, 0), to));
             }
             (Action::Publish, _) => {
                 let limit = MapChange::LimitCopyRate((1 << 40) + world.below(1 << 40));
-                self.begin_change(&x, Intent::Change(limit));
+                self.begin_change(&x, limit);
             }
             (Action::Add, Some(map)) if map.members().len() < 4 => {
                 let mut names = ["a", "b", "c", "d", "e"].map(name).to_vec();

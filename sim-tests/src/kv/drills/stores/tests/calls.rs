@@ -72,17 +72,14 @@ fn only_the_largest_upload_stages_beyond_the_quota() -> Checked {
     in_world(async |world| {
         let cluster = &with_files(world);
         let chunk = Bytes::from(vec![1; Layout::STANDARD.threshold_bytes + 1]);
-        let stage = |upload, first| {
-            FileCommand::Stage { upload, first, chunks: vec![chunk.clone()] }.encode()
-        };
+        let stage =
+            |upload, first| FileCommand::Stage { upload, first, chunks: vec![chunk.clone()] };
         for (upload, first) in [(1, 0), (1, 1), (2, 0)] {
-            cluster.apply(&stage(upload, first));
+            cluster.apply(&stage(upload, first).encode());
         }
         cluster.quota.set_limit(chunk.len() as u64);
-        let steps = [stage(1, 2), stage(2, 1)].map(|command| {
-            let part = Request::Transaction { command, only_reads: false, idempotency_key: None };
-            Driver::new(cluster, NodeId(1)).begin(part).1
-        });
+        let steps = [stage(1, 2), stage(2, 1)]
+            .map(|command| Driver::new(cluster, NodeId(1)).begin(command.into_request()).1);
         ensure_matches!(
             "staging beyond the quota",
             steps,

@@ -113,7 +113,7 @@ fn a_team_neither_sees_nor_deletes_a_foreign_key_on_its_lease() -> Checked {
                 matches!(&shown, Answer::Lease(it) if it.key_count == 1),
                 "a team sees {shown:?}"
             );
-            cluster.serve_for(team, on_lease(LeaseAction::Renew { id })).await?;
+            cluster.serve_for(team, on_lease(LeaseAction::Renew { id, with_keys: true })).await?;
             let revoked = cluster.serve_for(team, on_lease(LeaseAction::Revoke { id })).await;
             expect_verdict(revoked, id == 2, "Forbidden")?;
         }

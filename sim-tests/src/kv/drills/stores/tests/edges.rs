@@ -177,7 +177,7 @@ fn imported_rights_bind_clients_but_not_the_leader() -> Checked {
         // A relay probes in its own name, unless its client has no token.
         let probe = |user| {
             let call = with_user(Call::new(get(key(0)), world.now(), 0, Limits::default()), user);
-            cluster.serve(probe_to_forward(&call, &get("other".into()), store).into_owned(), 1)
+            cluster.serve(probe_to_forward(&call, &get("other".into()), store), 1)
         };
         probe(team.clone()).await.map_err(text)?;
         expect_failure(probe(Principal::Anonymous).await, "NoToken")?;

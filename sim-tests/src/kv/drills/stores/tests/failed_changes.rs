@@ -7,7 +7,7 @@ use carp::{Change, Member, ShardMap};
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::LEADER_WAIT_MAX;
 use kv_service::internal::rights::{self, RightsCommand};
-use kv_service::internal::sharding::{Intent, Receiver, Sender, StoreId, Verdict};
+use kv_service::internal::sharding::{Receiver, Sender, StoreId, Verdict};
 use kv_service::request::{Failure, Outcome, Reason};
 use kv_service::store::level::LEVEL_MAX;
 
@@ -17,7 +17,7 @@ use super::executor::Checked;
 use super::operator::{members, name};
 use super::{Store, expect_failure, set_map, text, with_two_clusters};
 
-const ANY_CHANGE: Intent = Intent::Change(MapChange::LimitCopyRate(1 << 30));
+const ANY_CHANGE: MapChange = MapChange::LimitCopyRate(1 << 30);
 
 #[test]
 fn a_change_that_the_coordinator_cannot_order_fails_with_its_reason() -> Checked {
@@ -46,7 +46,7 @@ fn a_change_that_the_coordinator_cannot_order_fails_with_its_reason() -> Checked
 
         // A change that may be in force is not made again.
         coordinator.loses_map_answers.set(true);
-        let change = Intent::Change(MapChange::LimitCopyRate(1 << 29));
+        let change = MapChange::LimitCopyRate(1 << 29);
         expect_failure(via.change_map(change, &map).await, "Unknown")?;
         coordinator.loses_map_answers.set(false);
         store.settle().await
@@ -120,7 +120,7 @@ fn a_change_builds_only_on_a_map_that_is_known_to_be_of_its_store() -> Checked {
         original.move_to(format!("{}moved:1", store.domain));
         original.attach(attaching([original])).await.map_err(text)?;
         let listed = map.members()[1].urls.clone();
-        let follow = Intent::FollowNodes { listed, urls: stale.member().urls };
+        let follow = MapChange::FollowNodes { listed, urls: stale.member().urls };
         expect_failure(stale.change_map(follow, &map).await, "have just changed")?;
 
         // It passes over the newer map if the report names another store, and so builds on its old one.

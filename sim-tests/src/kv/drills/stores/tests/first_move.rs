@@ -6,7 +6,7 @@ use bytes::Bytes;
 use carp::{Change, ShardMap, SlotState};
 use kv_service::call::{Call, Limits};
 use kv_service::internal::rights::{
-    self, Refusal, RightsCommand, awaits_rights, conclude_poll, renew_rights,
+    self, Denial, RightsCommand, awaits_rights, conclude_poll, renew_rights,
 };
 use kv_service::internal::sharding::{key_in_lease_id, lease_id_for};
 use kv_service::internal::{leases_blocking, planned_loads};
@@ -80,7 +80,7 @@ fn a_move_takes_what_its_preview_has_said_with_leases_and_saved_answers() -> Che
         let arrived = (&b.name, b.store.view().key_count(), b.store.view().bytes());
         let announced = Vec::from_iter(loads.iter().map(|(to, it)| (to, it.keys, it.bytes)));
         ensure!(announced == [arrived], "{announced:?} was to move, and {arrived:?} has");
-        let (action, key) = (LeaseAction::Renew { id }, key_in_lease_id(id));
+        let (action, key) = (LeaseAction::Renew { id, with_keys: true }, key_in_lease_id(id));
         a.must(Request::Lease { action, key, idempotency_key: None }).await?;
         let retry = a.serve(swap, 0).await.map_err(|it| it.reason);
         ensure_matches!(
@@ -132,11 +132,14 @@ fn only_a_coordinator_that_has_the_rights_applies_a_change_of_them() -> Checked 
         );
         renew_rights(&mut coordinator.store.clone(), [1; 32]);
         let reply = coordinator.apply(&change).1;
-        ensure!(reply == Refusal::Awaited.into(), "a change of awaited rights gets {reply:?}");
+        ensure!(
+            reply == Reply::Denied(Denial::Awaited),
+            "a change of awaited rights gets {reply:?}"
+        );
 
         // Whatever a cluster refuses the poll with, it may have the rights.
-        for reason in [Refusal::Awaited.into(), Reason::invalid("unknown")] {
-            let results = [Err(Failure::from_reason(reason))];
+        for reason in [Denial::Awaited.into(), Reason::invalid("unknown")] {
+            let results = [Err(Failure::from(reason))];
             if let Some(request) = conclude_poll(&coordinator.store, &results) {
                 coordinator.must(request).await?;
             }

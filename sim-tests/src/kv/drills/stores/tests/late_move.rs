@@ -62,11 +62,12 @@ fn a_move_that_is_published_late_holds_back_undos() -> Checked {
 
 /// A text with only the members moves as many slots as the plan for the same change.
 fn without_targets(map: &ShardMap, change: Change) -> Checked<ShardMap> {
-    let planned = MapChange::Members(change).apply(map.clone()).map_err(text)?;
+    let planned =
+        MapChange::Members(change).apply(map.clone(), &map.coordinator().id, &[]).map_err(text)?;
     let mut json: Map<String, Value> = serde_json::from_str(&planned.to_json()).map_err(text)?;
     json.retain(|field, _| !field.starts_with("slot"));
     let replace = MapChange::Replace(Value::from(json).to_string().into());
-    let next = replace.apply(map.clone()).map_err(text)?;
+    let next = replace.apply(map.clone(), &map.coordinator().id, &[]).map_err(text)?;
     ensure_matches!("a map without targets", next.slots_to_move(), it @ 1.. if *it == planned.slots_to_move());
     Ok(next)
 }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::Break;
 
 use carp::Member;
 use kv_service::call::ForwardResult;
-use kv_service::internal::{Fault, PageRequest, RangeDelete, judge_page, page_of_owner};
+use kv_service::internal::{PageRequest, RangeDelete, judge_page, page_of_owner};
 use kv_service::key_range::KeyRange;
 use kv_service::request::{Answer, Failure, ListQuery, Outcome, Reason, Request};
 
@@ -20,9 +20,8 @@ fn half_a_range_delete_has_an_unknown_outcome() -> Checked {
             [(true, Some(Outcome::NotApplied)), (false, None), (true, Some(Outcome::Unknown))]
         {
             via.is_removed.set(fails);
-            let answer = via.serve(request.clone(), 0).await.map_err(Fault::from_wire);
-            let outcome =
-                delete.on_own_answer(answer).err().and_then(|it| Failure::from(it).outcome);
+            let answer = via.serve(request.clone(), 0).await;
+            let outcome = delete.on_own_answer(answer).err().and_then(|it| it.outcome);
             ensure!(outcome == due, "a round of a range delete has the outcome {outcome:?}");
         }
         via.is_removed.set(false);

@@ -3,10 +3,9 @@
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::Limits;
 use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Access, Change, Principal, RightsCommand};
-use kv_service::internal::sharding::Intent;
+use kv_service::internal::rights::{Access, Change, Principal};
 use kv_service::request::{LeaseAction, Request};
-use kv_service::store::command::{Command, Operation};
+use kv_service::store::command::Operation;
 use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
 
 use super::client::{key, on_lease, put};
@@ -23,22 +22,6 @@ fn an_idempotency_key_is_not_reused_for_another_write() -> Checked {
 fn too_large_a_value_is_refused() -> Checked {
     let value = vec![0; Limits::default().value_bytes_max as usize + 1];
     expect_refusal(Principal::Anonymous, put(key(0), value.into()), "TooLarge")
-}
-
-/// It would be repeated after a timeout.
-#[test]
-fn a_write_does_not_pass_for_a_read() -> Checked {
-    let then = vec![Operation::Put { key: key(0), value: key(2) }];
-    let command = Command { then, ..Command::default() }.encode();
-    let request = Request::Transaction { command, only_reads: true, idempotency_key: None };
-    expect_refusal(Principal::Anonymous, request, "read-only flag")
-}
-
-#[test]
-fn a_change_of_rights_does_not_pass_for_a_read() -> Checked {
-    let command = RightsCommand::Change(vec![Change::EnsureRoot]).encode();
-    let request = Request::Transaction { command, only_reads: true, idempotency_key: None };
-    expect_refusal(Principal::Anonymous, request, "about rights is malformed")
 }
 
 #[test]
@@ -64,7 +47,7 @@ fn a_member_without_the_id_of_its_store_does_not_change_the_map() -> Checked {
                 Cluster::with_id(world, (name.clone(), id), (store.access, LEVEL_MAX), None);
             behind.must(Request::SetMap { cluster: name, map_json: map.to_json().into() }).await?;
             behind.move_to(format!("{}behind:1", store.domain));
-            let intent = Intent::Change(MapChange::LimitCopyRate(1 << 29));
+            let intent = MapChange::LimitCopyRate(1 << 29);
             let result = behind.change_map_as(Principal::Anonymous, intent, &map).await;
             expect_failure(result, "Awaited")
         })

@@ -2,7 +2,7 @@
 
 use kv_service::admin::map_change::MapChange;
 use kv_service::internal::serving::{Event, Serving, State};
-use kv_service::internal::sharding::{Intent, StoreId};
+use kv_service::internal::sharding::StoreId;
 
 use super::*;
 use crate::kv::drills::stores::cluster::lost_leader;
@@ -36,7 +36,7 @@ fn the_heir_of_a_forgotten_coordinator_outlasts_the_maps_that_nobody_has_seen() 
         let keys = keys_of(&a);
         a.is_cut_off.set(true);
         for limit in 1..4 {
-            let intent = Intent::Change(MapChange::LimitCopyRate(limit << 30));
+            let intent = MapChange::LimitCopyRate(limit << 30);
             a.change_map(intent, &store.first_map).await.map_err(text)?;
         }
         attach(&c, forgetting(&[name("a")])).await?;

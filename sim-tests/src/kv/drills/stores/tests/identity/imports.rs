@@ -1,12 +1,12 @@
 //! A term begins while the import of a slot with a lease is ready.
 
 use carp::SlotState;
-use kv_service::internal::sharding::Intent;
 use kv_service::request::{Expiry, LeaseAction, Request};
 use kv_service::store::command::Operation;
 
 use super::super::transaction;
 use super::*;
+use kv_service::admin::map_change::MapChange;
 
 const LEASE: u64 = 7;
 
@@ -115,7 +115,7 @@ async fn stop_move(
             source.world.cut(&source, &destination);
         }
     })));
-    store.must(Intent::Pin(key.clone(), clusters[1].name.clone())).await?;
+    store.must(MapChange::Pin(key.clone(), clusters[1].name.clone())).await?;
     store
         .expect("the move has stopped", || states() == [Some(at_source), Some(SlotState::Ready)])
         .await?;

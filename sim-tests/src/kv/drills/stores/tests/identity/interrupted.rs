@@ -3,10 +3,10 @@
 use std::ops::ControlFlow;
 
 use kv_service::internal::attach::Step;
-use kv_service::internal::sharding::Intent;
 
 use super::*;
 use crate::kv::drills::stores::executor::unless;
+use kv_service::admin::map_change::MapChange;
 
 /// Runs the command until it has sent this many rounds of orders: the promises of those that stay, those of the
 /// newcomers, and the map for those that stay.
@@ -43,7 +43,9 @@ fn a_promise_stops_moves_and_maps_until_its_term_begins() -> Checked {
     with_members(["a", "b", "c"], async |store, [a, b, c]| {
         store.world.cut(&b, &c);
         let key = keys_of(&b).remove(0);
-        a.change_map(Intent::Pin(key.clone(), name("c")), &store.first_map).await.map_err(text)?;
+        a.change_map(MapChange::Pin(key.clone(), name("c")), &store.first_map)
+            .await
+            .map_err(text)?;
         attach_and_die(&a, Wish::default(), 1).await?;
         store.world.cuts.take();
         store.world.sleep(2 * ROUND).await;

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use kv_service::backup::verify;
 use kv_service::internal::{
-    Fault, ResultOf, Viewer, first_damaged_key, limit_pinned_files, next_backup_piece,
-    pinned_file_bytes, replace_copies,
+    ResultOf, Viewer, first_damaged_key, limit_pinned_files, next_backup_piece, pinned_file_bytes,
+    replace_copies,
 };
 use kv_service::key_range::KeyRange;
 use kv_service::reference::Records;
@@ -25,6 +25,7 @@ use crate::kv::drills::stores::client::{key, put};
 use crate::kv::drills::stores::cluster::Cluster;
 use crate::kv::drills::stores::ranges::delete_range;
 use crate::kv::drills::stores::tests::{in_world, transaction, with_files};
+use kv_service::request::{Failure, Reason};
 
 const VALUE_BYTES: usize = 2000;
 
@@ -54,7 +55,7 @@ async fn read_damaged_value(world: &Rc<World>, damaged: Bytes) -> Checked {
     let (_files, store) = (load_with_damage(world, &cluster, &damaged).await?, &cluster.store);
     let check = |what: &str, result: &mut dyn Records| {
         let found = (result.load(store.values()), result.first_unloaded_key());
-        ensure_matches!(what, found, (Err(why), Some(key)) if why.is_damaged_value() && *key == damaged);
+        ensure_matches!(what, found, (Err(Reason::DamagedValue { .. }), Some(key)) if *key == damaged);
         Ok(())
     };
     let query = ListQuery { limit: 9, ..ListQuery::default() };
@@ -77,15 +78,15 @@ async fn read_damaged_value(world: &Rc<World>, damaged: Bytes) -> Checked {
     let result = cluster.serve(transaction([Operation::Query(sorted.into())]), 0).await;
     ensure_matches!(
         "sorting a damaged value",
-        result.map_err(Fault::from_wire),
-        Err(Fault::DamagedValue { .. })
+        result,
+        Err(Failure { reason: Reason::DamagedValue { .. }, .. })
     );
     ensure_matches!("a search for damage", first_damaged_key(&store.view()), Some(it) if *it == damaged);
 
     let mut backup = backup_of(store);
     let fault =
         std::iter::from_fn(|| next_backup_piece(&mut backup).transpose()).find_map(Result::err);
-    ensure!(fault == Some(Fault::damaged(Some(damaged.clone()))), "a backup ends with {fault:?}");
+    ensure!(fault == Some(Failure::damaged(Some(damaged.clone()))), "a backup ends with {fault:?}");
     ensure_matches!("a file that is no backup", verify(&[b'x'; 600][..]), Err(it) if it.offset == 0);
 
     let from = EventId { revision: store.revision() + 1, number: 0 };
