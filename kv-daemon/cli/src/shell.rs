@@ -50,7 +50,7 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
     };
     if !io::stdin().is_terminal() {
         let stdin_error = |error| CliError::other(format!("cannot read standard input: {error}"));
-        let (input, _) = text::utf8_reader(io::stdin().lock()).map_err(stdin_error)?;
+        let input = text::utf8_reader(io::stdin().lock()).map_err(stdin_error)?;
         for line in
             text::lines(input, 2 * kv_client::VALUE_BYTES_MAX).map(|it| it.map(text::without_bom))
         {

@@ -10,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_client::tls::crypto_provider;
 use kv_client::token::{advice_for_pattern, check_prefixes};
-use kv_service::text::{self, Encoding};
+use kv_service::text;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -47,7 +47,6 @@ struct NewToken {
 struct TokenFile<'a> {
     path: &'a Path,
     file: File,
-    encoding: Encoding,
     text: String,
 }
 
@@ -229,8 +228,8 @@ impl<'a> TokenFile<'a> {
             file.read_to_end(&mut contents).map(|_| (file, contents))
         };
         let (file, contents) = open().map_err(|error| CliError::file(path, error))?;
-        let text = text::decode(&contents).map_err(|why| CliError::file(path, why))?.to_string();
-        Ok(TokenFile { path, file, encoding: Encoding::of(&contents), text })
+        let text = text::decode(&contents).map_err(|why| CliError::file(path, why))?;
+        Ok(TokenFile { path, file, text })
     }
 
     fn tokens_where(&self, is_wanted: impl Fn(&Token) -> bool) -> Result<Vec<Token>, CliError> {
@@ -247,8 +246,7 @@ impl<'a> TokenFile<'a> {
 
     /// Writes in place: a container that has the file mounted would never see one that replaces it.
     fn save(&self) -> Result<(), CliError> {
-        let mark = if self.encoding == Encoding::of(b"") { "" } else { "\u{feff}" };
-        let contents = self.encoding.encode(&format!("{mark}{}", self.text));
+        let contents = self.text.as_bytes();
         let write = || -> io::Result<()> {
             let old_length = self.file.metadata()?.len();
             // A full disk must show before anything is overwritten.
@@ -256,7 +254,7 @@ impl<'a> TokenFile<'a> {
             self.file
                 .write_all_at(added, old_length)
                 .inspect_err(|_| drop(self.file.set_len(old_length)))?;
-            self.file.write_all_at(&contents, 0)?;
+            self.file.write_all_at(contents, 0)?;
             self.file.set_len(contents.len() as u64)?;
             self.file.sync_all()
         };

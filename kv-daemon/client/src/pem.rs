@@ -1,44 +1,35 @@
-//! Reads PEM files, also those that were indented, or saved on one line for a variable or for JSON.
-//! A message quotes nothing of a file but the label of a section.
+//! Reads PEM files, also indented ones. A message quotes nothing of a file, so it never includes an
+//! error of rustls's reader.
 
 use std::fs::File;
 use std::path::Path;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use kv_service::text::{self, at_line, is_blank, line_at};
+use kv_service::text::{self, is_blank};
+use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-const BEGIN: &str = "-----BEGIN ";
-const END: &str = "-----END ";
+const DAMAGED: &str = "its PEM is cut short, saved on one line or damaged; BEGIN and END each need a \
+    line of their own, with five dashes on each side, and only base64 between them";
 
 /// Reads all certificates of a file.
 ///
 /// # Errors
 /// There is none, or one is damaged.
 pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    read(path, |sections| {
-        let mut certificates = Vec::new();
-        for section in sections {
-            if section.label == "CERTIFICATE" {
-                certificates.push(section.decode()?.into());
-            } else if !section.is_key() && section.label != "EC PARAMETERS" {
-                log::warn!(
-                    "{}: line {}: ignored, since it is not a plain certificate",
-                    path.display(),
-                    section.line
-                );
-            }
+    read(path, |text| {
+        let certificates: Result<Vec<_>, _> =
+            CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+        let certificates = certificates.map_err(|_| DAMAGED)?;
+        // The reader takes a section for a remark if its BEGIN does not start a line.
+        let count = |marker| text.matches(marker).count();
+        if certificates.len() < count("BEGIN CERTIFICATE-").max(count("END CERTIFICATE-")) {
+            return Err(DAMAGED.to_owned());
         }
-        match sections.first() {
-            _ if !certificates.is_empty() => Ok(certificates),
-            Some(first) => {
-                Err(format!("it has no certificate in PEM format, but a {}", first.label))
-            }
-            None => {
-                Err("it has no certificate in PEM format: no BEGIN CERTIFICATE line".to_owned())
-            }
+        if text.contains("BEGIN TRUSTED CERTIFICATE") {
+            let file = path.display();
+            log::warn!("{file}: a TRUSTED CERTIFICATE is ignored; convert it with openssl x509");
         }
+        if certificates.is_empty() { Err(missing("CERTIFICATE")) } else { Ok(certificates) }
     })
 }
 
@@ -47,87 +38,34 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, St
 /// # Errors
 /// There is none, or it is damaged or has a password.
 pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    read(path, |sections| {
-        let Some(key) = sections.iter().find(|it| it.is_key()).or(sections.first()) else {
-            return Err("no private key in PEM format: no BEGIN PRIVATE KEY line".to_owned());
-        };
-        if key.label.starts_with("ENCRYPTED") || key.body.contains("Proc-Type:") {
-            let file = path.display().to_string().replace('\'', r"'\''");
-            let command = format!("openssl pkey -in '{file}' -out plain-key.pem");
-            return Err(format!(
-                "the key is encrypted with a password; remove that with `{command}`"
-            ));
-        }
-        match key.label {
-            "PRIVATE KEY" => Ok(PrivateKeyDer::Pkcs8(key.decode()?.into())),
-            "RSA PRIVATE KEY" => Ok(PrivateKeyDer::Pkcs1(key.decode()?.into())),
-            "EC PRIVATE KEY" => Ok(PrivateKeyDer::Sec1(key.decode()?.into())),
-            label => Err(format!("no private key for TLS, but a {label}")),
-        }
+    read(path, |text| {
+        PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
+            _ if text.contains("ENCRYPTED") => {
+                let file = path.display().to_string().replace('\'', r"'\''");
+                let command = format!("openssl pkey -in '{file}' -out plain-key.pem");
+                format!("the key is encrypted with a password; remove that with `{command}`")
+            }
+            Error::NoItemsFound => missing("PRIVATE KEY"),
+            _ => DAMAGED.to_owned(),
+        })
     })
 }
 
-fn read<T>(path: &Path, select: impl Fn(&[Section<'_>]) -> Result<T, String>) -> Result<T, String> {
+fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
     let bytes = File::open(path).and_then(text::read_bytes).map_err(|error| error.to_string());
-    let selected = bytes.and_then(|bytes| {
-        let bytes = text::to_utf8(&bytes)?;
-        // The remarks between sections may be in any encoding.
-        let text = String::from_utf8_lossy(&bytes);
-        let lines = text.split_inclusive(['\n', '\r']).map(|line| {
-            match line.trim_start().starts_with('#') {
-                true => &line[line.trim_end().len()..],
-                false => line,
-            }
-        });
-        let text: String = lines.collect();
-        if !text.contains(BEGIN) && bytes.starts_with(b"0") && text.contains('\u{fffd}') {
-            return Err("it is binary (DER or PKCS #12); convert it to PEM with openssl".to_owned());
-        }
-        if text.starts_with("LS0tLS1") {
-            return Err("it is PEM inside base64; decode it with `base64 -d`".to_owned());
-        }
-        select(&sections(&text)?)
+    let parsed = bytes.and_then(|bytes| {
+        let text = text::decode(&bytes)
+            .map_err(|why| why + ". Convert DER or PKCS #12 to PEM with openssl")?;
+        let lines = text.lines().map(|line| line.trim_matches(is_blank));
+        parse(&Vec::from_iter(lines.filter(|line| !line.starts_with('#'))).join("\n"))
     });
-    selected.map_err(|why| text::without_secrets(&format!("{}: {why}", path.display())))
+    parsed.map_err(|why| text::without_secrets(&format!("{}: {why}", path.display())))
 }
 
-struct Section<'a> {
-    line: usize,
-    label: &'a str,
-    body: &'a str,
-}
-
-fn sections(text: &str) -> Result<Vec<Section<'_>>, String> {
-    let (mut sections, mut line) = (Vec::new(), 1);
-    for (index, part) in text.split(BEGIN).enumerate() {
-        if let Some((offset, _)) = part.match_indices(END).nth(index.min(1)) {
-            let line = line + line_at(part.as_bytes(), offset) - 1;
-            return Err(at_line(line, "this END has no BEGIN line with five dashes on each side"));
-        }
-        if 0 < index {
-            let is_label =
-                |it: &str| it.bytes().all(|it| matches!(it, b'A'..=b'Z' | b'0'..=b'9' | b' '));
-            let start = part.split_once("-----").filter(|(label, _)| is_label(label));
-            let (label, rest) =
-                start.ok_or_else(|| at_line(line, "the BEGIN line must end with five dashes"))?;
-            let (body, _) = rest.split_once(END).ok_or_else(|| {
-                at_line(line, "this BEGIN has no END line; is the file cut short?")
-            })?;
-            sections.push(Section { line, label, body });
-        }
-        line += line_at(part.as_bytes(), part.len()) - 1;
-    }
-    Ok(sections)
-}
-
-impl Section<'_> {
-    fn is_key(&self) -> bool {
-        self.label.ends_with("PRIVATE KEY")
-    }
-
-    fn decode(&self) -> Result<Vec<u8>, String> {
-        let base64 = self.body.replace("\\n", "").replace("\\r", "");
-        let decoded = STANDARD.decode(base64.replace(|c| c == '\\' || is_blank(c), ""));
-        decoded.map_err(|_| at_line(self.line, format!("this {} is not valid base64", self.label)))
-    }
+fn missing(label: &str) -> String {
+    format!(
+        "it has no {} in PEM format, which begins with a line BEGIN {label} between five dashes; \
+         is it another file, or encoded in base64 or for JSON?",
+        label.to_lowercase()
+    )
 }

@@ -44,7 +44,6 @@ use crate::store::files::Layout;
 use crate::store::level::LEVEL_MAX;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
-use crate::text::foreign;
 
 pub(crate) const MAGIC: &[u8; 8] = b"KVBACKUP";
 const BLOCK_BYTES_MAX: usize = 4 << 20;
@@ -319,8 +318,6 @@ impl<R: Read> BlockReader<R> {
     fn read_info(&mut self) -> Result<FirstBlock, BackupError> {
         let magic = self.read_bytes(MAGIC.len())?;
         if magic != MAGIC[..] {
-            let mut head = magic.to_vec();
-            let _ = self.file.by_ref().take(foreign::HEAD_BYTES as u64).read_to_end(&mut head);
             let reason = if set::MANIFEST_START.as_bytes().starts_with(&magic) {
                 "this is the manifest of a set: give each cluster the file that it names"
             } else if magic == [0; 8] {
@@ -328,10 +325,9 @@ impl<R: Read> BlockReader<R> {
             } else if magic.starts_with(b"{\"") {
                 "this is not a kv backup; kv import reads the output of kv export, and other JSON"
             } else {
-                "this is not a kv backup"
+                "this is not a kv backup; if it is compressed or an archive, unpack it"
             };
-            let reason = foreign::describe_packed(&head).unwrap_or_else(|| reason.to_owned());
-            return Err(BackupError { offset: 0, reason });
+            return Err(BackupError { offset: 0, reason: reason.to_owned() });
         }
         let (offset, json) = self.read_block()?;
         let info_error = |reason| BackupError { offset, reason };

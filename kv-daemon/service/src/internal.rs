@@ -39,7 +39,6 @@ pub use crate::store::moves::leases::leases_blocking;
 pub use crate::store::moves::preview::planned_loads;
 pub use crate::store::restored::DataOrigin;
 use crate::store::shared::SharedStore;
-pub use crate::text::foreign::describe_packed;
 pub use crate::upload::streamed::{can_stream, pause_before_resending};
 pub use crate::upload::turns::{Turns, Upload, UploadStep};
 pub use crate::watch::batching::Batching;

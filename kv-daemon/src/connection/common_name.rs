@@ -4,46 +4,28 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::{Tag, Tagged};
+use x509_cert::name::Name;
 
-/// 2.5.4.3
-const COMMON_NAME_ID: &[u8] = &[0x55, 4, 3];
-/// UTF8String, PrintableString, TeletexString and IA5String.
-const TEXT_TAGS: [u8; 4] = [0x0c, 0x13, 0x14, 0x16];
+const TEXT_TAGS: [Tag; 4] =
+    [Tag::Utf8String, Tag::PrintableString, Tag::TeletexString, Tag::Ia5String];
 
-/// The last one, as in etcd. A subject is a list of sets, each with pairs of an id and a text.
+/// The last one, as in etcd.
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
+    // `x509_cert` gets only the subject, since it refuses some extensions that rustls accepts.
     let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let pairs = elements(certificate.subject()).flat_map(|(_, set)| elements(set));
-    let names = pairs.filter_map(|(_, pair)| {
-        let mut pair = elements(pair);
-        (pair.next()?.1 == COMMON_NAME_ID).then(|| pair.next())?
-    });
-    let (_, text) = names.last().filter(|(tag, _)| TEXT_TAGS.contains(tag))?;
-    str::from_utf8(text)
-        .ok()
-        .filter(|it| !it.is_empty() && !it.contains(char::is_control))
-        .map(Arc::from)
-}
-
-/// The tags and contents of the DER elements that follow each other in `rest`.
-fn elements(mut rest: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    std::iter::from_fn(move || {
-        let (tag, length, bytes) = match *rest {
-            [tag, length @ ..=0x7f, ref bytes @ ..] | [tag, 0x81, length, ref bytes @ ..] => {
-                (tag, length.into(), bytes)
-            }
-            [tag, 0x82, high, low, ref bytes @ ..] => (tag, u16::from_be_bytes([high, low]), bytes),
-            _ => return None,
-        };
-        let contents;
-        (contents, rest) = bytes.split_at_checked(length.into())?;
-        Some((tag, contents))
-    })
+    let subject: Name = AnyRef::new(Tag::Sequence, certificate.subject()).ok()?.decode_as().ok()?;
+    let name = subject.iter().filter(|it| it.oid == COMMON_NAME).last()?;
+    let text = str::from_utf8(name.value.value()).ok()?;
+    let is_text = TEXT_TAGS.contains(&name.value.tag()) && !text.contains(char::is_control);
+    (is_text && !text.is_empty()).then(|| text.into())
 }
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
+    use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, KeyPair};
 
     use super::*;
 
@@ -60,6 +42,9 @@ mod tests {
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::OrganizationName, "root");
             name.inspect(|it| params.distinguished_name.push(DnType::CommonName, *it));
+            // Ids below 2.25 have numbers of more than 32 bits.
+            params.custom_extensions =
+                vec![CustomExtension::from_oid_content(&[2, 25, 1 << 60], vec![5, 0])];
             let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
             assert_eq!(common_name(certificate.der()).as_deref(), expected);
         }

@@ -1,14 +1,11 @@
 //! When the certificates of a node end, and from when on that is worth a warning.
 
 use std::path::Path;
-use std::time::Duration;
 
 use kv_client::pem::read_certificates;
-use kv_client::tls::crypto_provider;
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, Error, RootCertStore};
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::Decode;
+use x509_cert::time::Time;
 
 use crate::config::security::SecurityConfig;
 
@@ -69,26 +66,27 @@ fn span(seconds: u64) -> String {
     format!("{} {name}", seconds / unit)
 }
 
-/// rustls checks the times first, and names them in its errors. That spares a parser of X.509.
-fn period_of(certificate: &CertificateDer<'_>) -> Option<(u64, u64)> {
-    let (parsed, roots) = (ParsedCertificate::try_from(certificate).ok()?, RootCertStore::empty());
-    let algorithms = crypto_provider().signature_verification_algorithms.all;
-    let bound_before = |seconds| {
-        let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-        match verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], time, algorithms) {
-            Err(Error::InvalidCertificate(
-                CertificateError::NotValidYetContext { not_before: bound, .. }
-                | CertificateError::ExpiredContext { not_after: bound, .. },
-            )) => Some(bound.as_secs()),
-            _ => None,
-        }
-    };
-    Some((bound_before(0).unwrap_or(0), bound_before(1 << 40)?))
+fn period_of(der: &[u8]) -> Option<(u64, u64)> {
+    let validity = *CertificateInner::<Raw>::from_der(der).ok()?.tbs_certificate().validity();
+    let seconds = |time: Time| time.to_unix_duration().as_secs();
+    Some((seconds(validity.not_before), seconds(validity.not_after)))
 }
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+
     use super::*;
+
+    #[test]
+    fn the_period_is_read_in_both_forms_of_a_date_and_with_a_long_serial_number() {
+        let mut params = CertificateParams::default();
+        (params.not_before, params.not_after) =
+            (date_time_ymd(2000, 1, 1), date_time_ymd(2100, 1, 1));
+        params.serial_number = Some(vec![7; 32].into());
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        assert_eq!(period_of(certificate.der()), Some((946_684_800, 4_102_444_800)));
+    }
 
     #[test]
     fn the_warning_comes_after_automatic_renewals_and_at_most_a_month_early() {

@@ -136,18 +136,20 @@ fn a_time_chooses_the_newest_backup_before_it() {
         (&good[..543], "cut short"),
         (b"", "cut short"),
         (b"{\n  \"kv_backup_set\": 1,", "cut short"),
-        (b"\x1f\x8b\x08\0\0\0\0\0\0\x03", "compressed with gzip"),
+        (b"\x1f\x8b\x08\0\0\0\0\0\0\x03", "unpack it"),
     ] {
         fs::write(dir.path(&names[1]), content).unwrap();
         assert_refused(before("2026-01-01_14:05"), cause);
     }
     let list = offline(&dir, "backup --list .");
     assert!(
-        list.code == Some(1) && list.text().lines().count() == 2 && list.stderr.contains("gzip"),
+        list.code == Some(1)
+            && list.text().lines().count() == 2
+            && list.stderr.contains("unpack it"),
         "{list:?}"
     );
     fs::rename(dir.path(&names[1]), dir.path("today.backup.gz")).unwrap();
-    assert_refused(before("now"), "compressed with gzip");
+    assert_refused(before("now"), "unpack it");
 }
 
 #[test]

@@ -46,15 +46,15 @@ fn a_file_of_another_kind_is_named() {
         ("app.conf", b"[server]\nport = 80\n", "TOML or INI"),
         ("keys", b"<?xml version=\"1.0\"?>\n<a/>\n", "XML"),
         ("a.properties", b"<?xml version=\"1.0\"?>\n<properties/>\n", "XML"),
-        ("packed", zstd, "unzstd"),
+        ("packed", zstd, "unpack it"),
     ] {
         fs::write(path(name), contents).unwrap();
         assert_refused(&run(node.port(), &format!("import {}", path(name))), expected);
     }
-    assert_refused(&run(node.port(), &format!("backup verify {}", path("packed"))), "unzstd");
+    assert_refused(&run(node.port(), &format!("backup verify {}", path("packed"))), "unpack it");
     let mut setup = Setup::new(sandbox.root(), "a", sandbox.reserve_port());
     setup.flags.push(format!("--restore={}", path("packed")));
-    assert!(setup.run_until_exit().1.stderr().contains("unzstd"));
+    assert!(setup.run_until_exit().1.stderr().contains("unpack it"));
 }
 
 #[test]

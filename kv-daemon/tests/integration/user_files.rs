@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use kv_service::text::Encoding;
 use serde_json::json;
 
 use crate::support::daemon::Setup;
@@ -23,10 +22,14 @@ fn write(dir: &Sandbox, name: &str, content: impl AsRef<[u8]>) {
     fs::write(dir.path(name), content).unwrap();
 }
 
+fn utf16(text: &str) -> Vec<u8> {
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
 /// As Notepad, PowerShell and old Macs save a text.
 fn saved_forms(text: &str) -> [Vec<u8>; 3] {
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
-    [windows.clone().into(), Encoding::Utf16Le.encode(&windows), text.replace('\n', "\r").into()]
+    [windows.clone().into(), utf16(&windows), text.replace('\n', "\r").into()]
 }
 
 /// Regression: a byte order mark dropped the first line, so that no tokens were required.
@@ -91,6 +94,21 @@ fn no_line_is_ignored_or_refused_without_its_place_and_cause() {
 }
 
 #[test]
+fn a_file_that_is_no_text_is_refused_with_one_message() {
+    let dir = Sandbox::new();
+    for content in
+        [&utf16("KV_ID=a")[..], b"\x1f\x8b\x08\0\0", b"# K\xf6ln", b"\xff\xfe\0\0K\0\0\0"]
+    {
+        write(&dir, "f", content);
+        for flag in ["--env-file", "--config", "--auth-file", "--tls-key f --tls-cert"] {
+            let message = run(&dir, &format!("serve --check {flag} f"), 2).stderr;
+            assert!(message.contains("f: line 1: this is not text"), "{flag}: {message}");
+            assert!(message.contains("unpack it, or save it as UTF-8"), "{flag}: {message}");
+        }
+    }
+}
+
+#[test]
 fn printed_settings_can_be_read_again() {
     let dir = Sandbox::new();
     for flags in [
@@ -108,29 +126,50 @@ fn printed_settings_can_be_read_again() {
 
 /// Regression: a key on one line was logged whole.
 #[test]
-fn a_pem_key_is_read_in_any_layout_and_never_printed() {
+fn a_pem_key_is_read_as_it_is_saved_and_never_printed() {
     let dir = Sandbox::new();
     run(&dir, "dev certs certs", 0);
     let key = fs::read_to_string(dir.path("certs/node-key.pem")).unwrap();
     let check = "serve --check --tls-cert certs/node.pem";
     let other_key = run(&dir, &format!("{check} --tls-key certs/client-key.pem"), 2);
     assert!(other_key.stderr.contains("does not belong to the key certs/client-key.pem"));
-    for content in saved_forms(&key)
-        .into_iter()
-        .chain(["\\n", " ", "\n  "].map(|it| key.replace('\n', it).into()))
-    {
+    for content in saved_forms(&key).into_iter().chain([key.replace('\n', " \n  ").into()]) {
         write(&dir, "f", content);
         run(&dir, &format!("{check} --tls-key f"), 0);
     }
     for (flag, content, cause) in [
         ("--tls-key", key.replace("PRIVATE", "ENCRYPTED PRIVATE"), "password"),
         ("--tls-key", key.replace("-----\n", "\\n"), "five dashes"),
+        ("--tls-key", key.replace('\n', "\\n"), "one line"),
+        ("--tls-key", key.replace('\n', " "), "one line"),
+        ("--tls-key", key.replace('\n', "?\n").replace("-?", "-"), "base64"),
+        ("--tls-key", format!("{key:?}"), "no private key in PEM format"),
         ("--tls-key", key[..170].to_owned(), "cut short"),
         ("--env-file", format!("KV_TLS_KEY=\"{key}\""), "the path of a file"),
     ] {
         write(&dir, "f", content);
         let message = run(&dir, &format!("{check} {flag} f"), 2).stderr;
         assert!(message.contains(cause) && !message.contains(&key[100..110]), "{message}");
+    }
+}
+
+#[test]
+fn no_certificate_of_a_file_is_dropped_silently() {
+    let dir = Sandbox::new();
+    run(&dir, "dev certs certs", 0);
+    let pem = fs::read_to_string(dir.path("certs/node.pem")).unwrap();
+    let check = "serve --check --tls-cert f --tls-key certs/node-key.pem";
+    for (content, code, expected) in [
+        (format!("a remark\n{pem}# {}", pem.replace('\n', "\n# ")), 0, ""),
+        (format!("{pem}{}", pem.replace("CERT", "TRUSTED CERT")), 0, "is ignored"),
+        (format!("{}{pem}", pem.trim_end()), 2, "a line of their own"),
+        (format!("{pem}{}", &pem[1..]), 2, "five dashes"),
+        (format!("{}\n{pem}", &pem[..92]), 2, "cut short"),
+        (String::new(), 2, "no certificate in PEM format"),
+    ] {
+        write(&dir, "f", content);
+        let message = run(&dir, check, code).stderr;
+        assert!(message.contains(expected), "{message}");
     }
 }
 

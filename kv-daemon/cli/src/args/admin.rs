@@ -95,7 +95,7 @@ pub struct ImportArgs {
     /// The format of the file, which settles all doubts about it [default: recognized from its content and name]
     #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
     pub from: Option<ImportFormat>,
-    /// The encoding of a file that is neither UTF-8 nor UTF-16, such as windows-1252 or gbk
+    /// The encoding of a file that is not UTF-8 and has no byte order mark, such as windows-1252
     #[arg(long, value_parser = parse_encoding)]
     pub encoding: Option<&'static Encoding>,
     /// Put this before each key

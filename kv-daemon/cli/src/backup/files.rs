@@ -264,8 +264,9 @@ pub fn dir_of(path: &Path) -> &Path {
 }
 
 fn begins_like_json(start: &[u8]) -> bool {
-    let start = text::to_utf8(start).unwrap_or_default();
-    matches!(start.trim_ascii_start(), [b'{' | b'/' | b'#' | b'`', ..])
+    // The end of `start` may be in the middle of a character.
+    let (start, ..) = encoding_rs::UTF_8.decode(start);
+    matches!(start.as_bytes().trim_ascii_start(), [b'{' | b'/' | b'#' | b'`', ..])
 }
 
 fn verify_file(path: &Path) -> Result<VerifiedBackup, CliError> {

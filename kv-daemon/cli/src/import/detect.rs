@@ -1,8 +1,8 @@
 //! Recognizes the format of a file from its first lines, and from its name where they leave it open.
 
 use kv_proto::snapshot::is_snapshot;
-use kv_service::internal::{describe_packed, is_backup};
-use kv_service::text::{self, Encoding, env};
+use kv_service::internal::is_backup;
+use kv_service::text::{self, env};
 
 use super::remarks::Remarks;
 use super::{json, lines, table};
@@ -27,7 +27,7 @@ pub fn refuse_binary(head: &[u8]) -> Result<(), String> {
         [b'R', b'E', b'D', b'I', b'S', b'0', b'0', ..] if head.contains(&0xfa) => {
             unread("a dump of Redis")
         }
-        _ => return describe_packed(head).map_or(Ok(()), Err),
+        _ => return Ok(()),
     })
 }
 
@@ -69,7 +69,7 @@ pub fn is_named_env(path: &str) -> bool {
 pub fn format(
     name: &str,
     head: &[u8],
-    encoding: Encoding,
+    is_utf16: bool,
     remarks: &Remarks,
 ) -> Result<ImportFormat, String> {
     let head = String::from_utf8_lossy(head);
@@ -139,7 +139,7 @@ pub fn format(
         return Ok(ImportFormat::Tsv);
     }
     // Spreadsheets write UTF-16, but so does PowerShell for `kv list > file`.
-    if encoding != Encoding::Utf8 && head.contains("\t\"") && !head.contains('\\') {
+    if is_utf16 && head.contains("\t\"") && !head.contains('\\') {
         return Ok(ImportFormat::Tsv);
     }
     Ok(ImportFormat::Lines)

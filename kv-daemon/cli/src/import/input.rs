@@ -6,6 +6,7 @@ use std::io::{BufRead, Cursor, Read};
 use std::path::Path;
 
 use bytes::Bytes;
+use encoding_rs::UTF_8;
 use kv_client::{Expiry, KEY_BYTES_MAX, Record};
 use kv_service::text::{self, at_line, env, is_blank};
 
@@ -114,14 +115,7 @@ pub fn items<'a>(
             );
         }
         None => Box::new(tree::entries(path, remarks)),
-        Some(input) => {
-            read_file(input, args, remarks).map_err(|error| match error.to_string() {
-                why if why.contains("neither UTF-8") => {
-                    why + ", or name its encoding: --encoding windows-1252"
-                }
-                why => why,
-            })?
-        }
+        Some(input) => read_file(input, args, remarks).map_err(|it| it.to_string())?,
     };
     let (mut key_hashes, mut values) = (HashSet::new(), Base64Values::default());
     let mut to_item = move |entry: Option<Result<Entry, String>>| {
@@ -173,28 +167,39 @@ fn read_file<'a>(
     args: &ImportArgs,
     remarks: &'a Remarks,
 ) -> Result<Entries<'a>, Box<dyn std::error::Error>> {
+    let mut head = Vec::new();
+    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     if !matches!(args.from, Some(ImportFormat::Lines | ImportFormat::List)) {
-        let mut head = Vec::new();
-        input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         detect::refuse_binary(&head)?;
-        input = Box::new(Cursor::new(head).chain(input));
     }
-    if let Some(encoding) = args.encoding {
-        let bytes = text::read_bytes(input)?;
-        let (text, encoding, has_errors) = encoding.decode(&bytes);
-        if has_errors {
-            let line = text::line_at(text.as_bytes(), text.find('\u{fffd}').unwrap_or(0));
-            return Err(at_line(line, format!("the text is not {}", encoding.name())).into());
+    let is_utf16 = text::is_utf16(&head);
+    let input = Cursor::new(head).chain(input);
+    let mut input: Box<dyn BufRead> = match args.encoding {
+        Some(encoding) => {
+            let bytes = text::read_bytes(input)?;
+            let text = text::to_text(&bytes, encoding).map_err(|why| {
+                format!("{why}, or name another encoding than {}", encoding.name())
+            })?;
+            Box::new(Cursor::new(text.into_owned()))
         }
-        input = Box::new(Cursor::new(text.into_owned()));
-    }
-    let (mut input, encoding) = text::utf8_reader(input)?;
+        None => Box::new(text::utf8_reader(input)?),
+    };
     let mut head = Vec::new();
     input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
     input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
+    // An archive, or UTF-16 without a mark, would pass for lines.
+    if args.from != Some(ImportFormat::Lines)
+        && let Some(offset) = head.iter().position(|byte| *byte == 0)
+    {
+        let why = format!(
+            "{}, or name its encoding: --encoding utf-16le. --from lines keeps zero bytes",
+            text::NOT_TEXT
+        );
+        return Err(at_line(text::line_at(&head, offset), why).into());
+    }
     let format = match args.from {
         Some(format) => format,
-        None => detect::format(&args.file, &head, encoding, remarks)?,
+        None => detect::format(&args.file, &head, is_utf16, remarks)?,
     };
     remarks.format.set(Some(format));
     let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
@@ -206,20 +211,23 @@ fn read_file<'a>(
         return Err("this is the output of `kv export`; leave out --from".into());
     }
     let input = Cursor::new(head).chain(input);
+    if let ImportFormat::Lines | ImportFormat::List = format {
+        return Ok(Box::new(lines::entries(input, format == ImportFormat::List, remarks)));
+    }
+    let bytes = text::read_bytes(input)?;
+    let text = text::to_text(&bytes, UTF_8)
+        .map_err(|why| why + ", or name its encoding: --encoding windows-1252")?;
     let entries = match format {
-        ImportFormat::Lines | ImportFormat::List => {
-            return Ok(Box::new(lines::entries(input, format == ImportFormat::List, remarks)));
-        }
+        ImportFormat::Lines | ImportFormat::List => unreachable!("lines are streamed"),
         ImportFormat::Csv | ImportFormat::Tsv => {
-            let separator = (format == ImportFormat::Tsv).then_some(b'\t');
-            table::entries(text::as_str(&text::read_bytes(input)?)?, separator, remarks)?
+            table::entries(&text, (format == ImportFormat::Tsv).then_some(b'\t'), remarks)?
         }
         ImportFormat::Json | ImportFormat::Consul | ImportFormat::Etcd | ImportFormat::Object => {
-            json::entries(&text::json::read(input)?, format == ImportFormat::Object, remarks)?
+            json::entries(&text::json::decode(&bytes)?, format == ImportFormat::Object, remarks)?
         }
-        ImportFormat::Properties => properties::entries(&text::read(input)?)?,
+        ImportFormat::Properties => properties::entries(&text::decode(&bytes)?)?,
         ImportFormat::Env => {
-            let text = text::read(input)?;
+            let text = text::decode(&bytes)?;
             let (is_named, lines) =
                 (detect::is_named_env(&args.file), Vec::from_iter(text.lines()));
             let to_entry = |it: env::Variable<'_>| {

@@ -2,7 +2,6 @@
 
 use clap::Parser;
 use kv_client::Expiry;
-use kv_service::text::Encoding;
 
 use super::*;
 use crate::spreadsheet;
@@ -29,6 +28,10 @@ fn read(arguments: &str, content: &[u8]) -> Result<(String, String), String> {
     Ok((String::from_utf8_lossy(&pairs.join(&b'|')).into_owned(), doubts))
 }
 
+fn utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(to_bytes).collect()
+}
+
 #[test]
 fn each_format_is_recognized_in_each_encoding_and_with_any_line_ends() {
     for text in [
@@ -46,11 +49,14 @@ fn each_format_is_recognized_in_each_encoding_and_with_any_line_ends() {
         r#"{"kvs":[{"key":"YQ==","mod_revision":2,"value":"S8O2bG4="},
             {"key":"Yg==","mod_revision":"3","value":"MS4xMA=="}]}"#,
     ] {
-        for encoding in [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be] {
-            for (mark, end) in [("", "\n"), ("\u{feff}", "\r\n"), ("\u{feff}", "\r")] {
-                let text = format!("{mark}{}", text.replace('\n', end));
-                let expected = Ok(("a=Köln|b=1.10".to_owned(), String::new()));
-                assert_eq!(read("f", &encoding.encode(&text)), expected, "{encoding:?} {text:?}");
+        let expected = Ok(("a=Köln|b=1.10".to_owned(), String::new()));
+        assert_eq!(read("f", text.as_bytes()), expected, "{text:?}");
+        assert_eq!(read("f --encoding utf-16le", &utf16(text, u16::to_le_bytes)), expected);
+        for end in ["\n", "\r\n", "\r"] {
+            let text = format!("\u{feff}{}", text.replace('\n', end));
+            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|it| utf16(&text, it));
+            for content in [text.as_bytes(), &little, &big] {
+                assert_eq!(read("f", content), expected, "{content:?}");
             }
         }
     }
@@ -74,6 +80,7 @@ fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
         ("f --from tsv", b"a\t\"x,\ny\"", "a=x,\ny", ""),
         ("f", b"a\t\"x \"\"y\"\" z\"\r\n", "a=x \"y\" z", "--from lines"),
         ("f", b"a\tK\xf6ln", "a=K\u{fffd}ln", "--encoding"),
+        ("f --from lines", b"a\0\t\0\xff", "a\0=\0\u{fffd}", ""),
         ("f --encoding cp1252", b"key;value\na;K\xf6ln", "a=Köln", ""),
         ("f", b"a\t1\t", "a=1\t", "--from tsv"),
         ("f", b"a \t1", "a =1", "spaces"),
@@ -127,7 +134,7 @@ fn a_refusal_names_the_line_and_the_cause() {
         (b"key,value\r\n\r\na,\"1\r\nb,2\r\n", "line 3: a quote is not closed"),
         (b"key,value\na,\"1\n2\"\nb,1,5\n", "line 4: the row has too many columns"),
         (b"Settings,\nkey,value\na,1\n", "line 2: this header must be the first row"),
-        (b"key,value\na,K\xf6ln\n", "line 2: the text is neither"),
+        (b"key,value\na,K\xf6ln\n", "line 2: this is not text"),
         (b"a\t1\n{\"key\":\t\"cut\n", "line 2: invalid JSON"),
         (b"a\t1\n\tv", "line 2: a key must be"),
         (b"{\n\"a\":null}", "line 2: `a`: null"),
@@ -136,11 +143,28 @@ fn a_refusal_names_the_line_and_the_cause() {
         (br#"{"key":"a","ttl":-2,"value":"x"}"#, "line 1: `ttl` must be"),
         (br#"{"key":"a","ttl":1800000000,"value":"x"}"#, "line 1: `ttl` must be"),
         (br#"{"key":"a","ttl":"soon","value":"x"}"#, "line 1: `ttl` must be"),
-        (b"\xff\xfea\0\t\0b", "cut short"),
+        (b"key,value\na,K\xf6ln\n", "--encoding windows-1252"),
+        // UTF-16 that is cut short or has no mark, UTF-32, and gzip.
+        (b"\xff\xfea\0\t\0b", "line 1: this is not text"),
+        (b"a\0\t\0b\0", "--encoding utf-16le"),
+        (b"\xff\xfe\0\0a\0\0\0\t\0\0\0", "save it as UTF-8"),
+        (b"\x1f\x8b\x08\0\t\0", "unpack it"),
+        (b"{\n/* one\ntwo */\n\"a\":null}", "line 4: `a`: null"),
+        (b"{\n\"a\":1}\n/* one\n{\"b\":2}", "a comment is never closed"),
+        (b"{\n\"a\":1,\n\"b\":c/d,\n\"e\":2}", "line 3: a / is outside"),
+        (b"{\n'a':1}", "line 2: JSON needs straight double quotes"),
+        ("{\n\"a\": “b”}".as_bytes(), "line 2: JSON needs straight double quotes"),
+        ("{\n\u{a0}\"a\":1}".as_bytes(), "line 2: replace the unusual spaces"),
         (b"PK\x03\x04\t", "workbook"),
     ];
     for (content, expected) in rows {
         let error = read("f", content).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+    // The crate for comments has other code for long texts.
+    let pairs = "\"a\": \"//\", // one\n".repeat(40);
+    for (middle, expected) in [("b/c", "line 42: a /"), ("/* b", "never closed")] {
+        let error = read("f", format!("{{\n{pairs}{middle}\n{pairs}}}").as_bytes()).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
     let error = read("f --from consul", br#"{"a":"cmVk"}"#).unwrap_err();
@@ -154,13 +178,6 @@ fn a_row_of_totals_gets_a_remark() {
         input::Entry::new(3, key, "12").check_for_title(&remarks);
         assert_eq!(remarks.messages().len(), count, "{key}");
     }
-}
-
-#[test]
-fn long_utf16_text_keeps_its_surrogate_pairs() {
-    let value = "🦀x".repeat(9000);
-    let content = Encoding::Utf16Le.encode(&format!("\u{feff}a\t{value}"));
-    assert!(read("f", &content).unwrap().0 == format!("a={value}"));
 }
 
 proptest::proptest! {

@@ -3,55 +3,51 @@
 use std::fmt;
 use std::io::{self, Read};
 
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::{at_line, is_blank, line_at};
 
 /// Reads a document, and returns it as [strict] JSON.
 pub fn read(input: impl Read) -> io::Result<String> {
-    let json = strict(&super::read(input)?).map_err(io::Error::other)?;
-    if json.trim().is_empty() { Err(io::Error::other("it is empty")) } else { Ok(json) }
+    decode(&super::read_bytes(input)?).map_err(io::Error::other)
 }
 
-/// Replaces comments, trailing commas and unusual blanks with spaces. Lines and columns stay.
+/// Like [`read`], for bytes in memory.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    let json = strict(&super::decode(bytes)?)?;
+    if json.trim().is_empty() { Err("it is empty".to_owned()) } else { Ok(json) }
+}
+
+/// Replaces comments and trailing commas with spaces. Lines and columns stay.
 pub fn strict(text: &str) -> Result<String, String> {
-    let (mut json, mut last_comma) = (String::with_capacity(text.len()), None);
-    while let Some(c) = text[json.len()..].chars().next() {
-        let (offset, rest) = (json.len(), &text[json.len()..]);
-        let error = |why| at_line(line_at(text.as_bytes(), offset), why);
-        let blank_bytes = match c {
-            _ if c == '#' || rest.starts_with("//") => rest.find('\n').unwrap_or(rest.len()),
-            _ if rest.starts_with("/*") => {
-                4 + rest[2..].find("*/").ok_or_else(|| error("the comment is never closed"))?
-            }
-            _ if is_blank(c) => c.len_utf8(),
-            '\'' | '“' | '”' | '„' | '‘' => {
-                return Err(error("JSON needs straight double quotes"));
-            }
-            _ => {
-                if let (Some(at), '}' | ']') = (last_comma, c) {
-                    json.replace_range(at..=at, " ");
-                }
-                last_comma = (c == ',').then_some(offset);
-                json += &rest[..if c == '"' { string_bytes(rest) } else { c.len_utf8() }];
-                continue;
-            }
-        };
-        json.extend(rest[..blank_bytes].bytes().map(|it| if it == b'\n' { '\n' } else { ' ' }));
+    // A comment that is never closed would silently hide the rest of the text. It hides the dot too.
+    let (text, mut json) = (text.as_bytes(), format!("{text}\n.").into_bytes());
+    if json_strip_comments::strip_slice(&mut json).is_err() {
+        let slash = text.iter().zip(&json).rposition(|(old, new)| old != new).unwrap_or(0);
+        return Err(at_line(line_at(text, slash), "a / is outside of straight double quotes"));
     }
-    Ok(json)
+    if !json.ends_with(b".") {
+        return Err("a comment is never closed; end it with */".to_owned());
+    }
+    json.truncate(text.len());
+    // The crate also blanks the line breaks in a comment.
+    text.iter().zip(&mut json).filter(|(old, _)| **old == b'\n').for_each(|(_, new)| *new = b'\n');
+    let json = String::from_utf8(json).expect("comments are replaced whole");
+    lookalike(&json).map_or(Ok(json), Err)
 }
 
-/// The length of the string at the start of `text`, with its quotes.
-fn string_bytes(text: &str) -> usize {
-    let mut is_escaped = true;
-    let end = text.bytes().position(|byte| {
-        let is_end = byte == b'"' && !is_escaped;
-        is_escaped = byte == b'\\' && !is_escaped;
-        is_end
-    });
-    end.map_or(text.len(), |at| at + 1)
+/// The cause, if the first error is a character that looks right. The parser would not name it.
+fn lookalike(json: &str) -> Option<String> {
+    let mut values = serde_json::Deserializer::from_str(json).into_iter::<IgnoredAny>();
+    let error = values.find_map(Result::err).filter(serde_json::Error::is_syntax)?;
+    let line = json.lines().nth(error.line() - 1)?;
+    let why = match line.get(error.column().checked_sub(1)?..)?.chars().next()? {
+        '\'' | '“' | '”' | '„' | '‘' => "JSON needs straight double quotes",
+        c if is_blank(c) && !c.is_ascii() => "replace the unusual spaces with plain ones",
+        _ => return None,
+    };
+    Some(at_line(error.line(), why))
 }
 
 /// The values of a text, whether they follow each other or stand in an array.

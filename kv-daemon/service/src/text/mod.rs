@@ -1,17 +1,18 @@
-//! Reads text as people save it: UTF-8 or UTF-16, with or without a byte order mark, and with any
-//! line ends. Every text file of a user passes through here. Errors name a line but never quote it,
-//! since it may hold a secret.
+//! Reads text as people save it: UTF-8 with or without a byte order mark, or UTF-16 with one, and with
+//! any line ends. Every text file of a user passes through here. Errors name a line but never quote
+//! it, since it may hold a secret.
 
 mod encoding;
 pub mod env;
-pub(crate) mod foreign;
 pub mod json;
 pub(crate) mod tokens;
 
 use std::fmt::Display;
 use std::io::{self, BufRead, Read};
 
-pub use self::encoding::{Encoding, to_utf8, utf8_reader};
+use encoding_rs::UTF_8;
+
+pub use self::encoding::{NOT_TEXT, is_utf16, to_text, to_utf8, utf8_reader};
 use crate::units::format_size;
 
 /// The byte order mark. Joined files have it at the start of later lines too.
@@ -36,21 +37,10 @@ pub fn read_bytes(input: impl Read) -> io::Result<Vec<u8>> {
 
 /// Like [`read`], for bytes in memory.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let bytes = to_utf8(bytes)?;
-    let text = as_str(&bytes)?;
-    if let Some(offset) = text.find('\0') {
-        let why = "a zero byte: the file is not text, or mixes encodings; save it as UTF-8";
-        return Err(at_line(line_at(&bytes, offset), why));
-    }
-    refuse_code_fence(text)?;
+    let text = to_text(bytes, UTF_8)?;
+    refuse_code_fence(&text)?;
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     Ok(text.split_inclusive('\n').map(|line| line.trim_start_matches(BOM)).collect())
-}
-
-/// The bytes as they are, if they are UTF-8.
-pub fn as_str(bytes: &[u8]) -> Result<&str, String> {
-    let why = "the text is neither UTF-8 nor UTF-16; save it as UTF-8";
-    str::from_utf8(bytes).map_err(|error| at_line(line_at(bytes, error.valid_up_to()), why))
 }
 
 /// Refuses text that was copied together with its Markdown.
