@@ -2,11 +2,11 @@
 //! and the checks. The checks may look up host names, but open no files and no sockets. Each error
 //! is one sentence that says what to do.
 
-pub(crate) mod added;
 mod addresses;
 pub(crate) mod data_dir_opener;
 pub(crate) mod etcd;
 pub(crate) mod file;
+mod flags;
 mod help;
 pub(crate) mod memory;
 #[doc(hidden)]
@@ -18,186 +18,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use carp::ClusterName;
-use clap::{Parser, ValueEnum};
 use raft_core::membership::NAME_BYTES_MAX;
+use raft_core::storage::packs::PACK_DIR;
 use raft_core::types::NodeId;
 use serde_json::{Value, json};
 
-use self::security::{SecurityConfig, SecurityFlags};
+pub use self::flags::{Flags, LogFormat};
+use self::security::SecurityConfig;
 pub use crate::config::preflight::format_host_port;
 use crate::config::preflight::{check_reachability, is_local_only, own_address};
+use kv_service::retention::{Retention, SMALL_HISTORY_BYTES};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use kv_service::units::{format_size, parse_duration, parse_size};
+use kv_service::units::format_size;
 use raft_core::bootstrap::address::split_address;
 use raft_core::bootstrap::{PeerSpec, default_formation_delay};
-
-/// The start of `--help`: the three examples of the README.
-const EXAMPLES: &str = "\
-One durable node on http://127.0.0.1:8001, with its data in ./data/node-8001:
-    cargo run
-
-One of three nodes (start the other two in the same way, in any order):
-    cargo run -- --id node1 --port 8001 --peers localhost:8002,localhost:8003
-
-Write and read a key, on any node:
-    curl -X PUT localhost:8001/kv/color -d blue && curl localhost:8001/kv/color
-";
-
-/// The flags. A flag overrides its environment variable, which overrides the default.
-#[derive(Clone, Debug, PartialEq, Eq, Parser)]
-#[command(name = "kv-daemon", about = None, before_help = EXAMPLES)]
-#[command(version = crate::version::with_build())]
-pub struct Flags {
-    /// The name of this node: 1 to 63 of the characters A-Z a-z 0-9 . _ - starting with a letter or
-    /// digit. Default: the name stored in --data-dir, or node-PORT for a new data directory
-    #[arg(long, alias = "node-id", env = "KV_ID", value_name = "NAME")]
-    pub id: Option<String>,
-
-    /// The address to listen on. 0.0.0.0 means all interfaces and requires --advertise
-    #[arg(long, env = "KV_HOST", default_value = "127.0.0.1", value_name = "HOST")]
-    pub host: String,
-
-    /// The port for clients and other nodes. 0 selects a free port
-    #[arg(short, long, env = "KV_PORT", default_value_t = DEFAULT_PORT, value_name = "PORT")]
-    pub port: u16,
-
-    /// With --bind-address: an extra port for clients, for scripts that expect separate ports for
-    /// clients and nodes. Without --bind-address: the same as --port
-    #[arg(long, env = "KV_HTTP_PORT", value_name = "PORT")]
-    pub http_port: Option<u16>,
-
-    /// An extra port, for clients that expect a separate gRPC port such as etcd's 2379. Every port
-    /// serves both gRPC and HTTP
-    #[arg(long, env = "KV_GRPC_PORT", value_name = "PORT")]
-    pub grpc_port: Option<u16>,
-
-    /// The same as --host and --port
-    #[arg(long, env = "KV_BIND_ADDRESS", value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
-    pub bind_address: Option<String>,
-
-    /// Start a cluster of one node. Optional: a new node without --peers and --join does this
-    /// anyway
-    #[arg(long, env = "KV_BOOTSTRAP", conflicts_with_all = ["peers", "join"])]
-    pub bootstrap: bool,
-
-    /// Read settings from this JSON file, with the names of flags. Flags and environment variables
-    /// take precedence
-    #[arg(long, alias = "config", value_name = "FILE")]
-    pub config_path: Option<PathBuf>,
-
-    /// Read environment variables from this file
-    #[arg(long, value_name = "FILE")]
-    pub env_file: Option<PathBuf>,
-
-    /// The address at which clients and other nodes reach this node. Default: --host:--port
-    #[arg(long, env = "KV_ADVERTISE", value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
-
-    /// The other nodes of the cluster, separated by commas. All of them must be running when the
-    /// cluster is started for the first time
-    #[arg(long, env = "KV_PEERS", value_name = "HOST:PORT,...", value_delimiter = ',')]
-    pub peers: Vec<String>,
-
-    /// Nodes of an existing cluster, separated by commas. A node with a new data directory asks to
-    /// be added to it. A node that is already a member uses these addresses only to find members
-    /// that have moved
-    #[arg(
-        long,
-        env = "KV_JOIN",
-        alias = "known-cluster-node",
-        value_name = "HOST:PORT,...",
-        value_delimiter = ',',
-        conflicts_with = "peers"
-    )]
-    pub join: Vec<String>,
-
-    /// Join as a read replica, which gets all data but has no vote
-    #[arg(long, env = "KV_LEARNER", requires = "join", conflicts_with = "peers")]
-    pub learner: bool,
-
-    /// How long a new node listens for a cluster that expects it at its address, before it forms a
-    /// new one [default: two election timeouts and 700ms]
-    #[arg(long, env = "KV_FORM_AFTER", value_parser = parse_duration)]
-    pub form_after: Option<Duration>,
-
-    /// The directory for all data of this node. Default: data/ID
-    #[arg(long, env = "KV_DATA_DIR", value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-
-    /// With a new data directory: begin with the content of this backup or snapshot of etcd. With
-    /// --peers, give all nodes the same file. Later starts of the restored cluster ignore it
-    #[arg(long, env = "KV_RESTORE", value_name = "FILE", conflicts_with = "join")]
-    pub restore: Option<PathBuf>,
-
-    /// The name of this cluster in the shard map. Must be the same on all nodes of the cluster
-    #[arg(long, env = "KV_CLUSTER_NAME", value_name = "NAME")]
-    pub cluster_name: Option<String>,
-
-    /// A file with the initial shard map. Ignored if the cluster already has the same or a newer
-    /// one
-    #[arg(long, env = "KV_CARP", value_name = "FILE")]
-    pub carp: Option<PathBuf>,
-
-    /// The time between two heartbeats of the leader
-    #[arg(long, env = "KV_HEARTBEAT", default_value = "75ms", value_parser = parse_duration)]
-    pub heartbeat: Duration,
-
-    /// The shortest time without contact to a leader before a node starts an election. The actual
-    /// time is random, up to twice as long
-    #[arg(long, env = "KV_ELECTION_TIMEOUT", default_value = "400ms", value_parser = parse_duration)]
-    pub election_timeout: Duration,
-
-    /// Take a snapshot after this many bytes of log
-    #[arg(long, env = "KV_SNAPSHOT_BYTES", default_value = "64MiB", value_parser = parse_size)]
-    pub snapshot_bytes: u64,
-
-    /// Take a snapshot after this many log entries
-    #[arg(long, env = "KV_SNAPSHOT_ENTRIES", default_value_t = 1_000_000)]
-    pub snapshot_entries: u64,
-
-    /// The maximum size of one file of the write-ahead log
-    #[arg(long, env = "KV_SEGMENT_BYTES", default_value = "64MiB", value_parser = parse_size)]
-    pub segment_bytes: u64,
-
-    /// The maximum size of a value
-    #[arg(long, env = "KV_MAX_VALUE_SIZE", default_value = "64MiB", value_parser = parse_size)]
-    pub max_value_size: u64,
-
-    /// The quota for keys and values; see also --disk-quota. Beyond it, writes that need more are
-    /// refused. The same on all nodes. A node needs up to twice as much memory [default: half of the
-    /// memory that it may use]
-    #[arg(long, env = "KV_QUOTA", value_parser = parse_size)]
-    pub quota: Option<u64>,
-
-    /// The flags for TLS, tokens and encryption.
-    #[command(flatten)]
-    pub security: SecurityFlags,
-
-    /// Do not serve the web UI at /ui
-    #[arg(long, env = "KV_NO_UI")]
-    pub no_ui: bool,
-
-    /// The format of the log on stderr
-    #[arg(long, env = "KV_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
-    pub log_format: LogFormat,
-
-    /// Check the settings, print a summary, and exit
-    #[arg(long, env = "KV_CHECK")]
-    pub check: bool,
-
-    /// Print the resulting settings as JSON, and exit
-    #[arg(long, env = "KV_PRINT_CONFIG")]
-    pub print_config: bool,
-}
-
-/// The format of the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// Lines of text.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
 
 /// The validated settings. [`Config::from_flags`] checks them, so code that uses them does not need
 /// to check them again.
@@ -345,10 +179,13 @@ impl Config {
         let mut http = HttpLimits::default();
         http.total_body_bytes_max = http.total_body_bytes_max.max(2 * flags.max_value_size);
         let config = Config { flags, peers, join, data_dir, cluster_name, security, http };
-        match config.raft_config(NodeId(0)).first_error() {
-            Some(error) => Err(format!("{error}: change --heartbeat or --election-timeout")),
-            None => Ok(config),
+        if let Some(error) = config.raft_config(NodeId(0)).first_error() {
+            return Err(format!("{error}: change --heartbeat or --election-timeout"));
         }
+        if config.flags.metrics_port.is_some_and(|port| port != 0 && port == config.flags.port) {
+            return Err("--metrics-port must differ from --port".to_owned());
+        }
+        Ok(config)
     }
 
     /// How long a new node waits before it forms a new cluster.
@@ -367,6 +204,28 @@ impl Config {
 
     pub(crate) fn memory_shares(&self) -> memory::Shares {
         memory::Shares::new(memory::usable_bytes(), self.flags.quota)
+    }
+
+    /// The shares and quotas for the machine as it is now. Reads files.
+    pub(crate) fn shares(&self) -> memory::Shares {
+        let memory = self.memory_shares().with_history(self.flags.history_bytes);
+        memory::Shares { disk: self.disk_quota_bytes(), ..memory }
+    }
+
+    /// Files take up to twice their live values, and the log comes on top.
+    fn disk_quota_bytes(&self) -> Option<u64> {
+        if self.flags.disk_quota.is_some() || self.flags.quota.is_some() {
+            return self.flags.disk_quota;
+        }
+        // The folder may not exist yet.
+        let folder = std::path::absolute(self.data_dir.join(PACK_DIR)).ok()?;
+        let disk = folder.ancestors().find_map(|it| rustix::fs::statvfs(it).ok())?;
+        Some(disk.f_blocks.saturating_mul(disk.f_frsize) / 3).filter(|bytes| *bytes != 0)
+    }
+
+    pub(crate) fn retention(&self) -> Retention {
+        let bytes_max = self.flags.history_bytes_max(self.quota_bytes());
+        Retention::new(bytes_max, self.flags.history_age(), SMALL_HISTORY_BYTES)
     }
 
     /// The settings of the Raft core.
@@ -397,7 +256,7 @@ impl Config {
 
     /// The settings that affect a running node, as JSON for `/config`. None of them is secret.
     pub fn to_json(&self) -> Value {
-        let flags = &self.flags;
+        let (flags, quota_bytes) = (&self.flags, self.quota_bytes());
         let peers: Vec<String> = self.peers.iter().map(PeerSpec::to_string).collect();
         json!({
             "id": flags.id, "host": flags.host, "port": flags.port, "advertise": flags.advertise,
@@ -408,10 +267,18 @@ impl Config {
             "election_timeout_ms": flags.election_timeout.as_millis() as u64,
             "snapshot_bytes": flags.snapshot_bytes, "snapshot_entries": flags.snapshot_entries,
             "segment_bytes": flags.segment_bytes, "value_bytes_max": flags.max_value_size,
-            "quota": self.quota_bytes(), "client_tls": self.security.client_tls.is_some(),
+            "quota": quota_bytes, "client_tls": self.security.client_tls.is_some(),
             "peer_tls": self.security.node_tls.is_some(), "tokens": self.security.token_file.is_some(),
             "encrypted": self.security.encryption_key_file.is_some(), "insecure": self.security.insecure,
-            "ui": !flags.no_ui,
+            "ui": !flags.no_ui, "max_level": flags.max_level, "leader_priority": flags.leader_priority,
+            "metrics_port": flags.metrics_port, "restore_alone": flags.restore_alone,
+            "allow_no_tokens": flags.allow_no_tokens, "audit_writes": flags.audit_writes,
+            "etcd_version": flags.etcd_version, "restore_partial": flags.restore_partial,
+            "restore_revision_bump": flags.restore_revision_bump,
+            "history_bytes": flags.history_bytes_max(quota_bytes),
+            "history_age_ms": flags.history_age().as_millis() as u64, "disk_quota": flags.disk_quota,
+            "scrub_interval_ms": flags.scrub_interval().as_millis() as u64,
+            "compare_interval_ms": flags.compare_interval().as_millis() as u64,
         })
     }
 
@@ -497,6 +364,8 @@ fn resolve_host(host: &str) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
     fn parse_config(args: &str) -> Result<Config, String> {
@@ -565,6 +434,7 @@ mod tests {
             ("--segment-bytes 1", "between 64KiB and 1GiB"),
             ("--snapshot-entries 0", "between 1 and"),
             ("--max-value-size 2GiB", "between 1B and 1GiB"),
+            ("--metrics-port 8001", "must differ from --port"),
             ("--port 70000", "70000"),
             ("--log-format xml", "json"),
         ];
@@ -586,14 +456,14 @@ mod tests {
 
     #[test]
     fn help_starts_with_the_examples() {
-        let help = added::command().render_help().to_string();
+        let help = Flags::grouped_command().render_help().to_string();
         assert!(help.starts_with("One durable node"), "{help}");
         assert!(help.contains("--peers localhost:8002,localhost:8003"));
     }
 
     #[test]
     fn every_flag_has_an_environment_variable() {
-        for arg in added::command().get_arguments() {
+        for arg in Flags::grouped_command().get_arguments() {
             let name = arg.get_id().as_str();
             // `--config-path` and `--env-file` have no variable in clap: `config_file.rs` handles
             // them before clap reads the environment.

@@ -8,19 +8,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgAction, ArgMatches, FromArgMatches};
 use futures_util::future::BoxFuture;
 use kv_cli::from_etcd;
-use kv_service::text::without_secrets;
+use kv_service::text::{parse_bool, without_secrets};
 use rustix::process::{getegid, geteuid};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::added::{self, AddedFlags};
 use crate::config::file as config_file;
 use crate::config::{Config, Flags, etcd};
 use crate::connection::open_files;
 use crate::offline::inspect;
 use crate::offline::recover;
-use crate::run::{Exit, check_data_dir, check_files, check_restore, run_with};
+use crate::run::{Exit, check_data_dir, check_files, check_restore, run};
 use crate::spawn;
 use crate::telemetry::log_lines;
 
@@ -54,7 +54,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
             return 2;
         }
     };
-    let flags = match added::parse(&expanded.arguments) {
+    let flags = match parse_flags(&expanded.arguments) {
         Ok(flags) => flags,
         Err(error) => {
             let message = without_secrets(&error.to_string());
@@ -98,6 +98,22 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
     exit_code
 }
 
+fn parse_flags(arguments: &[OsString]) -> Result<(Flags, ArgMatches), clap::Error> {
+    let command = Flags::grouped_command().mut_args(|flag| {
+        if !matches!(flag.get_action(), ArgAction::SetTrue) {
+            return kv_cli::hints::hide_secret_variable(flag).ignore_case(true);
+        }
+        // A switch that is off must neither require nor exclude other flags.
+        let variable = flag.get_env().and_then(|name| std::env::var(name).ok());
+        match variable.map(|it| parse_bool(&it)) {
+            Some(Ok(false)) => flag.env(None),
+            _ => flag.value_parser(parse_bool),
+        }
+    });
+    let matches = command.try_get_matches_from(arguments)?;
+    Ok((Flags::from_arg_matches(&matches)?, matches))
+}
+
 /// In a container or a service, the node has another user than the person who made its files.
 fn with_user_if_denied(message: String) -> String {
     if !message.contains("Permission denied") {
@@ -120,7 +136,7 @@ pub fn run_cli(default_port: u16) -> ExitCode {
 }
 
 fn run_server(
-    (flags, added, matches): (Flags, AddedFlags, clap::ArgMatches),
+    (flags, matches): (Flags, ArgMatches),
     expanded: &config_file::Expanded,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
@@ -131,19 +147,16 @@ fn run_server(
     }
     let is_check_only = flags.check;
     let mut config = Config::from_flags(flags).map_err(Exit::usage)?;
-    if added.metrics_port.is_some_and(|port| port != 0 && port == config.flags.port) {
-        return Err(Exit::usage("--metrics-port must differ from --port".to_owned()));
-    }
     let variables = [from_etcd::variables(), expanded.etcd_variables.clone()].concat();
     for warning in etcd::check(&config, &variables).map_err(Exit::usage)? {
         log::warn!("{warning}");
     }
     if config.flags.print_config {
-        let settings = config_file::printed::complete(added.add_to(config.to_json()), &matches);
+        let settings = config_file::printed::complete(config.to_json(), &matches);
         let _ = writeln!(std::io::stdout(), "{settings:#}");
         return Ok(());
     }
-    let mut lines = check_restore(&config, &added)?;
+    let mut lines = check_restore(&config)?;
     if is_check_only {
         check_files(&config)?;
         check_data_dir(&config)?;
@@ -163,8 +176,7 @@ fn run_server(
         .enable_all()
         .build()
         .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
-    let result =
-        runtime.block_on(async { run_with(config, added, stop_requested(parent_ended)?).await });
+    let result = runtime.block_on(async { run(config, stop_requested(parent_ended)?).await });
     runtime.shutdown_background();
     result
 }

@@ -14,7 +14,7 @@ use kv_cli::from_etcd::flag_of_variable;
 use kv_service::text::parse_bool;
 
 use self::formats::Setting;
-use crate::config::added;
+use crate::config::Flags;
 
 /// This environment variable names a fallback directory. If a settings file has a relative path and
 /// is not in the working directory, it is looked up in the fallback directory.
@@ -89,7 +89,7 @@ impl Expanded {
         settings: Vec<(String, Setting)>,
         command_line: &[OsString],
     ) -> Result<(), String> {
-        let (command, mut required) = (added::command(), Vec::new());
+        let (command, mut required) = (Flags::grouped_command(), Vec::new());
         // In reverse, because the later of two settings wins.
         for (origin, Setting { name, value, .. }) in settings.into_iter().rev() {
             if flag_of_variable(&name).is_some() {

@@ -40,7 +40,7 @@ pub fn group_flags(mut command: Command) -> Command {
 mod tests {
     #[test]
     fn each_flag_has_a_heading_or_is_hidden() {
-        for flag in crate::config::added::command().get_arguments() {
+        for flag in crate::config::Flags::grouped_command().get_arguments() {
             assert!(flag.get_help_heading().is_some() || flag.is_hide_set(), "{}", flag.get_id());
         }
     }

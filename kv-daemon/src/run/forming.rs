@@ -51,10 +51,9 @@ impl NodeTask {
             .map_err(|it| storage_error_exit(&it))?;
         match (&decision, self.config.flags.restore.clone()) {
             (BootstrapDecision::Form(formation), Some(backup)) => {
-                let (formation, added) = (formation.clone(), self.added.clone());
+                let formation = formation.clone();
                 let (config, options) = (self.config.clone(), self.storage_options());
-                let restoring =
-                    move || restore(dir, &formation, &backup, (&config, &added), &options);
+                let restoring = move || restore(dir, &formation, &backup, &config, &options);
                 let restored = run_blocking(restoring).await??;
                 log::info!("restored {}", restored.summary);
                 self.node.surroundings().use_of_restore =
@@ -149,8 +148,8 @@ impl NodeTask {
                 tokio::time::sleep(BACKUP_CHECK_INTERVAL).await;
             }
             log::info!("all peers are new: verifying {}", backup.display());
-            let added = self.added.clone();
-            let digest = run_blocking(move || prepare(&mark, &backup, &added)).await??;
+            let flags = self.config.flags.clone();
+            let digest = run_blocking(move || prepare(&mark, &backup, &flags)).await??;
             self.node.driver().set_backup(digest);
         }
         std::future::pending().await

@@ -19,7 +19,6 @@ use super::{DamagedDir, SharedRaftNode, moved_dir, origin, repair, run_blocking}
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 use crate::config::Config;
-use crate::config::added::AddedFlags;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::admin::join;
 use crate::node::tasks::rise::{self, Founder};
@@ -35,7 +34,6 @@ use crate::telemetry::log_lines::node_names;
 /// the Raft node fails.
 pub struct NodeTask {
     pub config: Config,
-    pub added: AddedFlags,
     /// The damaged data directory that this node replaces, if any.
     pub damaged_dir: Option<DamagedDir>,
     pub dir_opener: DataDirOpener,
@@ -77,7 +75,7 @@ impl NodeTask {
         let may_stand = self.wait_for_members(&dir).await?;
         let disk = Arc::clone(dir.disk());
         self.offer_copies(Arc::clone(&disk));
-        let program = Program::of_this_node(dir.level_mark(), self.added.leader_priority);
+        let program = Program::of_this_node(dir.level_mark(), self.config.flags.leader_priority);
         let (opened_node, origin_disk) = (self.read_log(dir).await?, Arc::clone(&disk));
         let (began_empty, mut opened_node) = run_blocking(move || {
             (origin::began_empty(&opened_node, cluster, &*origin_disk), opened_node)
@@ -98,7 +96,7 @@ impl NodeTask {
         if !may_stand {
             begin_aside(&mut opened_node);
         }
-        opened_node.set_scrub_interval(self.added.scrub_interval());
+        opened_node.set_scrub_interval(self.config.flags.scrub_interval());
 
         let membership = opened_node.membership();
         node_names::register(membership.members().map(|(id, member)| (id, &*member.name)));
@@ -130,13 +128,13 @@ impl NodeTask {
         let (node, background) = (Arc::clone(&self.node), tokio::runtime::Handle::current());
         peers.attach(Arc::new(handle.clone()), Arc::new(ForwardedRequests { node, background }));
         self.peer_server.accept_peer_messages(peers.clone());
-        handle.set_leader_priority(self.added.leader_priority);
+        handle.set_leader_priority(self.config.flags.leader_priority);
         self.node.set_raising_level(founder.is_some());
         let repair_timeout = self.node.deadlines_for_client().work;
         let raft = RunningRaft::new(cluster, handle.clone(), store, peers, shares, repair_timeout);
         self.node.set_raft(raft);
         let node = || Arc::clone(&self.node);
-        let retention = self.added.retention(self.config.quota_bytes());
+        let retention = self.config.retention();
         let peer_server = || self.peer_server.clone();
         for (task, work) in [
             ("follow the shard map", map_sync::run(node()).boxed()),
@@ -186,7 +184,7 @@ impl NodeTask {
                 Ok(exit)
             }
             why = join::follow_flag(&self.node) => Ok(Exit::usage(why).into()),
-            why = compare::until_outvoted(&self.node, &self.peer_server, self.added.compare_interval()) => {
+            why = compare::until_outvoted(&self.node, &self.peer_server, self.config.flags.compare_interval()) => {
                 let exit = storage_error_exit(&trust::error(&*disk, &why));
                 self.node.refuse_new_requests();
                 drop(handle.transfer_leadership(None));

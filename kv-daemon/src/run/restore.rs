@@ -29,8 +29,7 @@ use twox_hash::XxHash64;
 use self::etcd::EtcdSnapshot;
 use super::StartupFiles;
 use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
-use crate::config::Config;
-use crate::config::added::AddedFlags;
+use crate::config::{Config, Flags};
 use crate::node::quota::Quota;
 use crate::node::rights::{random_secret, store_state};
 
@@ -50,7 +49,7 @@ pub struct Restored {
 
 /// Checks a snapshot of etcd before the data directory is made. With `--check`, restores any backup
 /// into a temporary directory. Returns what a start would do.
-pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
+pub fn check(config: &Config) -> Result<Vec<String>, Exit> {
     let Some(backup) = &config.flags.restore else { return Ok(Vec::new()) };
     if config.has_data_dir() {
         let dir = config.data_dir.display();
@@ -61,7 +60,7 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
     if !config.flags.check {
         // With peers, the node may not need the file.
         if config.peers.is_empty() {
-            EtcdSnapshot::open(backup, flags).map_err(|why| refuse(backup, why))?;
+            EtcdSnapshot::open(backup, &config.flags).map_err(|why| refuse(backup, why))?;
         }
         return Ok(Vec::new());
     }
@@ -81,8 +80,7 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
     let address = config.advertised_address(config.flags.port);
     let me = Identity { node_id: dir.meta().node_id, name: dir.meta().name.clone(), address };
     let (formation, options) = (cluster_formed_by(&[me]), StorageOptions::new(random_bits()));
-    let restored =
-        restore(dir, &formation, backup, (config, flags), &options).map_err(|it| it.exit)?;
+    let restored = restore(dir, &formation, backup, config, &options).map_err(|it| it.exit)?;
     match restored.shortage {
         Some(why) => Err(refuse(backup, why)),
         None => Ok(vec![format!("to restore: {}", restored.summary)]),
@@ -91,7 +89,7 @@ pub fn check(config: &Config, flags: &AddedFlags) -> Result<Vec<String>, Exit> {
 
 /// Verifies the backup of one of several founders, and prepares its directory for the level of that state. Returns
 /// the digest on which all have to agree.
-pub fn prepare(mark: &LevelMark, backup: &Path, flags: &AddedFlags) -> Result<u64, ExitCause> {
+pub fn prepare(mark: &LevelMark, backup: &Path, flags: &Flags) -> Result<u64, ExitCause> {
     let read = || -> Result<_, String> {
         if !backup.metadata().map_err(|it| it.to_string())?.is_file() {
             return Err("with --peers it is read twice, so it has to be a regular file".to_owned());
@@ -108,7 +106,7 @@ pub fn prepare(mark: &LevelMark, backup: &Path, flags: &AddedFlags) -> Result<u6
                 if has_map && !flags.restore_alone { MEMBER_ID_LEVEL } else { LEVEL_FLOOR };
             (digest.to_string(), level_of_backup(&info).max(lowest))
         };
-        let AddedFlags { restore_alone, restore_partial, restore_revision_bump, .. } = flags;
+        let Flags { restore_alone, restore_partial, restore_revision_bump, .. } = flags;
         let how = (restore_alone, restore_partial, restore_revision_bump);
         Ok((serde_json::json!([content, level, how]).to_string(), level))
     };
@@ -123,11 +121,11 @@ pub fn restore(
     mut dir: DataDir,
     formation: &Formation,
     backup: &Path,
-    (config, flags): (&Config, &AddedFlags),
+    config: &Config,
     options: &StorageOptions,
 ) -> Result<Restored, ExitCause> {
     let file = File::open(backup).map_err(|error| refuse(backup, error.to_string()))?;
-    let of_etcd = EtcdSnapshot::open(backup, flags).map_err(|why| refuse(backup, why))?;
+    let of_etcd = EtcdSnapshot::open(backup, &config.flags).map_err(|why| refuse(backup, why))?;
     let mut store = SharedStore::new();
     let packs = packs_for_backup(&dir, formation, store.values(), options)
         .map_err(|error| open_error_exit(&error))?;
@@ -137,9 +135,9 @@ pub fn restore(
         if let Some(snapshot) = of_etcd {
             snapshot.remarks.iter().for_each(|remark| log::warn!("--restore {name}: {remark}"));
             let summary = format!("{}, from {name}", snapshot.summary());
-            snapshot.load_into(&store, flags.level_max(), spill)?;
-            if flags.restore_revision_bump.is_some() {
-                renew_revisions(&mut store, flags);
+            snapshot.load_into(&store, config.flags.level_max(), spill)?;
+            if config.flags.restore_revision_bump.is_some() {
+                renew_revisions(&mut store, &config.flags);
             }
             store.move_lease_ids(random_bits());
             renew_rights(&mut store, random_secret());
@@ -151,7 +149,7 @@ pub fn restore(
         if store.cluster_level() < LEVEL_FLOOR {
             store.apply(info.last_entry(), &encode_raise(LEVEL_FLOOR));
         }
-        adapt(&mut store, config, flags)?;
+        adapt(&mut store, config)?;
         let BackupInfo { revision, cluster, keys, .. } = &info;
         let origin = format!("revision {revision} of cluster {cluster}, digest {digest:016x}");
         Ok((info.last_entry(), format!("{keys} keys from {name}: {origin}")))
@@ -167,7 +165,7 @@ pub fn restore(
     store_state(&**dir.disk(), &store).map_err(|error| storage_error_exit(&error))?;
     form_from_backup(&mut dir, formation, last_entry, &store, options)
         .map_err(|error| open_error_exit(&error))?;
-    let quota = Quota::new(&flags.shares(config));
+    let quota = Quota::new(&config.shares());
     quota.update(&store);
     let shortage = quota
         .usage_from(FULL_PERCENT)
@@ -175,7 +173,7 @@ pub fn restore(
     Ok(Restored { dir, summary, shortage })
 }
 
-fn renew_revisions(store: &mut SharedStore, flags: &AddedFlags) {
+fn renew_revisions(store: &mut SharedStore, flags: &Flags) {
     let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default();
     store.renew_revisions(DataOrigin::Backup, flags.restore_revision_bump, unix_time);
 }
@@ -194,9 +192,9 @@ fn refuse(backup: &Path, why: String) -> Exit {
 }
 
 /// The files of a set look alike.
-fn check_name(own: Option<&Ownership>, config: &Config, flags: &AddedFlags) -> Result<(), String> {
+fn check_name(own: Option<&Ownership>, config: &Config) -> Result<(), String> {
     match own.map(Ownership::cluster).zip(config.cluster_name.as_ref()) {
-        Some((own, name)) if own != name && !flags.restore_alone => Err(format!(
+        Some((own, name)) if own != name && !config.flags.restore_alone => Err(format!(
             "it is a backup of cluster {own}, but --cluster-name is {name}. Choose the file of {name}, or add \
              --restore-alone to look into this one"
         )),
@@ -205,15 +203,15 @@ fn check_name(own: Option<&Ownership>, config: &Config, flags: &AddedFlags) -> R
 }
 
 /// Prepares the store for its new cluster.
-fn adapt(store: &mut SharedStore, config: &Config, flags: &AddedFlags) -> Result<(), String> {
-    check_name(store.ownership().as_deref(), config, flags)?;
-    renew_revisions(store, flags);
+fn adapt(store: &mut SharedStore, config: &Config) -> Result<(), String> {
+    check_name(store.ownership().as_deref(), config)?;
+    renew_revisions(store, &config.flags);
     store.move_lease_ids(random_bits());
-    if flags.restore_alone {
+    if config.flags.restore_alone {
         store.drop_shard_map();
     }
     store.give_up_place();
-    if flags.level_max() < store.cluster_level() {
+    if config.flags.level_max() < store.cluster_level() {
         return Err(format!(
             "a restored member of a sharded store begins at level {MEMBER_ID_LEVEL}: raise --max-level"
         ));

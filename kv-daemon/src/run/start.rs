@@ -18,7 +18,6 @@ use super::node_task::NodeTask;
 use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles, forgotten_id};
 use crate::cluster::discovery;
 use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
-use crate::config::added::AddedFlags;
 use crate::config::{Config, format_host_port};
 use crate::connection::accept::{AcceptLoop, listen};
 use crate::connection::list_threads::ListThreads;
@@ -45,7 +44,7 @@ impl Server {
     /// Starts to listen and opens the data directory. Forming a cluster and reading the log
     /// continue in the background; `/readyz` reports when both are done.
     pub async fn start(config: Config) -> Result<Server, Exit> {
-        Server::start_replacing(None, config, &AddedFlags::default()).await.map_err(|it| it.exit)
+        Server::start_replacing(None, config).await.map_err(|it| it.exit)
     }
 
     /// Like [`Server::start`]. If `damaged_dir` is given, starts a new node that replaces the node
@@ -53,11 +52,10 @@ impl Server {
     pub(super) async fn start_replacing(
         damaged_dir: Option<DamagedDir>,
         config: Config,
-        added: &AddedFlags,
     ) -> Result<Server, ExitCause> {
         let StartupFiles { initial_map, mut security, node_tls, tokens, data_dir_opener } =
             StartupFiles::read(&config)?;
-        security.audits_writes = added.audit_writes;
+        security.audits_writes = config.flags.audit_writes;
         let security = Arc::new(security);
         let tls = NodeTls {
             between_nodes: node_tls.clone(),
@@ -87,7 +85,7 @@ impl Server {
             listeners.push(listen(&config.flags.host, port).await.map_err(port_error)?);
         }
         let mut metrics_listener = None;
-        if let Some(port) = added.metrics_port {
+        if let Some(port) = config.flags.metrics_port {
             let port_error =
                 |why| Exit::other(format!("--metrics-port {port} cannot be used: {why}"));
             metrics_listener = Some(listen(&config.flags.host, port).await.map_err(port_error)?);
@@ -103,13 +101,13 @@ impl Server {
             me,
             (cluster_settings(&config, damaged_dir.is_some()), config.flags.election_timeout),
             value_bytes_max,
-            added.shares(&config),
+            config.shares(),
             sharding,
             tls,
-            added.add_to(config.to_json()),
+            config.to_json(),
         );
         node.tokens = tokens;
-        node.level_max = added.level_max();
+        node.level_max = config.flags.level_max();
         node.own_names = OwnNames::new(&config, node.sharding.initial_map.as_ref(), &security);
         node.surroundings().missing_id_advice = forgotten_id::advice(&config, &data_dir_opener);
         node.surroundings().arguments_for_data_dir = arguments_for_data_dir(&config);
@@ -118,10 +116,7 @@ impl Server {
         load_cluster(&node, &dir)?;
         spawn::task(announce_ticks());
         spawn::task(Arc::clone(&node).watch_memory());
-        node.spawn_watched(
-            "measure the machine",
-            machine::run(Arc::clone(&node), config.clone(), added.clone()),
-        );
+        node.spawn_watched("measure the machine", machine::run(Arc::clone(&node), config.clone()));
         node.spawn_watched("notice slowness", slowness::run(Arc::clone(&node)));
         node.spawn_watched("log its problems", problem_log::run(Arc::clone(&node)));
         node.spawn_watched(
@@ -130,7 +125,7 @@ impl Server {
         );
         let is_exempt = config.security.token_file.is_some()
             || config.security.node_tls.is_none()
-            || added.allow_no_tokens;
+            || config.flags.allow_no_tokens;
         node.set_token_gate(
             token_gate::load(&dir, is_exempt).map_err(|it| storage_error_exit(&it))?,
         );
@@ -139,7 +134,7 @@ impl Server {
         node.load_rights_state(&dir, &peer_server).map_err(|it| storage_error_exit(&it))?;
         node.sharding
             .serving
-            .load(&dir, added.restore_alone)
+            .load(&dir, config.flags.restore_alone)
             .map_err(|it| storage_error_exit(&it))?;
         peer_server.on_settings_request(move || settings_node.settings_in_force());
         let stake_node = Arc::clone(&node);
@@ -176,7 +171,6 @@ impl Server {
         let raft_node = SharedRaftNode::default();
         let task = NodeTask {
             config,
-            added: added.clone(),
             damaged_dir,
             dir_opener: data_dir_opener,
             node: Arc::clone(&node),

@@ -7,7 +7,7 @@ use raft_core::bootstrap::address::split_address;
 use serde_json::Value;
 
 use super::formats::Setting;
-use crate::config::added;
+use crate::config::Flags;
 
 /// Fields that only say whether a protection is on, each with the flag that turns it on.
 pub const PROTECTIONS: [(&str, &str); 4] = [
@@ -19,7 +19,7 @@ pub const PROTECTIONS: [(&str, &str); 4] = [
 
 /// Adds the flags that have a value and that `settings` lacks.
 pub fn complete(mut settings: Value, matches: &ArgMatches) -> Value {
-    for flag in added::command().get_arguments() {
+    for flag in Flags::grouped_command().get_arguments() {
         let name = flag.get_id().as_str();
         let is_covered = match name {
             "check" | "print_config" | "no_ui" | "max_value_size" => true,

@@ -5,19 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::Config;
-use crate::config::added::AddedFlags;
 use crate::node::KvNode;
 use crate::node::ticks::next_tick;
 use crate::spawn;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub async fn run(node: Arc<KvNode>, config: Config, added: AddedFlags) {
-    let settings = Arc::new((config, added));
+pub async fn run(node: Arc<KvNode>, config: Config) {
+    let config = Arc::new(config);
     while !node.is_stopping() {
         next_tick(CHECK_INTERVAL).await;
-        let settings = Arc::clone(&settings);
-        let measure = move || (settings.1.shares(&settings.0), settings.0.unwritable_folder());
+        let config = Arc::clone(&config);
+        let measure = move || (config.shares(), config.unwritable_folder());
         let Ok((shares, unwritable)) = spawn::blocking(measure).await else { return };
         node.note_attempt("write to its data directory", unwritable);
         let old = node.current_shares();

@@ -12,7 +12,7 @@ use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
 use kv_service::store::imported::{StoreBuilder, is_valid_key};
 use kv_service::store::shared::SharedStore;
 
-use crate::config::added::AddedFlags;
+use crate::config::Flags;
 use crate::front::etcd::auth::{modes_of, range_of};
 use crate::node::rights::random_secret;
 
@@ -31,7 +31,7 @@ pub struct EtcdSnapshot {
 
 impl EtcdSnapshot {
     /// Checks the whole file, and that nothing is lost without consent. `None` for another kind of file.
-    pub fn open(path: &Path, flags: &AddedFlags) -> Result<Option<Self>, String> {
+    pub fn open(path: &Path, flags: &Flags) -> Result<Option<Self>, String> {
         // A pipe can be read only once.
         let file = path.is_file().then(|| File::open(path).ok()).flatten();
         let Some(file) = file.filter(|it| is_snapshot(it)) else { return Ok(None) };
