@@ -9,9 +9,8 @@ pub(crate) mod file;
 mod flags;
 mod help;
 pub(crate) mod memory;
-#[doc(hidden)]
 pub mod preflight;
-pub mod security;
+pub(crate) mod security;
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -25,7 +24,7 @@ use serde_json::{Value, json};
 
 pub use self::flags::{Flags, LogFormat};
 use self::security::SecurityConfig;
-pub use crate::config::preflight::format_host_port;
+pub(crate) use crate::config::preflight::format_host_port;
 use crate::config::preflight::{check_reachability, is_local_only, own_address};
 use kv_service::retention::{Retention, SMALL_HISTORY_BYTES};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -193,12 +192,12 @@ impl Config {
     /// A node that seems new may have belonged to a cluster and then lost its disk. The
     /// delay gives the other members time to contact the node. If they have no leader, they make
     /// contact only at their next election, which may be two election timeouts away.
-    pub fn formation_delay(&self) -> Duration {
+    pub(crate) fn formation_delay(&self) -> Duration {
         self.flags.form_after.unwrap_or(default_formation_delay(self.flags.election_timeout))
     }
 
     /// The memory for keys and values, in bytes.
-    pub fn quota_bytes(&self) -> u64 {
+    pub(crate) fn quota_bytes(&self) -> u64 {
         self.memory_shares().store
     }
 
@@ -229,7 +228,7 @@ impl Config {
     }
 
     /// The settings of the Raft core.
-    pub fn raft_config(&self, id: NodeId) -> raft_core::config::Config {
+    pub(crate) fn raft_config(&self, id: NodeId) -> raft_core::config::Config {
         let (shares, defaults) = (self.memory_shares(), raft_core::config::Config::new(id));
         raft_core::config::Config {
             uncommitted_bytes_max: defaults
@@ -249,13 +248,13 @@ impl Config {
 
     /// The address at which clients and other nodes reach this node. `port` is the port that the
     /// node actually listens on, which differs from `--port` if that is 0.
-    pub fn advertised_address(&self, port: u16) -> String {
+    pub(crate) fn advertised_address(&self, port: u16) -> String {
         own_address(&self.flags.host, port, self.flags.advertise.as_deref())
             .expect("from_flags checked the host and --advertise")
     }
 
     /// The settings that affect a running node, as JSON for `/config`. None of them is secret.
-    pub fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let (flags, quota_bytes) = (&self.flags, self.quota_bytes());
         let peers: Vec<String> = self.peers.iter().map(PeerSpec::to_string).collect();
         json!({
@@ -283,7 +282,7 @@ impl Config {
     }
 
     /// A summary of the settings, for `--check`.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let peers = match self.peers.as_slice() {
             [] if !self.join.is_empty() => "joining a cluster".to_owned(),
             [] => "alone".to_owned(),
@@ -320,7 +319,7 @@ impl Config {
 pub(crate) const DEFAULT_PORT: u16 = 8001;
 
 /// The default name of a node, as in `node-8001`.
-pub fn default_name(port: u16) -> String {
+pub(crate) fn default_name(port: u16) -> String {
     format!("node-{port}")
 }
 

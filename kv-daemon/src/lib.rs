@@ -16,6 +16,9 @@
 //! Each folder is a layer, and `docs/architecture.md` lists them. A process starts in `program`,
 //! checks its flags in `config`, and runs the node in `run`. The Raft logic is in `raft-core`, and
 //! the logic for serving a request is in `kv-service`.
+//!
+//! This crate is no interface for users, and any release may change it. What is public is for our
+//! programs and tests. Other programs use `kv-client`.
 
 pub mod config;
 mod connection;
@@ -34,11 +37,9 @@ mod spawn;
 mod telemetry;
 
 /// Communication with the other nodes of this node's cluster.
-#[doc(hidden)]
 pub mod cluster {
     pub mod discovery;
     pub mod transport;
 }
 
-#[doc(hidden)]
-pub use {config::preflight, kv_cli::version};
+pub use kv_cli::version;

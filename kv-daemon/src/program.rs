@@ -67,7 +67,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
             }
             let origins = expanded.origins_in(cause);
             if error.kind() == ErrorKind::ArgumentConflict && cause.contains("'--restore <") {
-                let steps = kv_cli::internal::RESTORE_STEPS;
+                let steps = kv_cli::hints::RESTORE_STEPS;
                 log_lines::print_error(&format!("{cause}{origins}\n\nUse {steps}"));
                 return 2;
             }

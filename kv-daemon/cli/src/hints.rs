@@ -11,8 +11,8 @@ use crate::args::Args;
 use crate::exit::{CliError, USAGE};
 use crate::{suggest, terminal};
 
-/// Follows the word "use".
-pub(crate) const RESTORE_STEPS: &str = "\
+/// How to restore a cluster of several nodes. Follows the word "use".
+pub const RESTORE_STEPS: &str = "\
 --restore on all nodes, which then form a new cluster with that data:
   1. Stop all nodes, and move their data directories away.
   2. Start each node with --restore FILE beside --peers, and without --join.
@@ -107,7 +107,6 @@ fn refuse_as_path(word: &Path, advice: &str) -> Result<(), CliError> {
 }
 
 /// Keeps `--help` from showing a secret that a variable has in place of a path.
-#[doc(hidden)]
 pub fn hide_secret_variable(flag: Arg) -> Arg {
     match flag.get_env().and_then(|name| std::env::var(name).ok()) {
         Some(value) if without_secrets(&value) != value => flag.hide_env_values(true),

@@ -16,6 +16,8 @@
 //! codes). Requests and retries are in the library `kv_client`.
 //!
 //! Data goes to stdout, and messages for people go to stderr.
+//!
+//! This crate is no interface for users, and any release may change it. Programs use `kv-client`.
 
 mod aliases;
 mod args;
@@ -34,9 +36,7 @@ mod du;
 mod exit;
 mod expiring;
 mod export;
-#[doc(hidden)]
 pub mod from_etcd;
-#[doc(hidden)]
 pub mod hints;
 mod history;
 mod import;
@@ -62,7 +62,6 @@ mod shell;
 mod spreadsheet;
 mod suggest;
 mod survey;
-#[doc(hidden)]
 pub mod svg;
 mod terminal;
 mod to_etcd;
@@ -74,7 +73,6 @@ mod undo;
 mod unescape;
 mod upgrade;
 mod user_keys;
-#[doc(hidden)]
 pub mod version;
 mod watch;
 
@@ -89,19 +87,10 @@ use clap::{Arg, FromArgMatches};
 
 use args::{Args, Command, DebugCommand, FormatArg, ImportFormat, command_with_help};
 use exit::CliError;
+pub use interrupt::remove_if_interrupted;
 use recover::ReadStoppedCluster;
 use serve::ParentExitFuture;
 use session::Session;
-
-/// For the other crates of this workspace. Nothing here is offered to programs, and any release may
-/// change or remove it.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::interrupt::remove_if_interrupted;
-
-    /// How to restore a cluster of several nodes. Follows the word "use".
-    pub const RESTORE_STEPS: &str = crate::hints::RESTORE_STEPS;
-}
 
 /// A function that runs the server with the given arguments, until the server is asked to stop or
 /// its parent process ends (the future `ParentExitFuture`). Returns the exit code.

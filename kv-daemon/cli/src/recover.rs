@@ -88,7 +88,7 @@ pub struct StartCommands {
 }
 
 /// `kv recover`.
-pub async fn run(
+pub(crate) async fn run(
     session: &Session,
     args: RecoverArgs,
     read_stopped_cluster: ReadStoppedCluster,

@@ -8,7 +8,7 @@ pub const WIDTH: f64 = 860.0;
 
 /// The number of colors for the members (clusters) of a shard map. Their CSS classes are `owner-0`
 /// to `owner-7`.
-pub const MEMBER_COLOR_COUNT: usize = 8;
+pub(crate) const MEMBER_COLOR_COUNT: usize = 8;
 
 /// A chart under construction. Lengths are in pixels, from the upper left corner.
 pub struct Svg {
@@ -69,7 +69,7 @@ impl Svg {
     }
 
     /// Filled squares, given by their upper left corners, with an opacity from 0 to 1.
-    pub fn squares(&mut self, class: &str, opacity: f64, side: f64, corners: &[(f64, f64)]) {
+    pub(crate) fn squares(&mut self, class: &str, opacity: f64, side: f64, corners: &[(f64, f64)]) {
         let side = Rounded(side);
         let square = |(x, y): &(f64, f64)| {
             format!("M{} {}h{side}v{side}h-{side}z", Rounded(*x), Rounded(*y))
@@ -110,7 +110,7 @@ impl Svg {
     }
 
     /// A curved band from left to right, given by the upper corners of its ends.
-    pub fn band(
+    pub(crate) fn band(
         &mut self,
         class: &str,
         opacity: f64,

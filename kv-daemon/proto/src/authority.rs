@@ -121,7 +121,6 @@ impl AuthorityHeaderRewriter {
     }
 
     /// Gets the first `:authority` as the client has sent it, or the beginning of a very long one.
-    #[doc(hidden)]
     pub fn first_value(&self) -> Arc<OnceLock<Vec<u8>>> {
         Arc::clone(&self.first_value)
     }

@@ -2,18 +2,16 @@
 //!
 //! `etcd.proto` describes the messages. A test generates the Rust types in `generated` from that
 //! file. The generated code is checked in, so that a build needs no `protoc`. [`encoding`] encodes
-//! the messages for gRPC or as JSON, and [`status`] has the errors. `authority` overwrites the
-//! HTTP/2 header `:authority`, in which many gRPC clients send an invalid value. `snapshot` reads
+//! the messages for gRPC or as JSON, and [`status`] has the errors. [`authority`] overwrites the
+//! HTTP/2 header `:authority`, in which many gRPC clients send an invalid value. [`snapshot`] reads
 //! etcd's backups.
+//!
+//! This crate is no interface for users, and any release may change it. Programs use `kv-client`.
 
-#[doc(hidden)]
 pub mod authority;
 pub mod encoding;
-#[doc(hidden)]
-pub mod internal;
-#[doc(hidden)]
+pub mod lengths;
 pub mod range_parts;
-#[doc(hidden)]
 pub mod snapshot;
 pub mod status;
 

@@ -32,7 +32,7 @@ pub fn own_address(host: &str, port: u16, advertise: Option<&str>) -> Result<Str
 }
 
 /// `host:port`, with brackets around an IPv6 address.
-pub fn format_host_port(host: &str, port: u16) -> String {
+pub(crate) fn format_host_port(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -68,7 +68,7 @@ pub fn check_reachability(
 }
 
 /// Whether only programs on this machine can connect to a server that listens on this host.
-pub fn is_local_only(host: &str, resolve: impl Fn(&str) -> Vec<IpAddr>) -> bool {
+pub(crate) fn is_local_only(host: &str, resolve: impl Fn(&str) -> Vec<IpAddr>) -> bool {
     if is_loopback(host) {
         return true;
     }

@@ -217,7 +217,7 @@ impl StoppedCluster for StoppedNodes {
         store.move_lease_ids(random_bits());
         store.give_up_place();
         renew_rights(&mut store, random_secret());
-        kv_cli::internal::remove_if_interrupted(&temp_dir);
+        kv_cli::remove_if_interrupted(&temp_dir);
         let write_result = write_directory(&self.dir_opener, &temp_dir, node, log, &store)
             .and_then(|()| Ok(rename_durably(&temp_dir, &new_dir)?));
         write_result.map_err(|error| {

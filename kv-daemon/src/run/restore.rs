@@ -71,7 +71,7 @@ pub fn check(config: &Config) -> Result<Vec<String>, Exit> {
     let scratch = nearest.map_or_else(|| create(&std::env::temp_dir()), Ok);
     let scratch = scratch
         .map_err(|error| Exit::other(format!("--check needs a temporary directory: {error}")))?;
-    kv_cli::internal::remove_if_interrupted(scratch.path());
+    kv_cli::remove_if_interrupted(scratch.path());
     let opener = StartupFiles::read(config)?.data_dir_opener;
     let dir = opener
         .open(scratch.path())

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crate::support::daemon::{Exit, Setup};
 use crate::support::sandbox::Sandbox;
-use kv_daemon::preflight::{check_reachability, own_address};
+use kv_daemon::config::preflight::{check_reachability, own_address};
 use raft_core::bootstrap::PeerSpec;
 
 fn parse_peers(list: &str) -> Vec<PeerSpec> {

@@ -975,6 +975,9 @@ pub struct AuthUserAddRequest {
     pub password: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub options: ::core::option::Option<UserAddOptions>,
+    /// A bcrypt hash in base64, in place of `password`. JSON may use either spelling of the name.
+    #[prost(string, tag = "4")]
+    pub hashed_password: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuthUserChangePasswordRequest {
@@ -982,6 +985,9 @@ pub struct AuthUserChangePasswordRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub password: ::prost::alloc::string::String,
+    /// As in AuthUserAddRequest.
+    #[prost(string, tag = "3")]
+    pub hashed_password: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuthUserGrantRoleRequest {

@@ -1583,6 +1583,9 @@ impl serde::Serialize for AuthUserAddRequest {
         if self.options.is_some() {
             len += 1;
         }
+        if !self.hashed_password.is_empty() {
+            len += 1;
+        }
         let mut struct_ser = serializer.serialize_struct("etcdserverpb.AuthUserAddRequest", len)?;
         if !self.name.is_empty() {
             struct_ser.serialize_field("name", &self.name)?;
@@ -1592,6 +1595,9 @@ impl serde::Serialize for AuthUserAddRequest {
         }
         if let Some(v) = self.options.as_ref() {
             struct_ser.serialize_field("options", v)?;
+        }
+        if !self.hashed_password.is_empty() {
+            struct_ser.serialize_field("hashedPassword", &self.hashed_password)?;
         }
         struct_ser.end()
     }
@@ -1606,6 +1612,8 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
             "name",
             "password",
             "options",
+            "hashedPassword",
+            "hashed_password",
         ];
 
         #[allow(clippy::enum_variant_names)]
@@ -1613,6 +1621,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
             Name,
             Password,
             Options,
+            HashedPassword,
             __SkipField__,
         }
         impl<'de> serde::Deserialize<'de> for GeneratedField {
@@ -1638,6 +1647,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
                             "name" => Ok(GeneratedField::Name),
                             "password" => Ok(GeneratedField::Password),
                             "options" => Ok(GeneratedField::Options),
+                            "hashed_password" | "hashedPassword" => Ok(GeneratedField::HashedPassword),
                             _ => Ok(GeneratedField::__SkipField__),
                         }
                     }
@@ -1660,6 +1670,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
                 let mut name__ = None;
                 let mut password__ = None;
                 let mut options__ = None;
+                let mut hashed_password__ = None;
                 while let Some(k) = map_.next_key()? {
                     match k {
                         GeneratedField::Name => {
@@ -1680,6 +1691,12 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
                             }
                             options__ = map_.next_value()?;
                         }
+                        GeneratedField::HashedPassword => {
+                            if hashed_password__.is_some() {
+                                return Err(serde::de::Error::duplicate_field("hashed_password"));
+                            }
+                            hashed_password__ = Some(map_.next_value()?);
+                        }
                         GeneratedField::__SkipField__ => {
                             let _ = map_.next_value::<serde::de::IgnoredAny>()?;
                         }
@@ -1689,6 +1706,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserAddRequest {
                     name: name__.unwrap_or_default(),
                     password: password__.unwrap_or_default(),
                     options: options__,
+                    hashed_password: hashed_password__.unwrap_or_default(),
                 })
             }
         }
@@ -1709,12 +1727,18 @@ impl serde::Serialize for AuthUserChangePasswordRequest {
         if !self.password.is_empty() {
             len += 1;
         }
+        if !self.hashed_password.is_empty() {
+            len += 1;
+        }
         let mut struct_ser = serializer.serialize_struct("etcdserverpb.AuthUserChangePasswordRequest", len)?;
         if !self.name.is_empty() {
             struct_ser.serialize_field("name", &self.name)?;
         }
         if !self.password.is_empty() {
             struct_ser.serialize_field("password", &self.password)?;
+        }
+        if !self.hashed_password.is_empty() {
+            struct_ser.serialize_field("hashedPassword", &self.hashed_password)?;
         }
         struct_ser.end()
     }
@@ -1728,12 +1752,15 @@ impl<'de> serde::Deserialize<'de> for AuthUserChangePasswordRequest {
         const FIELDS: &[&str] = &[
             "name",
             "password",
+            "hashedPassword",
+            "hashed_password",
         ];
 
         #[allow(clippy::enum_variant_names)]
         enum GeneratedField {
             Name,
             Password,
+            HashedPassword,
             __SkipField__,
         }
         impl<'de> serde::Deserialize<'de> for GeneratedField {
@@ -1758,6 +1785,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserChangePasswordRequest {
                         match value {
                             "name" => Ok(GeneratedField::Name),
                             "password" => Ok(GeneratedField::Password),
+                            "hashed_password" | "hashedPassword" => Ok(GeneratedField::HashedPassword),
                             _ => Ok(GeneratedField::__SkipField__),
                         }
                     }
@@ -1779,6 +1807,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserChangePasswordRequest {
             {
                 let mut name__ = None;
                 let mut password__ = None;
+                let mut hashed_password__ = None;
                 while let Some(k) = map_.next_key()? {
                     match k {
                         GeneratedField::Name => {
@@ -1793,6 +1822,12 @@ impl<'de> serde::Deserialize<'de> for AuthUserChangePasswordRequest {
                             }
                             password__ = Some(map_.next_value()?);
                         }
+                        GeneratedField::HashedPassword => {
+                            if hashed_password__.is_some() {
+                                return Err(serde::de::Error::duplicate_field("hashed_password"));
+                            }
+                            hashed_password__ = Some(map_.next_value()?);
+                        }
                         GeneratedField::__SkipField__ => {
                             let _ = map_.next_value::<serde::de::IgnoredAny>()?;
                         }
@@ -1801,6 +1836,7 @@ impl<'de> serde::Deserialize<'de> for AuthUserChangePasswordRequest {
                 Ok(AuthUserChangePasswordRequest {
                     name: name__.unwrap_or_default(),
                     password: password__.unwrap_or_default(),
+                    hashed_password: hashed_password__.unwrap_or_default(),
                 })
             }
         }

@@ -5,15 +5,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kv_client::token::Credentials;
-use kv_proto::internal::{AddUserRequest, ChangePasswordRequest};
 use kv_proto::permission::Type;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     AuthEmptyRequest, AuthNameRequest, AuthRevisionResponse, AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthRoleRevokePermissionRequest,
-    AuthRolesResponse, AuthStatusRequest, AuthUserGrantRoleRequest, AuthUserListResponse,
-    AuthUserRevokeRoleRequest, AuthenticateRequest, AuthenticateResponse, HeaderResponse,
-    Permission,
+    AuthRolesResponse, AuthStatusRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
+    AuthenticateResponse, HeaderResponse, Permission,
 };
 use kv_service::internal::Purpose;
 use kv_service::internal::rights::{Change, Denial, Modes, Principal, Rights, Role};
@@ -126,8 +125,8 @@ pub async fn disable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
     apply(&context, vec![Change::Disable]).await
 }
 
-pub async fn add_user(context: Arc<Context>, request: AddUserRequest) -> Done {
-    let AddUserRequest { name, password, options, hashed_password } = request;
+pub async fn add_user(context: Arc<Context>, request: AuthUserAddRequest) -> Done {
+    let AuthUserAddRequest { name, password, options, hashed_password } = request;
     if name.is_empty() {
         return Err(Status::NO_TOKEN);
     }
@@ -138,7 +137,10 @@ pub async fn add_user(context: Arc<Context>, request: AddUserRequest) -> Done {
     apply(&context, changes).await
 }
 
-pub async fn change_password(context: Arc<Context>, request: ChangePasswordRequest) -> Done {
+pub async fn change_password(
+    context: Arc<Context>,
+    request: AuthUserChangePasswordRequest,
+) -> Done {
     // As in etcd, the empty password lets nobody in.
     let change = match request.password.is_empty() && request.hashed_password.is_empty() {
         true => Change::SetPassword { user: request.name, hash: None },

@@ -19,7 +19,7 @@ use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use kv_client::internal::top::ClientLoad;
 use kv_proto::encoding::{Encoding, Message};
-use kv_proto::internal::frame_with_lengths;
+use kv_proto::lengths::frame_with_lengths;
 use kv_proto::status::{Code, Status};
 
 /// A message above this size is encoded or decoded on another thread. This applies to

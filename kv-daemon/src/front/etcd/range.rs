@@ -18,7 +18,7 @@ use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
 use crate::node::merged_revision::revisions_in;
 use kv_proto::encoding::Encoding;
-use kv_proto::internal::message_with_lengths;
+use kv_proto::lengths::message_with_lengths;
 use kv_proto::range_parts::{RangeEncoder, pair_length};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;

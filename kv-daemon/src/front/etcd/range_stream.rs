@@ -17,7 +17,7 @@ use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use crate::node::access::Modes;
 use kv_proto::encoding::Encoding;
-use kv_proto::internal::frame_with_lengths;
+use kv_proto::lengths::frame_with_lengths;
 use kv_proto::status::{Code, Status};
 use kv_proto::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
 use kv_service::internal::View;

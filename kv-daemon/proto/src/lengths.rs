@@ -1,40 +1,10 @@
-//! For the other crates of this workspace. Nothing here is offered to programs, and any release may
-//! change or remove it.
+//! Corrects the lengths in an encoded message whose fields get other contents while it is sent.
 
 use bytes::BufMut;
 use prost::encoding::encode_varint;
 use prost::length_delimiter_len;
-use serde::{Deserialize, Serialize};
 
 use crate::encoding::{FRAME_HEADER_BYTES, next_length_delimited};
-
-/// [`AuthUserAddRequest`](crate::AuthUserAddRequest) with the field `hashed_password`.
-#[derive(Clone, prost::Message, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AddUserRequest {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub password: String,
-    #[prost(message, optional, tag = "3")]
-    pub options: Option<crate::UserAddOptions>,
-    #[prost(string, tag = "4")]
-    #[serde(alias = "hashedPassword")]
-    pub hashed_password: String,
-}
-
-/// The same for [`AuthUserChangePasswordRequest`](crate::AuthUserChangePasswordRequest).
-#[derive(Clone, prost::Message, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ChangePasswordRequest {
-    #[prost(string, tag = "1")]
-    pub name: String,
-    #[prost(string, tag = "2")]
-    pub password: String,
-    #[prost(string, tag = "3")]
-    #[serde(alias = "hashedPassword")]
-    pub hashed_password: String,
-}
 
 /// Contents of fields, in their order and as slices of the encoded message, each with the length of
 /// what is sent in its place.
