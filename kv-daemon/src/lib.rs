@@ -42,4 +42,4 @@ pub mod cluster {
     pub mod transport;
 }
 
-pub use kv_cli::version;
+pub use kv_service::version;

@@ -11,6 +11,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, ArgMatches, FromArgMatches};
 use futures_util::future::BoxFuture;
 use kv_cli::from_etcd;
+use kv_service::etcd_flags;
 use kv_service::text::{parse_bool, without_secrets};
 use rustix::process::{getegid, geteuid};
 use tokio::signal::unix::{SignalKind, signal};
@@ -61,7 +62,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
             let cause = message.split("\n\n").next().unwrap_or_default();
             if error.kind() == ErrorKind::UnknownArgument
                 && let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string)
-                && from_etcd::is_flag(flag.trim_start_matches('-'))
+                && etcd_flags::is_flag(flag.trim_start_matches('-'))
             {
                 log_lines::print_error(&format!("{flag} is a flag of etcd: {}", etcd::ADVICE));
             }
@@ -156,7 +157,7 @@ fn run_server(
         let _ = writeln!(std::io::stdout(), "{settings:#}");
         return Ok(());
     }
-    let mut lines = check_restore(&config)?;
+    let mut lines = check_restore(&config, kv_cli::remove_if_interrupted)?;
     if is_check_only {
         check_files(&config)?;
         check_data_dir(&config)?;

@@ -96,6 +96,8 @@ const LAYERS: [Layers; 4] = [
             ("reference", 1),
             ("units", 1),
             ("text", 1),
+            ("etcd_flags", 1),
+            ("version", 1),
             // The shared store also holds what a leader keeps beside it: timers, claims and its own writes.
             ("store", 2),
             ("rights", 2),
@@ -383,6 +385,21 @@ fn names_are_found_in_nested_imports() {
         used_modules(&names_in("use crate::storage::wal::Wal;\nuse crate::{types, codec::x};")),
         ["storage::wal", "types", "codec::x"]
     );
+}
+
+/// One package builds both programs, but the server takes nothing from the command line.
+#[test]
+fn only_entry_points_and_offline_commands_use_kv_cli() {
+    let source_dir = workspace_root().join("kv-daemon/src");
+    for file in rust_files(&source_dir) {
+        let allowed = ["main.rs", "bin", "program.rs", "offline"];
+        let is_allowed = allowed.iter().any(|it| file.starts_with(source_dir.join(it)));
+        assert!(
+            is_allowed || !has_word(&names_in_file(&file), "kv_cli"),
+            "{}: must not use kv_cli",
+            file.display()
+        );
+    }
 }
 
 /// A line for each crate, with its version and its features.

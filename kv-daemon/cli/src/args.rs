@@ -45,7 +45,7 @@ Start three clusters of three nodes on this machine, and look at them:
 /// The command line.
 #[derive(Debug, Parser)]
 #[command(name = "kv", about = None, before_help = HELP_EXAMPLES)]
-#[command(version = crate::version::with_build())]
+#[command(version = kv_service::version::with_build())]
 pub struct Args {
     /// The options that every command takes.
     #[command(flatten)]

@@ -73,7 +73,6 @@ mod undo;
 mod unescape;
 mod upgrade;
 mod user_keys;
-pub mod version;
 mod watch;
 
 use std::ffi::OsString;

@@ -20,7 +20,8 @@
 //! - `lock` has the queue of a lock or an election.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
-//! - `text` and `units` read what people write, for all programs.
+//! - `text`, `units` and `etcd_flags` read what people write, and `version` names the build, for all
+//!   programs.
 //!
 //! The simulator runs this crate just as the server does. To stay deterministic, the crate uses no
 //! sockets, clocks, threads or hash maps; the time is passed in as `raft_core::types::Time`.
@@ -35,6 +36,8 @@ pub mod call;
 pub mod codec;
 mod destination;
 
+#[doc(hidden)]
+pub mod etcd_flags;
 #[doc(hidden)]
 pub mod frame;
 #[doc(hidden)]
@@ -74,6 +77,8 @@ pub mod units;
 pub mod upkeep;
 #[doc(hidden)]
 pub mod upload;
+#[doc(hidden)]
+pub mod version;
 #[doc(hidden)]
 pub mod watch;
 

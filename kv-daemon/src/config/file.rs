@@ -10,7 +10,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
-use kv_cli::from_etcd::flag_of_variable;
+use kv_service::etcd_flags::flag_of_variable;
 use kv_service::text::parse_bool;
 
 use self::formats::Setting;

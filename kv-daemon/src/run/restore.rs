@@ -48,8 +48,8 @@ pub struct Restored {
 }
 
 /// Checks a snapshot of etcd before the data directory is made. With `--check`, restores any backup
-/// into a temporary directory. Returns what a start would do.
-pub fn check(config: &Config) -> Result<Vec<String>, Exit> {
+/// into a temporary directory, which it names to `remove_if_interrupted`. Returns what a start would do.
+pub fn check(config: &Config, remove_if_interrupted: fn(&Path)) -> Result<Vec<String>, Exit> {
     let Some(backup) = &config.flags.restore else { return Ok(Vec::new()) };
     if config.has_data_dir() {
         let dir = config.data_dir.display();
@@ -71,7 +71,7 @@ pub fn check(config: &Config) -> Result<Vec<String>, Exit> {
     let scratch = nearest.map_or_else(|| create(&std::env::temp_dir()), Ok);
     let scratch = scratch
         .map_err(|error| Exit::other(format!("--check needs a temporary directory: {error}")))?;
-    kv_cli::remove_if_interrupted(scratch.path());
+    remove_if_interrupted(scratch.path());
     let opener = StartupFiles::read(config)?.data_dir_opener;
     let dir = opener
         .open(scratch.path())

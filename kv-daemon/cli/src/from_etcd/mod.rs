@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use kv_service::etcd_flags::flag_of_variable;
 use kv_service::text;
 
 use crate::exit::CliError;
@@ -23,27 +24,6 @@ const INCLUDES: &str = "includes ";
 
 /// Begins a name in [`Settings`] that says where a pod has a volume.
 const VOLUME: &str = "volume ";
-
-/// The flags of etcd 3.4 to 3.6. One that ends in `-` stands for all that begin so. Other variables
-/// with the prefix `ETCD_` belong to clients, or come from a service of Kubernetes.
-const FLAGS: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction- auto-tls backend- \
-    bcrypt-cost cert-file cipher-suites client-cert- client-crl-file client-key-file compaction- config-file \
-    corrupt-check-time cors data-dir debug discovery discovery- election-timeout enable- experimental- \
-    feature-gates force-new-cluster grpc-keepalive- heartbeat-interval host-whitelist initial- key-file \
-    listen- log- logger max- metrics name peer- pre-vote proxy proxy- quota-backend-bytes raft- \
-    self-signed-cert-validity snapshot-catchup-entries snapshot-count socket- strict-reconfig-check \
-    tls-max-version tls-min-version trusted-ca-file unsafe-no-fsync v2-deprecation wal-dir warning- \
-    watch-progress-notify-interval";
-
-/// Whether etcd has a flag with this name.
-pub fn is_flag(name: &str) -> bool {
-    FLAGS.split(' ').any(|it| it == name || it.ends_with('-') && name.starts_with(it))
-}
-
-/// The flag of etcd that a variable sets.
-pub fn flag_of_variable(name: &str) -> Option<String> {
-    read::flag_name(name).filter(|it| is_flag(it))
-}
 
 /// The variables of this process that set flags of etcd.
 pub fn variables() -> Vec<(String, String)> {

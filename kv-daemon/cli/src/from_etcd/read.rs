@@ -1,11 +1,12 @@
 //! Finds etcd's settings in its YAML file, the manifest of a pod, an env file, or a command line, also
 //! in a unit of systemd.
 
+use kv_service::etcd_flags::{flag_name, is_flag};
 use kv_service::text::{env, is_blank};
 use yaml_rust2::scanner::{Scanner, Token, TokenType};
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::{INCLUDES, Settings, VOLUME, is_flag};
+use super::{INCLUDES, Settings, VOLUME};
 
 /// Bounds how deep YAML can nest.
 const BLOCKS_MAX: usize = 500;
@@ -57,10 +58,6 @@ fn is_env_file(text: &str) -> bool {
         !it.name.starts_with('-') && (it.value.starts_with("--") || !it.value.contains(" --"))
     };
     env::parse(text, false).is_ok_and(|variables| variables.iter().all(is_plain))
-}
-
-pub fn flag_name(variable: &str) -> Option<String> {
-    Some(variable.to_ascii_lowercase().strip_prefix("etcd_")?.replace('_', "-"))
 }
 
 pub fn variables(variables: impl IntoIterator<Item = (String, String)>) -> Settings {

@@ -1,4 +1,4 @@
-use super::{flag_of_variable, read, translate};
+use super::{read, translate};
 
 fn translated(text: &str) -> Result<String, String> {
     translate::to_env_file(read::file(text)?)
@@ -84,14 +84,6 @@ fn a_node_that_would_refuse_the_clients_of_etcd_says_how_to_open_it() {
             "{output}"
         );
     }
-}
-
-#[test]
-fn variables_of_clients_and_of_kubernetes_are_not_settings() {
-    for name in ["ETCD_SERVICE_HOST", "ETCD_PORT_2379_TCP", "ETCD_ENDPOINTS", "ETCDCTL_API"] {
-        assert_eq!(flag_of_variable(name), None);
-    }
-    assert_eq!(flag_of_variable("ETCD_PEER_CERT_FILE").unwrap(), "peer-cert-file");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use kv_cli::from_etcd::flag_of_variable;
+use kv_service::etcd_flags::flag_of_variable;
 use kv_service::text::json::{self, Fields};
 use kv_service::text::{self, at_line, env, is_blank};
 use serde_json::Value;
