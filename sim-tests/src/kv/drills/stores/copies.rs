@@ -41,8 +41,8 @@ impl Store {
             );
             ensure!(verdict == Verdict::Misdirected, "a copy answers {request:?} with {verdict:?}");
         }
-        expect_failure(copy.serve(get(key(0)), 0).await, "MapMissing")?;
+        expect_failure(copy.serve(get(key(0)), 0).await, "Unready")?;
         let changed = copy.change_map(MapChange::LimitCopyRate(1), map).await;
-        expect_failure(changed, "MapMissing")
+        expect_failure(changed, "Unready")
     }
 }

@@ -181,7 +181,7 @@ impl Store {
             while writer.is_running() {
                 expect_failure(
                     writer.serve(put(own_key.clone(), "lost".into()), 0).await,
-                    "MapMissing",
+                    "Unready",
                 )?;
                 writer.world.sleep(Duration::from_millis(100)).await;
             }

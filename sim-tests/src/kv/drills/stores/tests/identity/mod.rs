@@ -126,7 +126,7 @@ async fn expect_refusal(cluster: &Cluster) -> Checked {
     let key = keys_of(cluster).pop().unwrap_or(key(0));
     let requests = [get(key.clone()), put(key, "lost".into())].map(|it| cluster.serve(it, 0));
     let results = cluster.world.executor.join_all(requests.into_iter()).await;
-    results.into_iter().try_for_each(|it| expect_failure(it, "MapMissing"))
+    results.into_iter().try_for_each(|it| expect_failure(it, "Unready"))
 }
 
 /// Its disk still has this value for each of `keys`.
