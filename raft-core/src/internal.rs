@@ -26,7 +26,6 @@ pub use crate::replica::setup::Setup;
 pub use crate::replica::state_calls::STALL_TIMEOUT;
 pub use crate::replica::state_job::StateJob;
 pub use crate::replica::submit::{Batch, BatchResult, Retry, SubmissionId, Submissions, Update};
-pub use crate::side_message::is_probe;
 use crate::space::DiskUsage;
 pub use crate::space::shortage::Shortage;
 use crate::state_machine::{Malformed, SnapshotSource, StateMachine};

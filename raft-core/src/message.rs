@@ -27,6 +27,7 @@ pub struct Message {
 
 /// The contents of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Body {
     /// Would you vote for me in the next term (thesis 9.6)? Changes nothing at the receiver.
     PreVote {
@@ -101,8 +102,7 @@ pub enum Body {
         applied: Index,
     },
     /// A chunk of a snapshot, for a follower whose next entry is no longer in the leader's log
-    /// (thesis 5.3). With an empty `meta`, it carries [values](crate::values) between any two nodes,
-    /// and gets no [`Body::SnapshotReply`].
+    /// (thesis 5.3).
     InstallSnapshot {
         /// Which snapshot.
         meta: SnapshotMeta,
@@ -133,7 +133,15 @@ pub enum Body {
         /// read.
         index: Option<Index>,
     },
+    /// Takes no part in Raft, and may pass between any two nodes: [values](crate::values), what a
+    /// member has acknowledged, priorities for the lead, and probes of the round trip.
+    Side(Side),
 }
+
+/// The encoded contents of [`Body::Side`]. A transport only carries them: the receiving node
+/// decodes them, and drops what is malformed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Side(pub Bytes);
 
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -151,31 +159,10 @@ pub enum AppendResult {
     },
 }
 
-/// The first bytes of the two side messages that travel like a heartbeat and its answer.
-pub(crate) const PROBE: u8 = 5;
-pub(crate) const ECHO: u8 = 6;
-
 impl Body {
-    /// The encoded `ValueMessage`, if this is one. It has the form of a chunk that no snapshot can
-    /// have, so that every transport carries it, apart from votes and appends.
-    #[doc(hidden)]
-    pub fn value_message(&self) -> Option<&Bytes> {
-        match self {
-            Body::InstallSnapshot { meta, offset: u64::MAX, data }
-                if meta.membership.is_empty() =>
-            {
-                Some(data)
-            }
-            _ => None,
-        }
-    }
-
-    pub(crate) fn side_kind(&self) -> Option<u8> {
-        self.value_message()?.first().copied()
-    }
-
-    pub(crate) fn of_value_message(data: Bytes) -> Body {
-        Body::InstallSnapshot { meta: SnapshotMeta::default(), offset: u64::MAX, data }
+    /// The contents of a side message, if this is one.
+    pub fn side(&self) -> Option<&Side> {
+        if let Body::Side(side) = self { Some(side) } else { None }
     }
 
     /// Whether this is an answer, which repeats the id of its request.
@@ -187,11 +174,12 @@ impl Body {
             | Body::HeartbeatReply { .. }
             | Body::SnapshotReply { .. }
             | Body::ReadIndexReply { .. } => true,
-            Body::InstallSnapshot { .. } => self.side_kind() == Some(ECHO),
+            Body::Side(side) => side.is_echo(),
             Body::PreVote { .. }
             | Body::RequestVote { .. }
             | Body::Append { .. }
             | Body::Heartbeat { .. }
+            | Body::InstallSnapshot { .. }
             | Body::TimeoutNow { .. }
             | Body::ReadIndex => false,
         }
@@ -206,7 +194,7 @@ impl Body {
                 | Body::Heartbeat { .. }
                 | Body::InstallSnapshot { .. }
                 | Body::TimeoutNow { .. }
-        ) && self.value_message().is_none()
+        )
     }
 
     /// The name of this kind of message, for logs and endpoints.
@@ -220,12 +208,12 @@ impl Body {
             Body::AppendReply { .. } => "append-reply",
             Body::Heartbeat { .. } => "heartbeat",
             Body::HeartbeatReply { .. } => "heartbeat-reply",
-            Body::InstallSnapshot { .. } if self.value_message().is_some() => "values",
             Body::InstallSnapshot { .. } => "install-snapshot",
             Body::SnapshotReply { .. } => "snapshot-reply",
             Body::TimeoutNow { .. } => "timeout-now",
             Body::ReadIndex => "read-index",
             Body::ReadIndexReply { .. } => "read-index-reply",
+            Body::Side(_) => "values",
         }
     }
 }

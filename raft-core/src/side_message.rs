@@ -1,27 +1,13 @@
-//! The messages that take no part in Raft. They travel as a chunk that no snapshot can have
-//! ([`Body::value_message`]), so that every transport carries them. The first byte says what follows.
-
-#[cfg(test)]
-#[path = "../tests/wire/messages.rs"]
-mod wire;
+//! The messages that take no part in Raft. They travel as [`Body::Side`](crate::message::Body::Side),
+//! and `codec/side.rs` has their bytes.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{decode_value, encode_value};
 use crate::integrity::Notice;
-use crate::message::{Body, ECHO, PROBE};
-use crate::state_machine::Malformed;
 use crate::types::{NodeId, Term};
 use crate::values::ValueMessage;
-
-pub(crate) const VALUE_REQUEST: u8 = 1;
-pub(crate) const VALUE_ANSWER: u8 = 2;
-pub(crate) const NOTICE: u8 = 3;
-const PRIORITY: u8 = 4;
-// `PROBE` and `ECHO` are 5 and 6.
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum SideMessage {
@@ -75,36 +61,4 @@ pub(crate) struct Attempt {
     /// How often the wait before the next attempt is doubled.
     pub doublings: u32,
     pub age: Duration,
-}
-
-impl SideMessage {
-    pub(crate) fn encode(&self) -> Body {
-        match self {
-            SideMessage::Values(message) => message.encode(),
-            SideMessage::Notice(notice) => notice.encode(),
-            SideMessage::Priority(signal) => {
-                Body::of_value_message(encode_value(&(PRIORITY, signal)).freeze())
-            }
-            SideMessage::Probe(report) => {
-                Body::of_value_message(encode_value(&(PROBE, report)).freeze())
-            }
-            SideMessage::Echo => Body::of_value_message(Bytes::from_static(&[ECHO])),
-        }
-    }
-
-    /// Decodes the result of [`Body::value_message`].
-    pub(crate) fn decode(data: &Bytes) -> Result<SideMessage, Malformed> {
-        match data.split_first() {
-            Some((&NOTICE, rest)) => decode_value(rest, "a notice").map(SideMessage::Notice),
-            Some((&PRIORITY, rest)) => decode_value(rest, "a signal").map(SideMessage::Priority),
-            Some((&PROBE, rest)) => decode_value(rest, "a probe").map(SideMessage::Probe),
-            Some((&ECHO, [])) => Ok(SideMessage::Echo),
-            _ => ValueMessage::decode(data).map(SideMessage::Values),
-        }
-    }
-}
-
-/// Whether this is a probe or its answer.
-pub fn is_probe(body: &Body) -> bool {
-    matches!(body.side_kind(), Some(PROBE | ECHO))
 }

@@ -316,7 +316,7 @@ fn value_seeds() -> Vec<Seed> {
         }
         proposal.next_entry(1).to_vec()
     };
-    let message = |it: ValueMessage| it.encode().value_message().unwrap().to_vec();
+    let message = |it: ValueMessage| it.encode().side().unwrap().0.to_vec();
     vec![
         ("file-commands", "start", FileCommand::Start(LAYOUT).encode().into()),
         ("file-commands", "convert", FileCommand::Convert.encode().into()),

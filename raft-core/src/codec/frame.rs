@@ -6,7 +6,7 @@
 //!             8  head_len  u32 4
 //!            12  head             the message without its payloads, see `Head`
 //!             .  payloads         unencoded, one after the other: the commands and memberships of
-//!                                 an append, or the data of a snapshot chunk
+//!                                 an append, or the data of a snapshot chunk or a side message
 //! ```
 //!
 //! Integers are little-endian. The indexes of an append's entries are not sent, because they count
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::buffer;
 use crate::config::ENTRY_BYTES_LIMIT;
-use crate::message::{AppendResult, Body, Message};
+use crate::message::{AppendResult, Body, Message, Side};
 use crate::state_machine::Malformed;
 use crate::types::{ClusterId, Entry, Index, LogPosition, NodeId, Payload, Term};
 use crate::write::SnapshotMeta;
@@ -86,7 +86,7 @@ pub(super) fn encode_frame_without_large_payloads(
         Body::Append { entries, .. } => {
             entries.iter().for_each(|it| write_payload(&kind_and_payload(it).1))
         }
-        Body::InstallSnapshot { data, .. } => write_payload(data),
+        Body::InstallSnapshot { data, .. } | Body::Side(Side(data)) => write_payload(data),
         _ => {}
     }
     let large_bytes: usize = large_payloads.iter().map(|(_, payload)| payload.len()).sum();
@@ -205,7 +205,7 @@ enum HeadBody {
     TimeoutNow { last: LogPosition },
     ReadIndex,
     ReadIndexReply { index: Option<Index> },
-    Values { data_length: u32 },
+    Side { data_length: u32 },
 }
 
 /// An entry without its index and payload.
@@ -225,7 +225,7 @@ impl HeadBody {
     fn payload_lengths(&self) -> impl Iterator<Item = usize> {
         let (entries, data) = match self {
             HeadBody::Append { entries, .. } => (&entries[..], None),
-            HeadBody::InstallSnapshot { data_length, .. } | HeadBody::Values { data_length } => {
+            HeadBody::InstallSnapshot { data_length, .. } | HeadBody::Side { data_length } => {
                 (&[][..], Some(*data_length))
             }
             _ => (&[][..], None),
@@ -283,18 +283,12 @@ fn to_head_body(body: &Body) -> HeadBody {
             received: *received,
             applied: *applied,
         },
-        Body::InstallSnapshot { meta, offset, data } => {
-            let data_length = length_of(data);
-            if body.value_message().is_some() {
-                HeadBody::Values { data_length }
-            } else {
-                HeadBody::InstallSnapshot {
-                    meta: Box::new(meta.clone()),
-                    offset: *offset,
-                    data_length,
-                }
-            }
-        }
+        Body::InstallSnapshot { meta, offset, data } => HeadBody::InstallSnapshot {
+            meta: Box::new(meta.clone()),
+            offset: *offset,
+            data_length: length_of(data),
+        },
+        Body::Side(Side(data)) => HeadBody::Side { data_length: length_of(data) },
         Body::SnapshotReply { position, next_offset } => {
             HeadBody::SnapshotReply { position: *position, next_offset: *next_offset }
         }
@@ -358,7 +352,7 @@ fn build_body(
             }
             Body::InstallSnapshot { meta, offset, data }
         }
-        HeadBody::Values { data_length } => Body::of_value_message(payloads.take(data_length)?),
+        HeadBody::Side { data_length } => Body::Side(Side(payloads.take(data_length)?)),
         HeadBody::SnapshotReply { position, next_offset } => {
             let position = validate_position("the snapshot", position)?;
             Body::SnapshotReply { position, next_offset }

@@ -22,6 +22,7 @@
 
 mod frame;
 mod frame_buffer;
+mod side;
 pub(crate) mod user_value;
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};

@@ -383,7 +383,7 @@ impl Raft {
         if message.to != common.config.id || message.from == common.config.id {
             return common.drop_message(&message, "it is not for us");
         }
-        if message.body.value_message().is_some() {
+        if message.body.side().is_some() {
             return common.drop_message(&message, "it is no part of Raft");
         }
         if term_max(our_term) < their_term {
@@ -462,6 +462,7 @@ impl Raft {
             // Nothing to do: the pre-vote was refused, or was requested in an older term.
             Body::PreVoteReply { .. } => {}
             Body::PreVote { .. } => unreachable!("answered before the term check"),
+            Body::Side(_) => unreachable!("dropped before the term check"),
         }
     }
 

@@ -2,14 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{decode_value, encode_value};
 use crate::membership::MEMBERS_MAX;
-use crate::message::Body;
-use crate::side_message::NOTICE;
-use crate::state_machine::Malformed;
 use crate::types::{Index, LogPosition, NodeId, Term};
 
 /// For each member, the highest committed index that it has acknowledged, and the highest term in
@@ -54,17 +49,5 @@ impl Acknowledged {
 
     pub(crate) fn merge(&mut self, other: &Acknowledged) -> bool {
         other.0.iter().filter(|(id, known)| self.raise(**id, **known)).count() != 0
-    }
-}
-
-impl Notice {
-    /// The body that carries this notice.
-    pub fn encode(&self) -> Body {
-        Body::of_value_message(encode_value(&(NOTICE, self)).freeze())
-    }
-
-    /// Decodes the result of [`Body::value_message`]; `None` if that is about values.
-    pub fn decode(data: &Bytes) -> Option<Result<Notice, Malformed>> {
-        data.strip_prefix(&[NOTICE]).map(|notice| decode_value(notice, "a notice"))
     }
 }

@@ -26,7 +26,7 @@ impl Witness {
     /// The table, if this message asks for it. It lacks the question's id, so it is evidence, but ends
     /// no quarantine: the log behind it is unknown.
     pub fn answer(&self, cluster: ClusterId, message: &Message) -> Option<Message> {
-        let notice = Notice::decode(message.body.value_message()?)?.ok()?;
+        let notice = Notice::decode(&message.body)?;
         let is_for_us = (cluster, message.to) == (self.owner.cluster, self.owner.node);
         (is_for_us && notice == Notice::Question).then(|| {
             let acknowledged = self.table.clone();

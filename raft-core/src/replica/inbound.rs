@@ -14,8 +14,8 @@ impl<S: StateMachine> Replica<S> {
     /// The filters of a message, in their order.
     pub(super) fn receive(&mut self, mut message: Message) {
         // Values, notices, priorities and probes take no part in Raft.
-        if let Some(data) = message.body.value_message() {
-            let contents = SideMessage::decode(data).ok();
+        if let Body::Side(side) = &message.body {
+            let contents = side.decode().ok();
             return self.receive_side_message(message, contents);
         }
         // A disk that may be an old copy takes no part either.

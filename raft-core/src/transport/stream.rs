@@ -25,8 +25,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 
 use crate::codec::{FrameBuffer, FrameDecoder};
-use crate::message::{Body, Message, PROBE};
-use crate::side_message::is_probe;
+use crate::message::{Body, Message, Side};
 use crate::state_machine::Malformed;
 use crate::types::{ClusterId, Entry, NodeId, Time};
 
@@ -108,10 +107,11 @@ impl StreamKind {
     pub const ALL: [StreamKind; 2] = [StreamKind::Control, StreamKind::Log];
 
     /// The stream for a message; `None` for a snapshot chunk, which would delay other messages on
-    /// either stream.
+    /// either stream, and for all side messages but probes and their answers.
     pub fn of(body: &Body) -> Option<StreamKind> {
         match body {
-            Body::InstallSnapshot { .. } => is_probe(body).then_some(StreamKind::Control),
+            Body::InstallSnapshot { .. } => None,
+            Body::Side(side) => side.is_probe_or_echo().then_some(StreamKind::Control),
             Body::Append { .. } | Body::AppendReply { .. } | Body::SnapshotReply { .. } => {
                 Some(StreamKind::Log)
             }
@@ -165,7 +165,7 @@ impl Outgoing {
         if !self.queue.is_empty() && self.queue_bytes_max < self.queue_bytes + bytes {
             return false;
         }
-        match message.body {
+        match &message.body {
             Body::Heartbeat { .. } => {
                 self.timed_heartbeat.get_or_insert((message.id, now));
                 self.unanswered_since.get_or_insert(now);
@@ -173,7 +173,7 @@ impl Outgoing {
             Body::PreVote { .. } | Body::ReadIndex => {
                 self.unanswered_since.get_or_insert(now);
             }
-            Body::InstallSnapshot { .. } if message.body.side_kind() == Some(PROBE) => {
+            Body::Side(side) if side.is_probe() => {
                 self.unanswered_since.get_or_insert(now);
             }
             _ => {}
@@ -333,7 +333,9 @@ pub(super) fn message_size(message: &Message) -> u64 {
         Body::Append { entries, .. } => {
             OVERHEAD_BYTES + entries.iter().map(Entry::size).sum::<u64>()
         }
-        Body::InstallSnapshot { data, .. } => OVERHEAD_BYTES + data.len() as u64,
+        Body::InstallSnapshot { data, .. } | Body::Side(Side(data)) => {
+            OVERHEAD_BYTES + data.len() as u64
+        }
         _ => OVERHEAD_BYTES,
     }
 }

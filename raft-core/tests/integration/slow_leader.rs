@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use raft_core::internal::{ReplicaDriver, is_probe};
+use raft_core::internal::ReplicaDriver;
+use raft_core::message::Side;
 use raft_core::replica::Replica;
 use raft_core::transport::stream::{Outgoing, StreamKind};
 use raft_core::types::{ClusterId, NodeId, Time};
@@ -302,8 +303,11 @@ fn probes_travel_like_heartbeats_and_reveal_a_lost_connection() {
     story.run("tick 300ms\ndeliver 1->2");
     for is_reply in [false, true] {
         let mut messages = story.cluster.in_transit.iter().map(|it| &it.message);
-        let message =
-            messages.find(|it| is_probe(&it.body) && it.body.is_reply() == is_reply).unwrap();
+        let message = messages
+            .find(|it| {
+                it.body.side().is_some_and(Side::is_probe_or_echo) && it.body.is_reply() == is_reply
+            })
+            .unwrap();
         assert_eq!(StreamKind::of(&message.body), Some(StreamKind::Control));
         let mut outgoing = Outgoing::new(ClusterId(1), 1 << 10, Duration::from_secs(1));
         outgoing.push(Time(0), message.clone());
@@ -339,7 +343,10 @@ fn a_leader_that_leaves_prefers_a_slow_successor_to_a_dead_one() {
 fn probes_alone_make_the_chosen_leader_hold() {
     let mut story = start(3);
     story.run("delay 2 50ms\nrun 12s\nhold 1->2 values\ntransfer 1 2\nrun 6s");
-    story.cluster.in_transit.retain(|it| is_probe(&it.message.body));
+    story
+        .cluster
+        .in_transit
+        .retain(|it| it.message.body.side().is_some_and(Side::is_probe_or_echo));
     assert_stays(&mut story, "free; run 20s");
     assert!(story.leads(2));
 }

@@ -714,7 +714,7 @@ fn packs_are_encrypted() {
 fn a_malformed_message_is_refused() {
     let id = ValueId::of(&[0; 600_000]);
     for message in [ValueMessage::Request(vec![id]), ValueMessage::Answer(vec!["value".into()])] {
-        let data = message.encode().value_message().unwrap().clone();
+        let data = message.encode().side().unwrap().0.clone();
         assert_eq!(ValueMessage::decode(&data), Ok(message));
         assert!((2..data.len()).all(|end| ValueMessage::decode(&data.slice(..end)).is_err()));
     }

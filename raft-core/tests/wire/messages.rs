@@ -1,5 +1,7 @@
 //! The frames of Raft's messages and of the side messages, and the JSON that programs send for us.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 use serde::de::DeserializeOwned;
 
@@ -10,9 +12,10 @@ use crate::integrity::Acknowledged;
 use crate::membership::{LearnerGoal, Member, Membership};
 use crate::message::{AppendResult, Message};
 use crate::recording::{check, variants};
+use crate::side_message::{Attempt, Report, RoundTrip, Signal, Stance};
 use crate::space::DiskReport;
 use crate::state_machine::SpacePriority;
-use crate::types::{ClusterId, Entry, Index, LogPosition, Payload};
+use crate::types::{ClusterId, Entry, Index, LogPosition, NodeId, Payload, Term};
 use crate::values::ValueId;
 use crate::write::SnapshotMeta;
 
@@ -88,12 +91,14 @@ fn the_messages_of_raft_keep_their_bytes() {
         "read-index" => ReadIndex,
         "read-index-reply" => ReadIndexReply { index: Some(Index(9)) },
         "read-index-refusal" => ReadIndexReply { index: None },
+        "side" => Side(Side(Bytes::new())),
     );
-    check("raft", bodies, frame, body_in);
+    // The next test has the side messages.
+    check("raft", bodies.into_iter().filter(|(_, it)| it.side().is_none()), frame, body_in);
 }
 
 fn check_side(group: &str, samples: impl IntoIterator<Item = (&'static str, SideMessage)>) {
-    let decode = |it: &Bytes| SideMessage::decode(body_in(it).value_message().unwrap()).unwrap();
+    let decode = |it: &Bytes| body_in(it).side().unwrap().decode().unwrap();
     check(group, samples, |it| frame(&it.encode()), decode);
 }
 

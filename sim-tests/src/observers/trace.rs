@@ -196,15 +196,15 @@ impl<A: App> TraceEvent<'_, A> {
         }
     }
 
-    /// Whether this is about a message that carries values or asks for them, which is no part of Raft.
+    /// Whether this is about a side message, which is no part of Raft.
     #[inline(always)]
-    pub fn is_about_values(&self) -> bool {
+    pub fn is_about_side_message(&self) -> bool {
         match self {
             TraceEvent::InFlight { message, .. }
             | TraceEvent::OnMachine(
                 _,
                 MachineEvent::Sent(message) | MachineEvent::Delivered { message, .. },
-            ) => message.body.value_message().is_some(),
+            ) => message.body.side().is_some(),
             _ => false,
         }
     }

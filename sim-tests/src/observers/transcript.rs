@@ -200,6 +200,7 @@ impl fmt::Debug for BriefBody<'_> {
                 let (position, body_bytes) = (meta.position, meta.body_bytes);
                 write!(f, "{position} {offset}+{} of {body_bytes}", data.len())
             }
+            Body::Side(side) => write!(f, "{} bytes", side.0.len()),
             other => write!(f, "{other:?}"),
         }
     }

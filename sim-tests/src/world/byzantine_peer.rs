@@ -106,12 +106,7 @@ pub(super) fn invalid_message(message: &Message, raft: &Raft, rng: &mut Rng) -> 
         Body::TimeoutNow { last } => last.index = Index(HUGE_INDEX),
         // An answer to a request that was never sent: no request has an id this large.
         Body::ReadIndexReply { .. } => invalid.id |= 1 << 63,
-        Body::PreVote { .. }
-        | Body::PreVoteReply { .. }
-        | Body::RequestVote { .. }
-        | Body::VoteReply { .. }
-        | Body::Heartbeat { .. }
-        | Body::ReadIndex => return None,
+        _ => return None,
     }
     Some(invalid)
 }

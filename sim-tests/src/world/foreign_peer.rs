@@ -8,8 +8,9 @@
 
 use bytes::{BufMut, BytesMut};
 use raft_core::codec::encode_frame;
-use raft_core::message::{Body, Message};
+use raft_core::message::{Body, Message, Side};
 use raft_core::types::{ClusterId, Term};
+use raft_core::write::SnapshotMeta;
 
 use crate::rng::Rng;
 
@@ -40,6 +41,11 @@ fn make_contradictory(message: &mut Message, rng: &mut Rng) {
     match &mut message.body {
         Body::InstallSnapshot { meta, offset, .. } => {
             *offset = offset.wrapping_add(meta.body_bytes).wrapping_add(1)
+        }
+        // A chunk of no snapshot.
+        Body::Side(Side(data)) => {
+            let (meta, data) = (SnapshotMeta::default(), data.clone());
+            message.body = Body::InstallSnapshot { meta, offset: 0, data };
         }
         Body::Append { prev, .. } if rng.coin() => prev.term = Term(u64::MAX),
         _ if rng.coin() => message.term = Term(0),

@@ -510,7 +510,7 @@ impl<A: App> World<A> {
             }
         };
         let is_astray = matches!(event, TraceEvent::OnMachine(it, _) if self.hosts[it].is_astray);
-        if !event.is_about_values() && !is_astray {
+        if !event.is_about_side_message() && !is_astray {
             record_violation(self.invariants.observe(self.now, &event, &view));
             record_violation(self.mark_detector.observe(self.now, &event, &view));
         }

@@ -595,7 +595,7 @@ impl Shared {
             )));
         }
         self.check_sender_and_receiver(Some(cluster), Some(message.from), Some(message.to))?;
-        if message.body.value_message().is_some() {
+        if message.body.side().is_some() {
             self.deliver(vec![message]);
             return Ok(None);
         }

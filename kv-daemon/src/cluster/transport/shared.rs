@@ -92,7 +92,7 @@ impl Shared {
         let Some(kind) = StreamKind::of(&message.body) else {
             // Snapshot chunks and values do not travel on a stream: separate tasks send them. In a
             // full queue, a new message replaces the oldest.
-            let (queue, task) = match message.body.value_message() {
+            let (queue, task) = match message.body.side() {
                 Some(_) => (&peer.value_messages, PeerTask::Values),
                 None => (&peer.next_chunk, PeerTask::Snapshots),
             };

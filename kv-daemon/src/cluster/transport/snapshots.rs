@@ -116,7 +116,7 @@ async fn send_chunk(
     let connection = match kept_connection {
         Some(kept_connection) if !kept_connection.sender.is_closed() => kept_connection,
         _ => {
-            let hint = chunk.body.value_message().and_then(|_| lock(&peer.address_hint).clone());
+            let hint = chunk.body.side().and_then(|_| lock(&peer.address_hint).clone());
             kept_connection.insert(match hint {
                 Some(address) => {
                     open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)?

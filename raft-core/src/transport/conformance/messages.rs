@@ -14,6 +14,7 @@ use crate::message::{Body, Message};
 use crate::node::lock;
 use crate::transport::{Endpoint, Transport};
 use crate::types::{Entry, Index, LogPosition, NodeId, Payload, Term};
+use crate::values::ValueMessage;
 use crate::write::SnapshotMeta;
 
 /// A message might be lost, so it is sent again after this time.
@@ -90,6 +91,7 @@ fn check_every_message_kind_arrives(one: &TestNode, two: &TestNode) -> Result<()
         append(&large_payload.slice(..10)),
         append(&large_payload),
         Body::InstallSnapshot { meta, offset: 0, data: large_payload.slice(..1 << 20) },
+        ValueMessage::Answer(vec![large_payload.slice(..10)]).encode(),
     ];
     let sent: Vec<Message> = (1..).zip(bodies).map(|(id, body)| message(id, body)).collect();
     for message in &sent {

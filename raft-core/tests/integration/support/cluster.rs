@@ -13,8 +13,7 @@ use bytes::Bytes;
 use raft_core::config::Config;
 use raft_core::consensus::event::{ReadRefusal, RoleName, Status, TransferFailure};
 use raft_core::consensus::invariants;
-use raft_core::internal::is_probe;
-use raft_core::message::Message;
+use raft_core::message::{Message, Side};
 use raft_core::proposals::Outcome;
 use raft_core::replica::{Input, MembershipFailure, Replica, SnapshotFailure, Work};
 use raft_core::types::{
@@ -257,8 +256,8 @@ impl Cluster {
                 self.check_acknowledgement(&message);
             }
             let is_lost = self.cut_links.contains(&(message.from, message.to));
-            let is_heartbeat =
-                message.body.kind().starts_with("heartbeat") || is_probe(&message.body);
+            let is_heartbeat = message.body.kind().starts_with("heartbeat")
+                || message.body.side().is_some_and(Side::is_probe_or_echo);
             if self.keeps_transcript && (!is_heartbeat || self.shows_heartbeats) {
                 let remark = if is_lost { " (lost)" } else { "" };
                 self.transcript.push(format!("{}{remark}", print::message(&message)));

@@ -42,7 +42,7 @@ fn body(body: &Body) -> String {
         Body::HeartbeatReply { round, matched, received, .. } => {
             format!("heartbeat-reply {round}, matched {matched}, received {received}")
         }
-        _ if body.value_message().is_some() => "side message".to_owned(),
+        Body::Side(_) => "side message".to_owned(),
         Body::InstallSnapshot { meta, offset, data } => format!(
             "snapshot {} bytes {offset}..{} of {}",
             meta.position,
@@ -57,6 +57,7 @@ fn body(body: &Body) -> String {
         Body::ReadIndex => "read index?".to_string(),
         Body::ReadIndexReply { index: Some(index) } => format!("read index {index}"),
         Body::ReadIndexReply { index: None } => "no read index".to_string(),
+        _ => body.kind().to_owned(),
     }
 }
 

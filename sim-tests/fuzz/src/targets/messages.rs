@@ -17,6 +17,7 @@ use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::integrity::Notice;
+use raft_core::message::{Body, Side};
 use raft_core::repair;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
@@ -149,7 +150,7 @@ pub fn repair(input: &[u8]) -> bool {
     answer.is_ok()
         | repair::Query::decode(input).is_ok()
         | Fingerprint::decode(&[input, &hash].concat()).is_some()
-        | matches!(Notice::decode(&Bytes::copy_from_slice(input)), Some(Ok(_)))
+        | Notice::decode(&Body::Side(Side(Bytes::copy_from_slice(input)))).is_some()
 }
 
 /// Encodes a command. Returns `None` for commands that only `kv-service` itself encodes.

@@ -96,6 +96,6 @@ pub fn manifest(input: &[u8]) -> bool {
 pub fn value_messages(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let Ok(message) = ValueMessage::decode(&bytes) else { return false };
-    assert_eq!(message.encode().value_message(), Some(&bytes));
+    assert_eq!(message.encode().side().map(|it| &it.0), Some(&bytes));
     true
 }

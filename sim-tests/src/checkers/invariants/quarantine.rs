@@ -57,7 +57,7 @@ impl Quarantine {
         self.question_id = self.question_id.or(question.map(|it| it.id));
         let is_silent = sent
             .iter()
-            .all(|it| it.body.value_message().is_some() || matches!(it.body, Body::PreVote { .. }));
+            .all(|it| it.body.side().is_some() || matches!(it.body, Body::PreVote { .. }));
         ensure(is_silent && (raft.term(), raft.log().last()) == self.at_start, Rule::I14, || {
             format!(
                 "{} takes part, and only {:?} vouch for its disk",
@@ -69,5 +69,5 @@ impl Quarantine {
 }
 
 fn notice_in(message: &Message) -> Option<Notice> {
-    Notice::decode(message.body.value_message()?)?.ok()
+    Notice::decode(&message.body)
 }

@@ -11,7 +11,7 @@ use raft_core::cluster::{self, ChangeInput, Contact};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::consensus::event::RoleName;
 use raft_core::internal::{Jobs, ReplicaDriver};
-use raft_core::message::{Body, Message};
+use raft_core::message::{Body, Message, Side};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
 use raft_core::state_machine::StateMachine;
@@ -162,7 +162,7 @@ impl<A: App> World<A> {
             .faults
             .has_foreign_peer
             .then(|| foreign_peer::foreign_frame(running.cluster, &message, &mut host.rng));
-        let invalid = if host.faults.has_byzantine_peer && message.body.value_message().is_none() {
+        let invalid = if host.faults.has_byzantine_peer && message.body.side().is_none() {
             byzantine_peer::invalid_message(&message, running.replica.raft(), &mut host.rng)
         } else {
             None
@@ -257,7 +257,7 @@ impl<A: App> World<A> {
                 );
             }
             let running = self.hosts[machine].running_mut().expect("the node runs during its pass");
-            let is_raft = message.body.value_message().is_none() && !is_dropped;
+            let is_raft = message.body.side().is_none() && !is_dropped;
             running.replica.step(local_now, Input::Receive(message));
             if is_raft {
                 self.emit_on_machine(machine, MachineEvent::MessageProcessed);
@@ -571,7 +571,7 @@ impl<A: App> World<A> {
         self.hash.add_frame(&frame);
         self.emit_on_machine(machine, MachineEvent::Sent(message));
         let Some(to) = self.machine_of_node(message.to) else { return };
-        if let Some(request) = message.body.value_message().filter(|_| leads) {
+        if let Some(Side(request)) = message.body.side().filter(|_| leads) {
             self.hosts[to].disk.excuse_losses_of(&self.hosts[machine].disk, request);
         }
         if matches!(message.body, Body::TimeoutNow { .. }) {

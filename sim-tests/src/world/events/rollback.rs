@@ -23,7 +23,7 @@ impl<A: App> World<A> {
         mut frame: BytesMut,
     ) -> Option<()> {
         let (cluster, message) = FrameDecoder::new(FRAME_BYTES_MAX).decode(&mut frame).ok()??;
-        Notice::decode(message.body.value_message()?)?.ok().filter(|it| *it == Notice::Question)?;
+        Notice::decode(&message.body).filter(|it| *it == Notice::Question)?;
         let answer = Witness::load(self.hosts[machine].dir()?.disk())?.answer(cluster, &message)?;
         encode_frame(cluster, &answer, &mut frame);
         let (copy_id, to) = (self.last_delivery_id, self.machine_of_node(answer.to)?);

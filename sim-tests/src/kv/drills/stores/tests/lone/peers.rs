@@ -6,12 +6,11 @@ use kv_service::store::shared::SharedStore;
 use raft_core::cluster::Settings;
 use raft_core::integrity::{Acknowledged, Notice};
 use raft_core::membership::{MEMBERS_MAX, Member, Membership};
-use raft_core::message::{Body, Message};
+use raft_core::message::{Body, Message, Side};
 use raft_core::node::form;
 use raft_core::repair::{Repair, Source, Step};
 use raft_core::replica::Input;
 use raft_core::types::{LogPosition, NodeId, Term, Time};
-use raft_core::write::SnapshotMeta;
 
 use super::{Checked, Directory, Node, OPTIONS, restored, text};
 
@@ -19,8 +18,7 @@ use super::{Checked, Directory, Node, OPTIONS, restored, text};
 fn a_malformed_or_misaddressed_notice_is_counted_and_not_answered() -> Checked {
     let (dir, _) = &restored()?;
     let (mut node, question) = (dir.start()?, Notice::Question.encode());
-    let malformed =
-        Body::InstallSnapshot { meta: SnapshotMeta::default(), offset: u64::MAX, data: "?".into() };
+    let malformed = Body::Side(Side("?".into()));
     for (from, to, body) in [(2, 1, malformed), (2, 3, question.clone()), (1, 1, question)] {
         node.step(Input::Receive(Message { to: NodeId(to), ..message(from, 0, body) }));
     }
@@ -117,7 +115,7 @@ impl Node {
     fn ask(&mut self) -> Checked<Vec<(u64, Notice)>> {
         self.idle()?;
         self.step(Input::Receive(message(2, 0, Notice::Question.encode())));
-        let notice = |it: &Message| Some((it.id, Notice::decode(it.body.value_message()?)?.ok()?));
+        let notice = |it: &Message| Some((it.id, Notice::decode(&it.body)?));
         Ok(self.replica.take_work().send.iter().filter_map(notice).collect())
     }
 }
