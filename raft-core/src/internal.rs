@@ -18,7 +18,6 @@ pub use crate::node::survivors::{Merge, Survivors};
 use crate::node::{Handle, OpenedNode};
 use crate::repair::Source;
 pub use crate::repair::witness::Witness;
-pub use crate::replica::jobs::{Jobs, ReplicaDriver};
 pub use crate::replica::lag::Lag;
 pub use crate::replica::leadership::{SETTLE_TIME, SlowNode};
 pub use crate::replica::requests::ReadKind;
@@ -72,7 +71,7 @@ pub fn begin_aside(node: &mut OpenedNode) {
     node.stands_aside = true;
 }
 
-/// See [`ReplicaDriver::stand_aside`].
+/// See [`Replica::stand_aside`](crate::replica::Replica::stand_aside).
 pub fn stand_aside<S: StateMachine>(node: &Handle<S>, stands_aside: bool) {
     node.shared.stands_aside.store(stands_aside, Ordering::Relaxed);
 }

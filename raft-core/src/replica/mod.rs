@@ -106,16 +106,15 @@
 mod admission;
 mod apply;
 mod context;
+mod driving;
 mod healing;
 mod inbound;
-pub(crate) mod jobs;
 pub(crate) mod lag;
 pub(crate) mod leadership;
 mod levels;
 mod log_limit;
 mod membership_changes;
 mod old_copy;
-mod released;
 pub(crate) mod requests;
 pub(crate) mod setup;
 mod snapshots;
@@ -131,7 +130,6 @@ use std::mem;
 use admission::{Proposal, ProposalQueue};
 use context::Context;
 use healing::Healing;
-use jobs::ReplicaDriver;
 use lag::LagMeter;
 use leadership::Leadership;
 use log_limit::LogLimit;
@@ -283,6 +281,7 @@ impl<S: StateMachine> Replica<S> {
     /// see [`Work`].
     pub fn take_work(&mut self) -> Work<S::Reply> {
         self.collect_work();
+        self.collect_file_work();
         mem::take(&mut self.work)
     }
 
@@ -290,6 +289,7 @@ impl<S: StateMachine> Replica<S> {
     /// `used_work`, and collects its next work in that memory.
     pub fn exchange_work(&mut self, mut used_work: Box<Work<S::Reply>>) -> Box<Work<S::Reply>> {
         self.collect_work();
+        self.collect_file_work();
         used_work.clear();
         mem::replace(&mut self.work, used_work)
     }
@@ -350,6 +350,17 @@ impl<S: StateMachine> Replica<S> {
             self.lag.measure(&self.cx);
         }
         self.requests.membership_changes.drain_answers_into(&mut self.work.membership_results);
+    }
+
+    /// Adds the work on files. A table is stored even after the replica has ended.
+    fn collect_file_work(&mut self) {
+        self.work.acknowledged = self.guard.take_unstored();
+        if self.end_cause.is_none() {
+            self.work.may_publish_snapshot = mem::take(&mut self.snapshots.is_confirmed);
+            if let Some(values) = &mut self.values {
+                self.work.value_jobs = values.take_jobs();
+            }
+        }
     }
 
     /// The time at which the caller must next pass in [`Input::Wake`]. That time is now if more

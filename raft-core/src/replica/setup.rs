@@ -3,6 +3,7 @@
 use super::Replica;
 use super::log_limit::LogLimit;
 use super::old_copy::RollbackGuard;
+use super::values::Values;
 use crate::config::Config;
 use crate::log_writer::LogWriter;
 use crate::state_machine::StateMachine;
@@ -42,12 +43,13 @@ impl Setup {
         }
         guard_disk(&mut replica, storage.snapshots())?;
         if let Some(found) = found_values {
-            replica.keep_values(found?);
+            replica.values = Some(Box::new(Values::new(replica.cx.now, found?)));
         }
         replica.log_limit = LogLimit::new(self.log_bytes_max);
         let log_writer = LogWriter::new(storage);
         if self.watches_space {
-            replica.watch_space(log_writer.space_gauge().clone());
+            replica.space.watch(&replica.cx, log_writer.space_gauge().clone());
+            replica.read_gauge();
         }
         Ok((replica, log_writer))
     }

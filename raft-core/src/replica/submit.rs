@@ -24,7 +24,6 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Replica;
-use super::jobs::ReplicaDriver;
 use crate::consensus::event::ProposalRefusal;
 use crate::proposals::{Outcome, UnknownOutcomeCause};
 use crate::state_machine::StateMachine;
@@ -113,7 +112,7 @@ pub struct Submissions<R> {
     /// This node might have missed replies up to this index. Either it restored a snapshot instead
     /// of applying their entries, or it evicted the replies from `recent_replies`.
     replies_missed_through: Index,
-    /// This node and its [`led_term`](ReplicaDriver::led_term), if it has one.
+    /// This node and its [`led_term`](Replica::led_term), if it has one.
     lead: Option<(NodeId, Term)>,
     /// Why the node has ended; `None` while it runs.
     end_cause: Option<UnknownOutcomeCause>,

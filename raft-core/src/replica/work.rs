@@ -8,11 +8,13 @@ use bytes::Bytes;
 use crate::consensus::event::{
     ChunkRequest, MembershipChange, MembershipRefusal, Note, ReadRefusal, TransferFailure,
 };
+use crate::integrity::Acknowledged;
 use crate::membership::Membership;
 use crate::message::Message;
 use crate::proposals::{Outcome, UnknownOutcomeCause};
 use crate::state_machine::SnapshotSource;
 use crate::types::{AdminRequestId, Index, LogPosition, NodeId, ProposalId, ReadId, Time, WriteId};
+use crate::value_job::ValueJob;
 use crate::write::{SnapshotMeta, Write};
 
 /// Something that happened to a replica.
@@ -108,6 +110,7 @@ pub enum Input {
 /// The work that results from the steps since the last `Replica::take_work`. The caller may carry
 /// out all of it immediately and in any order. The only exception is that writes must happen in the
 /// order of their ids.
+#[non_exhaustive]
 pub struct Work<R> {
     /// A write to make durable; answer with [`Input::Persisted`].
     pub write: Option<Write>,
@@ -137,6 +140,15 @@ pub struct Work<R> {
     /// Why the state machine could not be restored from a snapshot on disk. The node has no state
     /// to serve and must stop. Reported once.
     pub restore_error: Option<String>,
+    /// Work on the files of values. These jobs report by themselves.
+    #[doc(hidden)]
+    pub value_jobs: Vec<ValueJob>,
+    /// A table to store.
+    #[doc(hidden)]
+    pub acknowledged: Option<Acknowledged>,
+    /// The answer to [`Replica::confirm_snapshot`](super::Replica::confirm_snapshot).
+    #[doc(hidden)]
+    pub may_publish_snapshot: bool,
 }
 
 /// A request to read a piece of a snapshot, to restore the state machine. A piece is one block of
@@ -201,8 +213,13 @@ impl<R> Work<R> {
             membership_results,
             decision_notes,
             restore_error,
+            value_jobs,
+            acknowledged,
+            may_publish_snapshot,
         } = self;
         (*write, *restore_piece_request, *snapshot_job, *restore_error) = (None, None, None, None);
+        (*acknowledged, *may_publish_snapshot) = (None, false);
+        value_jobs.clear();
         send.clear();
         follower_chunk_requests.clear();
         proposal_outcomes.clear();
@@ -229,6 +246,9 @@ impl<R> Default for Work<R> {
             membership_results: Vec::new(),
             decision_notes: Vec::new(),
             restore_error: None,
+            value_jobs: Vec::new(),
+            acknowledged: None,
+            may_publish_snapshot: false,
         }
     }
 }

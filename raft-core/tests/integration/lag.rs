@@ -1,7 +1,7 @@
 //! A node knows for how long it has got nothing done, although it hears from its leader.
 
 use bytes::Bytes;
-use raft_core::internal::{Lag, ReplicaDriver};
+use raft_core::internal::Lag;
 use raft_core::message::Body;
 use raft_core::types::{NodeId, Time};
 use raft_core::write::SnapshotMeta;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use raft_core::internal::ReplicaDriver;
 use raft_core::replica::{Input, Replica};
 use raft_core::types::{NodeId, Time};
 

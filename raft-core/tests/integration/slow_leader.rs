@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use raft_core::internal::ReplicaDriver;
 use raft_core::message::Side;
 use raft_core::replica::Replica;
 use raft_core::transport::stream::{Outgoing, StreamKind};

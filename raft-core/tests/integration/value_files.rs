@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::config::Config;
+use raft_core::internal::Setup;
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
@@ -178,7 +179,7 @@ impl Process {
         }
         log.take_removal_job().map_or(Ok(()), |job| FileRemover::default().run(job))?;
         log.reserve_job().into_iter().for_each(|job| job.run());
-        replica.take_value_jobs().into_iter().for_each(|mut job| while job.step(&snapshots) {});
+        work.value_jobs.into_iter().for_each(|mut job| while job.step(&snapshots) {});
         inputs.into_iter().for_each(|input| replica.step(now, input));
         Ok(work.send)
     }
@@ -216,13 +217,16 @@ impl Cluster {
         }
         let (storage, recovered) = Storage::open(disk, dir.meta(), storage_options()).unwrap();
         let (id, seed, map) = (dir.meta().node_id, id.0 + self.now.0, Map::new());
-        let found = storage.snapshots().open_values(&map.values).unwrap();
         let config = Config { id, seed, chunk_bytes: 600, ..options().config };
-        let mut replica = Replica::new(config, recovered, map, 1000, self.now);
         let reader = SnapshotFileReader::new(storage.snapshots().clone());
-        let log = LogWriter::new(storage);
-        replica.keep_values(found);
-        replica.watch_space(log.space_gauge().clone());
+        let setup = Setup {
+            config,
+            waiting_max: 1000,
+            defers_state_calls: false,
+            log_bytes_max: None,
+            watches_space: true,
+        };
+        let (replica, log) = setup.assemble((storage, recovered), map, self.now).unwrap();
         self.running.insert(node, Process { replica, log, reader });
     }
 
@@ -723,7 +727,7 @@ fn a_malformed_message_is_refused() {
     let too_much = Message { from: NodeId(2), to: NodeId(1), term: Term(99), id: 1, body };
     cluster.input(0, Input::Receive(too_much));
     let replica = &mut cluster.running.get_mut(&0).unwrap().replica;
-    assert!(replica.take_value_jobs().is_empty() && replica.raft().status().is_ready_leader);
+    assert!(replica.take_work().value_jobs.is_empty() && replica.raft().status().is_ready_leader);
 }
 
 #[test]

@@ -32,7 +32,6 @@ use kv_service::store::Compacted;
 use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::{Interruption, Watch};
-use raft_core::internal::ReplicaDriver;
 use raft_core::types::Time;
 
 use super::Inconsistency;

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
-use raft_core::internal::{
-    Batch, BatchResult, ReadKind, ReplicaDriver, Retry, SubmissionId, Update,
-};
+use raft_core::internal::{Batch, BatchResult, ReadKind, Retry, SubmissionId, Update};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::types::{Index, LogPosition, ProposalId, ReadId, Term, Time};
 

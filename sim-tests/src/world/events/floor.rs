@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::ReplicaDriver;
 use raft_core::level::{LevelReports, UpgradeStep};
 use raft_core::membership::Membership;
 use raft_core::replica::Input;

@@ -10,7 +10,6 @@ use bytes::BytesMut;
 use raft_core::cluster::{self, ChangeInput, Contact};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{Jobs, ReplicaDriver};
 use raft_core::message::{Body, Message, Side};
 use raft_core::node::InboxLimits;
 use raft_core::replica::Input;
@@ -318,7 +317,7 @@ impl<A: App> World<A> {
         if A::IS_EMBEDDED {
             self.finish_embedded_pass(machine, work);
         }
-        self.begin_jobs(machine);
+        self.begin_jobs(machine, work);
         self.tend_trust(machine, &work.send);
         if !work.proposal_outcomes.is_empty() {
             self.answer_proposals(machine, work);
@@ -366,17 +365,16 @@ impl<A: App> World<A> {
         self.schedule_raft_wake(machine);
     }
 
-    fn begin_jobs(&mut self, machine: Machine) {
+    fn begin_jobs(&mut self, machine: Machine, work: &mut AppWork<A>) {
         let has_queries = self.has_queries(machine);
         let Some(running) = self.hosts[machine].running_mut() else { return };
-        let Jobs { state, values, acknowledged, may_publish_snapshot } =
-            running.replica.take_jobs(has_queries);
-        values.into_iter().for_each(|job| self.begin_value_job(machine, job));
+        let state = running.replica.take_state_job(has_queries);
+        work.value_jobs.drain(..).for_each(|job| self.begin_value_job(machine, job));
         state.into_iter().for_each(|job| self.begin_state_job(machine, job));
-        if may_publish_snapshot {
+        if work.may_publish_snapshot {
             self.schedule_snapshot_step(machine, true);
         }
-        if let Some((table, dir)) = acknowledged.zip(self.hosts[machine].dir()) {
+        if let Some((table, dir)) = work.acknowledged.take().zip(self.hosts[machine].dir()) {
             trust::store_acknowledged(&**dir.disk(), &table);
         }
     }

@@ -9,7 +9,7 @@ use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{FIRST_STATE_FILE, ReplicaDriver, Setup, keep_first_state};
+use raft_core::internal::{FIRST_STATE_FILE, Setup, keep_first_state};
 use raft_core::log_writer::SnapshotFileReader;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;

@@ -59,7 +59,7 @@ impl<A: App> World<A> {
         if running.downtime_after_stop.replace(downtime).is_some() {
             return;
         }
-        raft_core::internal::ReplicaDriver::announce_stop(&mut running.replica);
+        running.replica.announce_stop();
         let raft = running.replica.raft();
         let is_only_voter = raft.log().membership().voters().len() < 2;
         if raft.role_name() != RoleName::Leader || is_only_voter {

@@ -8,7 +8,7 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
-use raft_core::internal::{ReplicaDriver, has_refused_overwrite};
+use raft_core::internal::has_refused_overwrite;
 use raft_core::replica::Input;
 use raft_core::storage::disk::Disk;
 use raft_core::types::Time;

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::internal::{ReplicaDriver, StateJob};
+use raft_core::internal::StateJob;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
 use raft_core::values::ValueId;
 

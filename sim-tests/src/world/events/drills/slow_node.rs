@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use raft_core::internal::{ReplicaDriver, SETTLE_TIME};
+use raft_core::internal::SETTLE_TIME;
 use raft_core::replica::Input;
 
 use super::ailments::Ailment::{self, *};

@@ -2,7 +2,7 @@
 
 use kv_service::store::shared::SharedStore;
 use raft_core::consensus::event::ProposalRefusal::{Busy, NoSpace};
-use raft_core::internal::{ReplicaDriver, STALL_TIMEOUT, Setup};
+use raft_core::internal::{STALL_TIMEOUT, Setup};
 
 use super::{Checked, Directory, Node, restored, text};
 

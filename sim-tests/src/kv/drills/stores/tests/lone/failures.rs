@@ -7,9 +7,7 @@ use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 use raft_core::consensus::event::ProposalRefusal::{Busy, NotLeader, Stopped};
 use raft_core::consensus::event::{ReadRefusal, TransferFailure};
-use raft_core::internal::{
-    BatchResult, ReadKind, ReplicaDriver, Retry, SubmissionId, Submissions, Update,
-};
+use raft_core::internal::{BatchResult, ReadKind, Retry, SubmissionId, Submissions, Update};
 use raft_core::node::{OpenError, RecoverError, form_with_state};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::{Input, SnapshotFailure};

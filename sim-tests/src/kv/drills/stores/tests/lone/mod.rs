@@ -23,7 +23,7 @@ use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::config::Config;
 use raft_core::consensus::event::ProposalRefusal;
-use raft_core::internal::{ReplicaDriver, Setup, check_presence};
+use raft_core::internal::{Setup, check_presence};
 use raft_core::log_writer::{LogWriter, SnapshotFileReader};
 use raft_core::membership::{Member, Membership};
 use raft_core::node::form;
@@ -240,13 +240,12 @@ impl<S: StateMachine> Node<S> {
             }
             inputs.push(Input::SnapshotWritten(writer.finish()?));
         }
-        let jobs = self.replica.take_jobs(false);
-        if let Some(job) = jobs.state {
+        if let Some(job) = self.replica.take_state_job(false) {
             let state = self.replica.deferred_state().as_mut().expect("no thread has taken it");
             let report = job.run(state, || false);
             self.replica.finish_state_job(self.now, report);
         }
-        for mut job in jobs.values {
+        for mut job in work.value_jobs.drain(..) {
             while job.step(&self.snapshots) {}
         }
         inputs.into_iter().for_each(|it| self.step(it));
