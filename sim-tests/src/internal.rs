@@ -9,7 +9,7 @@ use raft_core::types::LogPosition;
 
 use crate::app::OpId;
 use crate::app::simple::SimpleApp;
-use crate::plan::{ClientOp, OpKind, Script};
+use crate::plan::{ClientOp, OpKind};
 
 const RECENT_COMMANDS_MAX: usize = 8;
 
@@ -18,11 +18,6 @@ const RECENT_COMMANDS_MAX: usize = 8;
 pub struct Journal {
     count: u64,
     recent: VecDeque<Bytes>,
-}
-
-/// The script of a seed for a [`Journal`].
-pub fn library_script(seed: u64) -> Script {
-    Script::generate_for_library(seed)
 }
 
 impl StateMachine for Journal {

@@ -20,14 +20,14 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
-use sim_tests::internal::{Journal, library_script};
+use sim_tests::internal::Journal;
 use sim_tests::kv::Kv;
 use sim_tests::observers::report::Report;
 use sim_tests::observers::summary::RunSummary;
 use sim_tests::observers::transcript;
-use sim_tests::plan::{Script, ShrunkScript};
+use sim_tests::plan::{Plan, ShrinkResult, generate_for_library, generate_for_service, shrink};
 use sim_tests::rules::Violation;
-use sim_tests::run::CheckedApp;
+use sim_tests::run::{self, CheckedApp};
 
 /// A fast allocator, because a run makes millions of small allocations; see
 /// `docs/decisions/allocator.md`.
@@ -108,7 +108,7 @@ fn main() -> ExitCode {
     }
     let run_one = if args.library { run_one::<Journal> } else { run_one::<Kv> };
     let result = match (&args.seed, &args.plan) {
-        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), script_of(*seed, args.library)),
+        (Some(seed), _) => run_one(&args, &format!("seed {seed}"), plan_of(*seed, args.library)),
         (None, Some(file)) => match read_plan(file) {
             Ok(plan) => run_one(&args, &file.display().to_string(), plan),
             Err(why) => Err(why.into()),
@@ -125,18 +125,18 @@ fn main() -> ExitCode {
     }
 }
 
-fn script_of(seed: u64, is_for_library: bool) -> Script {
-    if is_for_library { library_script(seed) } else { Script::generate(seed) }
+fn plan_of(seed: u64, is_for_library: bool) -> Plan {
+    if is_for_library { generate_for_library(seed) } else { generate_for_service(seed) }
 }
 
 fn replay_option(is_for_library: bool) -> &'static str {
     if is_for_library { " --library" } else { "" }
 }
 
-fn read_plan(file: &PathBuf) -> Result<Script, String> {
+fn read_plan(file: &PathBuf) -> Result<Plan, String> {
     let text = fs::File::open(file).and_then(kv_service::text::json::read);
     let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
-    let plan: Script = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
+    let plan: Plan = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
     match plan.validation_error() {
         Some(why) => Err(format!("{}: {why}", file.display())),
         None => Ok(plan),
@@ -145,7 +145,7 @@ fn read_plan(file: &PathBuf) -> Result<Script, String> {
 
 /// Runs one plan, or prints it (`--show`) or shrinks it (`--shrink`). Returns `false` if the run
 /// broke a rule or was not deterministic.
-fn run_one<A: CheckedApp>(args: &Args, name: &str, plan: Script) -> Result<bool, Box<dyn Error>> {
+fn run_one<A: CheckedApp>(args: &Args, name: &str, plan: Plan) -> Result<bool, Box<dyn Error>> {
     if args.show {
         write!(io::stdout(), "{plan}")?;
         return Ok(true);
@@ -153,15 +153,15 @@ fn run_one<A: CheckedApp>(args: &Args, name: &str, plan: Script) -> Result<bool,
     if args.shrink {
         return shrink_plan::<A>(args, name, &plan);
     }
-    let second_run = args.twice.then(|| plan.clone().run::<A>());
+    let second_run = args.twice.then(|| run::run::<A>(plan.clone()));
     let summary = match &args.html {
         Some(file) => {
-            let (summary, page) = plan.run_with_html_page::<A>(name);
+            let (summary, page) = run::run_with_html_page::<A>(plan, name);
             fs::write(file, page).map_err(|error| format!("{}: {error}", file.display()))?;
             summary
         }
-        None if args.trace => plan.run_with_transcript::<A>(),
-        None => plan.run::<A>(),
+        None if args.trace => run::run_with_transcript::<A>(plan),
+        None => run::run::<A>(plan),
     };
     let mut out = io::stdout().lock();
     match &summary.failure {
@@ -189,22 +189,22 @@ const SHRINK_TIME_MAX: Duration = Duration::from_secs(55);
 fn shrink_plan<A: CheckedApp>(
     args: &Args,
     name: &str,
-    plan: &Script,
+    plan: &Plan,
 ) -> Result<bool, Box<dyn Error>> {
     // Silence panics: many of the smaller plans may panic, and only the final violation matters.
     std::panic::set_hook(Box::new(|_| {}));
     let start = Instant::now();
-    let run = |plan: &Script| {
-        let summary = plan.clone().run::<A>();
+    let run = |plan: &Plan| {
+        let summary = run::run::<A>(plan.clone());
         (summary.failure, Duration::from_nanos(summary.ended_at.0))
     };
-    let shrunk = plan.shrink(run, || SHRINK_TIME_MAX < start.elapsed());
+    let shrunk = shrink(plan, run, || SHRINK_TIME_MAX < start.elapsed());
     let mut out = io::stdout().lock();
-    let Some(ShrunkScript { script: shrunk_plan, violation, run_count, .. }) = shrunk else {
+    let Some(ShrinkResult { plan: shrunk_plan, violation, run_count }) = shrunk else {
         writeln!(out, "{name}: ok, nothing to shrink")?;
         return Ok(true);
     };
-    let file = args.out.join(format!("{}.small.plan", plan.seed()));
+    let file = args.out.join(format!("{}.small.plan", plan.seed));
     fs::create_dir_all(&args.out)?;
     fs::write(&file, shrunk_plan.to_string())?;
     let (events_before, events_after) = (plan.line_count(), shrunk_plan.line_count());
@@ -251,8 +251,8 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         return;
                     }
                     let seed = first_seed.wrapping_add(seed_offset);
-                    let plan = script_of(seed, args.library);
-                    if args.several_clusters && plan.cluster_count() == 1 {
+                    let plan = plan_of(seed, args.library);
+                    if args.several_clusters && plan.clusters == 1 {
                         bar.inc(1);
                         continue;
                     }
@@ -264,7 +264,7 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                     if runs_both && summary.failure.is_none() && is_deterministic {
                         let second;
                         (second, is_deterministic) =
-                            run_seed::<Journal>(args, &library_script(seed));
+                            run_seed::<Journal>(args, &generate_for_library(seed));
                         summary.marks.merge(second.marks);
                         if second.failure.is_some() || !is_deterministic {
                             (summary.failure, summary.ended_at) = (second.failure, second.ended_at);
@@ -272,9 +272,9 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
                         }
                     }
                     let mut report = report.lock().expect("the report's lock is not poisoned");
-                    report.add_script(&plan, summary, cpu_time);
+                    report.add(&plan, summary, cpu_time);
                     if !is_deterministic {
-                        report.nondeterministic_seeds.push(seed);
+                        report.add_nondeterministic(&plan);
                     }
                     if args.failures <= report.failure_count() {
                         has_enough_failures.store(true, Ordering::Relaxed);
@@ -293,10 +293,10 @@ fn run_many(args: &Args) -> Result<bool, Box<dyn Error>> {
 }
 
 /// Also returns whether a second run had the same result, if one is asked for.
-fn run_seed<A: CheckedApp>(args: &Args, plan: &Script) -> (RunSummary, bool) {
-    let run = if args.trace { Script::run_with_silent_tracing::<A> } else { Script::run::<A> };
+fn run_seed<A: CheckedApp>(args: &Args, plan: &Plan) -> (RunSummary, bool) {
+    let run = if args.trace { run::run_with_silent_tracing::<A> } else { run::run::<A> };
     let summary = run(plan.clone());
-    let is_deterministic = !args.twice || plan.clone().run::<A>() == summary;
+    let is_deterministic = !args.twice || run::run::<A>(plan.clone()) == summary;
     (summary, is_deterministic)
 }
 
@@ -331,7 +331,7 @@ fn print_report(
     for (seed, Violation { rule, details }, at) in &report.failures {
         let file = args.out.join(format!("{seed}.plan"));
         fs::create_dir_all(&args.out)?;
-        fs::write(&file, script_of(*seed, is_of_library(*seed)).to_string())?;
+        fs::write(&file, plan_of(*seed, is_of_library(*seed)).to_string())?;
         let at = at.as_secs_f64();
         writeln!(out, "\nseed {seed}: {rule:?} is broken after {at:.6} s\n{details}")?;
         let option = replay_option(is_of_library(*seed));

@@ -4,8 +4,9 @@
 #![cfg(feature = "kv")]
 
 use sim_tests::kv::Kv;
-use sim_tests::observers::marks::AddedMark::{self, *};
-use sim_tests::plan::Script;
+use sim_tests::observers::marks::CoverageMark::{self, *};
+use sim_tests::plan::Plan;
+use sim_tests::run::run;
 
 const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
 
@@ -107,14 +108,14 @@ fn a_new_node_does_not_start_beside_a_release_below_the_floor() {
     assert!(2 <= expect(&lines, &[StartHeldBack]), "too few writes succeed");
 }
 
-/// Runs the script, which must break no rule and hit these marks. Returns how many writes succeeded.
-fn expect(lines: &[String], marks: &[AddedMark]) -> u64 {
+/// Runs the plan, which must break no rule and hit these marks. Returns how many writes succeeded.
+fn expect(lines: &[String], marks: &[CoverageMark]) -> u64 {
     let text = lines.join("\n");
-    let script: Script = text.parse().unwrap_or_else(|why| panic!("{why}:\n{text}"));
-    let summary = script.run::<Kv>();
+    let plan: Plan = text.parse().unwrap_or_else(|why| panic!("{why}:\n{text}"));
+    let summary = run::<Kv>(plan);
     assert_eq!(summary.failure, None, "\n{text}");
     for mark in marks {
-        assert!(summary.marks.contains_added(*mark), "never: {}\n{text}", mark.description());
+        assert!(summary.marks.contains(*mark), "never: {}\n{text}", mark.description());
     }
     summary.counts.writes_acknowledged
 }

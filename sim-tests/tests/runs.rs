@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use sim_tests::kv::Kv;
 use sim_tests::observers::marks::CoverageMark;
-use sim_tests::plan::{Plan, Script, generate};
+use sim_tests::plan::{Plan, generate, generate_for_service};
 use sim_tests::run;
 
 /// Runs up to 100 seeds: as many as fit into `SIM_SECONDS` (by default 8).
@@ -25,7 +25,7 @@ fn fixed_seeds_pass() {
         if 5 <= seed && time_max <= started_at.elapsed() {
             break;
         }
-        let summary = Script::generate(seed).run::<Kv>();
+        let summary = run::run::<Kv>(generate_for_service(seed));
         assert_eq!(summary.failure, None, "seed {seed}: cargo sim {seed} --trace");
     }
 }
@@ -45,8 +45,8 @@ fn plans_that_once_failed_pass() {
             text.starts_with("# "),
             "{name} must begin with a comment that explains the failure"
         );
-        let script: Script = text.parse().unwrap_or_else(|why| panic!("{name}: {why}"));
-        let summary = script.run::<Kv>();
+        let plan: Plan = text.parse().unwrap_or_else(|why| panic!("{name}: {why}"));
+        let summary = run::run::<Kv>(plan);
         assert_eq!(summary.failure, None, "{name} fails again");
     }
 }
@@ -101,8 +101,8 @@ fn three_clusters_become_four_and_three_again_whichever_leader_crashes() {
 fn a_seed_gives_the_same_summary_twice() {
     let seed_with_moves = (0..).find(|seed| 1 < generate(*seed).clusters);
     for seed in (0..4).chain(seed_with_moves) {
-        let first = Script::generate(seed).run::<Kv>();
-        let second = Script::generate(seed).run::<Kv>();
+        let first = run::run::<Kv>(generate_for_service(seed));
+        let second = run::run::<Kv>(generate_for_service(seed));
         assert_eq!(first, second, "seed {seed}");
     }
 }
@@ -118,7 +118,7 @@ fn a_plan_from_its_text_gives_the_same_run() {
 #[test]
 fn another_process_gives_the_same_hash() {
     for seed in [1, 6] {
-        let in_process_summary = Script::generate(seed).run::<Kv>();
+        let in_process_summary = run::run::<Kv>(generate_for_service(seed));
         let child_output =
             Command::new(env!("CARGO_BIN_EXE_sim")).arg(seed.to_string()).output().unwrap();
         let stdout = String::from_utf8(child_output.stdout).unwrap();
@@ -133,14 +133,14 @@ fn another_process_gives_the_same_hash() {
 #[test]
 fn tracing_changes_nothing() {
     assert_eq!(
-        Script::generate(9).run::<Kv>(),
-        Script::generate(9).run_with_silent_tracing::<Kv>()
+        run::run::<Kv>(generate_for_service(9)),
+        run::run_with_silent_tracing::<Kv>(generate_for_service(9))
     );
 }
 
 #[test]
 fn printing_the_transcript_changes_nothing() {
-    let untraced_summary = Script::generate(6).run::<Kv>();
+    let untraced_summary = run::run::<Kv>(generate_for_service(6));
     let child_output =
         Command::new(env!("CARGO_BIN_EXE_sim")).args(["6", "--trace"]).output().unwrap();
     let stdout = String::from_utf8(child_output.stdout).unwrap();

@@ -127,9 +127,8 @@ pub trait App: Sized + fmt::Debug + 'static {
     fn empty_state_up_to_level(_level_max: u32) -> Self::State {
         Self::empty_state()
     }
-    /// The request for an operation of the plan (the script of a simulated run). `id` is unique, so
-    /// values that contain it are unique too. `last_answer` is the last answer that this client got
-    /// about the operation's key.
+    /// The request for an operation of the plan. `id` is unique, so values that contain it are
+    /// unique too. `last_answer` is the last answer that this client got about the operation's key.
     fn make_request(op: &ClientOp, id: OpId, last_answer: Option<&Self::Answer>) -> Self::Request;
     /// Whether the request can change the state.
     fn is_write(request: &Self::Request) -> bool;

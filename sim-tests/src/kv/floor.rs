@@ -86,8 +86,7 @@ fn to_answers(reports: &LevelReports) -> Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observers::marks::AddedMark;
-    use crate::plan::Script;
+    use crate::observers::marks::CoverageMark;
 
     /// `tests/floor.rs` adds a crash at each step.
     #[test]
@@ -97,8 +96,8 @@ mod tests {
         let text = format!(
             "{{\"voters\":1,\"fault_phase\":\"8s\",\"levels\":{{{programs}}}}}\n{{\"at\":\"4s\",{upgrade}}}"
         );
-        let summary = text.parse::<Script>().unwrap().run::<Kv>();
+        let summary = crate::run::run::<Kv>(text.parse().unwrap());
         assert_eq!(summary.failure, None);
-        assert!(summary.marks.contains_added(AddedMark::OldDataRose));
+        assert!(summary.marks.contains(CoverageMark::OldDataRose));
     }
 }

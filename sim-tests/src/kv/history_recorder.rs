@@ -28,7 +28,7 @@ pub struct HistoryRecorder {
     stagings: [Staging; CLUSTERS_MAX as usize],
     marks: CoverageMarks,
     /// Checks the moves of keys between clusters. Created when the first command is applied. Stays
-    /// `None` if the plan (the script of the run) has only one cluster.
+    /// `None` if the plan has only one cluster.
     move_checker: Option<MoveChecker>,
 }
 

@@ -17,7 +17,7 @@ use twox_hash::XxHash64;
 
 use super::app::Kv;
 use crate::app::App;
-use crate::observers::marks::{AddedMark, CoverageMarks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 
 #[derive(Default)]
 pub(super) struct Staging {
@@ -44,11 +44,11 @@ impl Staging {
                     self.uploads.remove(&finish.upload);
                 }
                 let Some(values) = values else {
-                    marks.hit_added(AddedMark::UploadLackedChunks);
+                    marks.hit(CoverageMark::UploadLackedChunks);
                     return if is_unprepared { Ok(None) } else { Err("lacks chunks".to_owned()) };
                 };
                 if !finish.ranking.is_empty() && !is_unprepared {
-                    marks.hit_added(AddedMark::ValuesRanked);
+                    marks.hit(CoverageMark::ValuesRanked);
                 }
                 with_values(&finish, values, marks)?
             }
@@ -58,7 +58,7 @@ impl Staging {
                         self.uploads.entry(upload).or_default().extend((first..).zip(chunks));
                     }
                     FileCommand::Abandon(upload) => drop(self.uploads.remove(&upload)),
-                    FileCommand::Convert => marks.hit_added(AddedMark::ValuesConverted),
+                    FileCommand::Convert => marks.hit(CoverageMark::ValuesConverted),
                     _ => {}
                 }
                 return Ok(None);
@@ -67,7 +67,7 @@ impl Staging {
         match is_unprepared.then(|| transaction_of(&command)).flatten() {
             None => Ok(Some(command)),
             Some(transaction) if orders_values(&transaction) => {
-                marks.hit_added(AddedMark::RankingOutdated);
+                marks.hit(CoverageMark::RankingOutdated);
                 Ok(None)
             }
             Some(_) => Err("is refused, although it has all its chunks".to_owned()),
@@ -92,7 +92,7 @@ fn with_values(
     marks: &mut CoverageMarks,
 ) -> Result<Bytes, String> {
     let Some(mut transaction) = transaction_of(&finish.command) else {
-        marks.hit_added(AddedMark::PieceUploaded);
+        marks.hit(CoverageMark::PieceUploaded);
         return Ok(finish.command.clone());
     };
     // An idempotency key stands before the transaction.

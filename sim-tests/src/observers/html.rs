@@ -16,7 +16,7 @@ use super::summary::RunSummary;
 use super::trace::{DeliveryId, Exit, LossReason, MachineEvent, OpEnd, TraceEvent};
 use super::{Observer, View, transcript};
 use crate::app::App;
-use crate::plan::{MACHINES_MAX, Machine, Script};
+use crate::plan::{MACHINES_MAX, Machine, Plan};
 use crate::rules::{CheckResult, Violation};
 
 /// The page of one run.
@@ -98,15 +98,15 @@ const DRAWING_STYLE: &str = include_str!("../../../kv-daemon/src/front/web/drawi
 
 impl Page {
     /// An empty page for a run of this plan.
-    pub fn new(name: &str, mut script: Script) -> Page {
-        let machine_count = usize::from(script.plan.machine_count());
+    pub fn new(name: &str, mut plan: Plan) -> Page {
+        let machine_count = usize::from(plan.machine_count());
         let last_recorded = vec![RecordedState::default(); machine_count];
         let data = PageData { machine_count, last_recorded, ..PageData::default() };
         // The page shows the requests elsewhere, so leave them out of the plan's text.
-        script.plan.ops.clear();
+        plan.ops.clear();
         Page {
             name: name.to_owned(),
-            plan_text: script.to_string(),
+            plan_text: plan.to_string(),
             data: Rc::new(RefCell::new(data)),
         }
     }
@@ -343,9 +343,9 @@ mod tests {
 
     #[test]
     fn a_violation_is_explained_by_its_rule() {
-        let script: Script = r#"{"voters":1,"fault_phase":"1s"}"#.parse().expect("a plan");
-        let mut page = Page::new("test", script.clone());
-        let mut summary = script.run::<Kv>();
+        let plan: Plan = r#"{"voters":1,"fault_phase":"1s"}"#.parse().expect("a plan");
+        let mut page = Page::new("test", plan.clone());
+        let mut summary = run::run::<Kv>(plan);
         let details = "n1@2 commits 5@2 by count".to_owned();
         summary.failure = Some(Violation { rule: Rule::I11, details });
         let html = page.html(&summary);

@@ -11,6 +11,7 @@ use crate::rules::described_enum;
 
 described_enum! {
     /// A rare situation.
+    #[non_exhaustive]
     pub enum CoverageMark;
 
     /// a leader was elected
@@ -290,12 +291,6 @@ described_enum! {
     ClusterRemoved,
     /// another cluster became the coordinator of the shard map
     CoordinatorChanged,
-}
-
-described_enum! {
-    /// A rare situation that only a [`Script`](crate::plan::Script) can reach.
-    #[non_exhaustive]
-    pub enum AddedMark;
 
     // The marks below are about old and new programs, and the level of a cluster.
     /// an upgrade could not be finished, because a member was too old
@@ -610,27 +605,17 @@ described_enum! {
 
 /// A bit set of the marks that one or more runs have hit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct CoverageMarks([u64; (CoverageMark::ALL.len() + AddedMark::ALL.len()).div_ceil(64)]);
+pub struct CoverageMarks([u64; CoverageMark::ALL.len().div_ceil(64)]);
 
 impl CoverageMarks {
     /// Notes that the situation occurred.
     pub fn hit(&mut self, mark: CoverageMark) {
-        self.set_bit(mark as usize);
-    }
-
-    /// Notes that the situation occurred.
-    pub(crate) fn hit_added(&mut self, mark: AddedMark) {
-        self.set_bit(CoverageMark::ALL.len() + mark as usize);
+        self.0[mark as usize / 64] |= 1 << (mark as usize % 64);
     }
 
     /// Whether the situation occurred.
     pub fn contains(self, mark: CoverageMark) -> bool {
-        self.bit(mark as usize)
-    }
-
-    /// Whether the situation occurred.
-    pub fn contains_added(self, mark: AddedMark) -> bool {
-        self.bit(CoverageMark::ALL.len() + mark as usize)
+        self.0[mark as usize / 64] >> (mark as usize % 64) & 1 == 1
     }
 
     /// Adds the marks of another set.
@@ -641,22 +626,6 @@ impl CoverageMarks {
     /// The marks that were not hit.
     pub fn missing(self) -> Vec<CoverageMark> {
         CoverageMark::ALL.iter().copied().filter(|mark| !self.contains(*mark)).collect()
-    }
-
-    /// The description of each mark and whether it was hit. The added marks come last.
-    pub(crate) fn outcomes(self) -> impl Iterator<Item = (&'static str, bool)> {
-        let basic = CoverageMark::ALL.iter().map(move |it| (it.description(), self.contains(*it)));
-        basic.chain(
-            AddedMark::ALL.iter().map(move |it| (it.description(), self.contains_added(*it))),
-        )
-    }
-
-    fn set_bit(&mut self, index: usize) {
-        self.0[index / 64] |= 1 << (index % 64);
-    }
-
-    fn bit(self, index: usize) -> bool {
-        self.0[index / 64] >> (index % 64) & 1 == 1
     }
 }
 
@@ -683,12 +652,6 @@ mod tests {
             marks.merge(one);
             assert!(marks.contains(*mark));
             assert_eq!(marks.missing().len(), CoverageMark::ALL.len() - 1);
-        }
-        for mark in AddedMark::ALL {
-            let mut marks = CoverageMarks::default();
-            marks.hit_added(*mark);
-            let hit = Vec::from_iter(marks.outcomes().filter(|(_, is_hit)| *is_hit));
-            assert_eq!(hit, [(mark.description(), true)]);
         }
         assert_eq!(CoverageMark::LeaderElected.description(), "a leader was elected");
     }

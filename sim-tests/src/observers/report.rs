@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::marks::{CoverageMark, CoverageMarks};
 use super::summary::RunSummary;
-use crate::plan::{Plan, Script};
+use crate::plan::Plan;
 use crate::rules::Violation;
 
 /// The results of many runs.
@@ -33,10 +33,8 @@ pub struct Report {
     /// The coverage marks that at least one run has hit. A coverage mark stands for a rare
     /// situation that the simulation is meant to test, such as a candidate that crashes.
     marks_hit: CoverageMarks,
-    /// How many seeds hit each coverage mark, in the order of [`CoverageMarks::outcomes`].
+    /// How many seeds hit each coverage mark, in the order of [`CoverageMark::ALL`].
     seeds_per_mark: Vec<u64>,
-    /// Whether the added marks count. A plan cannot hit them.
-    has_scripts: bool,
     /// The simulated time of each run.
     simulated_times: Vec<Duration>,
 }
@@ -47,21 +45,11 @@ const MANY_COMMITS_THRESHOLD: u64 = 100;
 impl Report {
     /// Adds a run of this plan, which took `cpu_time` of processor time.
     pub fn add(&mut self, plan: &Plan, summary: RunSummary, cpu_time: Duration) {
-        self.add_run(&plan.clone().into(), summary, cpu_time);
-    }
-
-    /// Adds a run of this script. From then on, the coverage goals include the added marks.
-    pub fn add_script(&mut self, script: &Script, summary: RunSummary, cpu_time: Duration) {
-        self.has_scripts = true;
-        self.add_run(script, summary, cpu_time);
-    }
-
-    fn add_run(&mut self, script: &Script, summary: RunSummary, cpu_time: Duration) {
         let simulated_time = Duration::from_nanos(summary.ended_at.0);
         self.seed_count += 1;
         self.cpu_time += cpu_time;
         self.simulated_times.push(simulated_time);
-        for fault in script.faults.iter().filter(|fault| fault.at <= simulated_time) {
+        for fault in plan.faults.iter().filter(|fault| fault.at <= simulated_time) {
             *self.fault_counts.entry(kind_of(&fault.what)).or_default() += 1;
         }
         self.operation_count += summary.counts.ops;
@@ -69,12 +57,12 @@ impl Report {
         self.seeds_with_many_commits +=
             u64::from(MANY_COMMITS_THRESHOLD <= summary.counts.committed_entries);
         self.marks_hit.merge(summary.marks);
-        self.seeds_per_mark.resize(self.marks().count(), 0);
-        for (hits, (_, is_hit)) in self.seeds_per_mark.iter_mut().zip(summary.marks.outcomes()) {
-            *hits += u64::from(is_hit);
+        self.seeds_per_mark.resize(CoverageMark::ALL.len(), 0);
+        for (hits, mark) in self.seeds_per_mark.iter_mut().zip(CoverageMark::ALL) {
+            *hits += u64::from(summary.marks.contains(*mark));
         }
         if let Some(violation) = summary.failure {
-            self.failures.push((script.seed(), violation, simulated_time));
+            self.failures.push((plan.seed, violation, simulated_time));
         }
     }
 
@@ -91,9 +79,9 @@ impl Report {
 
     /// The coverage goals that these runs missed. Meaningful only for many seeds.
     pub fn coverage_gaps(&self) -> Vec<String> {
-        let missing = self.marks().filter(|(_, is_hit)| !is_hit);
+        let missing = self.marks_hit.missing().into_iter();
         let mut gaps: Vec<String> =
-            missing.map(|(description, _)| format!("never: {description}")).collect();
+            missing.map(|mark| format!("never: {}", mark.description())).collect();
         if 2 * self.seeds_with_many_commits < self.seed_count {
             let (with_many_commits, seeds) = (self.seeds_with_many_commits, self.seed_count);
             gaps.push(format!("only {with_many_commits} of {seeds} seeds committed {MANY_COMMITS_THRESHOLD} entries"));
@@ -107,8 +95,8 @@ impl Report {
             "{:.1} simulated hours, {} faults, {} of {} marks, {} failures",
             hours(self.total_simulated_time()),
             self.fault_counts.values().sum::<u64>(),
-            self.marks().filter(|(_, is_hit)| *is_hit).count(),
-            self.marks().count(),
+            CoverageMark::ALL.len() - self.marks_hit.missing().len(),
+            CoverageMark::ALL.len(),
             self.failure_count()
         )
     }
@@ -145,16 +133,10 @@ impl Report {
 
     /// Prints in how many seeds each mark was hit.
     pub fn print_marks(&self, out: &mut impl Write) -> io::Result<()> {
-        for ((description, _), hits) in self.marks().zip(&self.seeds_per_mark) {
-            writeln!(out, "{hits:6} {description}")?;
+        for (mark, hits) in CoverageMark::ALL.iter().zip(&self.seeds_per_mark) {
+            writeln!(out, "{hits:6} {}", mark.description())?;
         }
         Ok(())
-    }
-
-    /// The description of each mark that counts, and whether it was hit.
-    fn marks(&self) -> impl Iterator<Item = (&'static str, bool)> {
-        let count = if self.has_scripts { usize::MAX } else { CoverageMark::ALL.len() };
-        self.marks_hit.outcomes().take(count)
     }
 
     fn total_simulated_time(&self) -> Duration {
@@ -194,10 +176,7 @@ mod tests {
         let summary = run::<Kv>(plan.clone());
         assert_eq!(summary.failure, None);
         report.add(&plan, summary.clone(), Duration::from_millis(3));
-        let lacks_added_mark = |it: &Report| it.coverage_gaps().concat().contains("too old");
-        assert!(!lacks_added_mark(&report));
-        report.add_script(&plan.clone().into(), summary, Duration::from_millis(3));
-        assert!(lacks_added_mark(&report));
+        report.add(&plan, summary, Duration::from_millis(3));
         assert_eq!(report.failure_count(), 0);
         report.add_nondeterministic(&plan);
         assert_eq!((report.seed_count, report.failure_count()), (2, 1));

@@ -13,7 +13,7 @@ use raft_core::write::{RecoveredState, SnapshotMeta, Write};
 use crate::app::observed::StateDigest;
 use crate::app::task::TaskStep;
 use crate::app::{App, LogIndex, OpId};
-use crate::plan::{AnyFault, ClientOp, Machine, MachineSet};
+use crate::plan::{ClientOp, Fault, Machine, MachineSet};
 
 /// Identifies one copy of a message on the network. A duplicated message has two copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,12 +51,12 @@ pub enum TraceEvent<'a, A: App> {
     /// `None`, a simulated operator runs it.
     TaskStep { machine: Option<Machine>, step: &'a TaskStep<A> },
 
-    // Faults. `fault_index` is an index into `Script::faults`.
+    // Faults. `fault_index` is an index into `Plan::faults`.
     /// A fault is injected. `target` is the affected machine. It is `None` unless the fault is
     /// aimed at a single machine that exists now.
-    Fault { fault_index: usize, fault: &'a AnyFault, target: Option<Machine> },
+    Fault { fault_index: usize, fault: &'a Fault, target: Option<Machine> },
     /// A fault with a duration is reverted.
-    FaultOver { fault_index: usize, fault: &'a AnyFault },
+    FaultOver { fault_index: usize, fault: &'a Fault },
     /// The faults are over. The machines in `quorum` now have to serve their cluster's requests.
     LivenessPhase { quorum: MachineSet },
     /// The run has ended.

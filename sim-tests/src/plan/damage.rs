@@ -6,26 +6,26 @@ use super::sequences::{add, draw_machine};
 use super::*;
 use crate::rng::Rng;
 
-pub(super) fn add_damage(script: &mut Script) {
-    let (mut rng, end) = (Rng::stream(script.plan.seed, "damage", 0), script.plan.fault_phase);
+pub(super) fn add_damage(plan: &mut Plan) {
+    let (mut rng, end) = (Rng::stream(plan.seed, "damage", 0), plan.fault_phase);
     if rng.below(3) == 0 {
-        add(script, Duration::ZERO, AddedFault::RotEverywhere {});
+        add(plan, Duration::ZERO, Fault::RotEverywhere {});
     }
     for _ in 0..if rng.below(4) == 0 { rng.range(1..5) } else { 0 } {
         let (at, target) =
-            (rng.uniform_duration(Duration::ZERO, end), draw_machine(&script.plan, &mut rng));
+            (rng.uniform_duration(Duration::ZERO, end), draw_machine(plan, &mut rng));
         let time = rng.log_uniform_duration(Duration::from_millis(100), Duration::from_secs(8));
         if rng.below(3) == 0 {
             let target = if rng.coin() { Target::Leader } else { target };
-            add(script, at, AddedFault::RollBack { target, lasts: time });
+            add(plan, at, Fault::RollBack { target, lasts: time });
             continue;
         }
         for _ in 0..rng.range(1..5) {
             let (rot, file) =
                 (*rng.pick(&BitRot::ALL), *rng.pick(&[FileKind::Wal, FileKind::Snapshot]));
-            add(script, at, Fault::Rot { target, rot, file });
+            add(plan, at, Fault::Rot { target, rot, file });
         }
-        add(script, at + Duration::from_millis(1), Fault::Stop { target, down: time });
+        add(plan, at + Duration::from_millis(1), Fault::Stop { target, down: time });
     }
     use Drill::*;
     for (order, drill) in [
@@ -37,11 +37,11 @@ pub(super) fn add_damage(script: &mut Script) {
         (6, LostValue),
     ] {
         if rng.below(3) == 0 {
-            add(script, end - Duration::from_millis(order), AddedFault::Drill { drill });
+            add(plan, end - Duration::from_millis(order), Fault::Drill { drill });
         }
     }
-    if script.values.is_some() && rng.coin() {
-        add(script, end - Duration::from_micros(1500), AddedFault::Drill { drill: Removal });
+    if plan.values.is_some() && rng.coin() {
+        add(plan, end - Duration::from_micros(1500), Fault::Drill { drill: Removal });
     }
-    script.faults.sort_by_key(|fault| fault.at);
+    plan.faults.sort_by_key(|fault| fault.at);
 }

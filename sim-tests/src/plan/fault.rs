@@ -1,13 +1,13 @@
-//! All faults that a plan (the script of one simulation run) can contain. A fault with a duration
-//! is reverted when its time is over.
+//! All faults that a plan can contain. A fault with a duration is reverted when its time is over.
 
 use std::time::Duration;
 
 pub use raft_core::storage::simulated_disk::{BitRot, FileKind};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::text::duration;
-use super::{AnyFault, Cluster, Machine, MachineSet, MapChange, MoveRole, MoveStep};
+use super::{Cluster, FillMoment, Machine, MachineSet, MapChange, MoveRole, MoveStep, Program};
 
 /// The machine that a fault affects: a fixed one, or one that is chosen by its role at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -37,6 +37,7 @@ pub enum Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case", deny_unknown_fields)]
 #[expect(missing_docs, reason = "the fields that many faults have are explained once, above")]
+#[non_exhaustive]
 pub enum Fault {
     /// These links have a different quality for a while. If several such faults overlap, the newest
     /// applies.
@@ -223,11 +224,72 @@ pub enum Fault {
         lasts: Duration,
         effect: TriggeredFault,
     },
+    /// An operator installs another program, and restarts the process if one runs. If the program
+    /// refuses a directory that is prepared for a higher level, the machine gets the newest one.
+    Program {
+        target: Target,
+        program: Program,
+        #[serde(with = "duration")]
+        down: Duration,
+    },
+    /// An operator asks a node to raise the level of its cluster. The cluster might refuse that.
+    FinishUpgrade { target: Target },
+    /// Another program takes the free space of a disk that has a size, and gives it back after
+    /// `stays`. The fault waits for its moment for as long as it `lasts`.
+    FillDisk {
+        when: FillMoment,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        #[serde(with = "duration")]
+        stays: Duration,
+        /// Whether the program also takes what the node frees.
+        keeps_filling: bool,
+        /// Whether it takes the inodes instead of the bytes.
+        #[serde(default)]
+        takes_inodes: bool,
+    },
+    /// A pack of values gets a flipped bit or some zeroes, or is cut short.
+    RotPack { target: Target },
+    /// Each job of the state machine takes `call_time`. In a plan with this fault, all nodes call
+    /// their state machines on a thread of its own.
+    SlowState {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        #[serde(with = "duration")]
+        call_time: Duration,
+    },
+    /// The sources of new snapshots fail at some piece.
+    BadSnapshots {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+    },
+    /// When the cluster has recovered from all other faults, it stops, and every disk is damaged.
+    /// Everything keeps one good copy, so the cluster has to recover again.
+    RotEverywhere {},
+    /// Runs after the final checks, in a single cluster that has to recover.
+    Drill { drill: Drill },
+    /// A disk is copied. The copy takes its place in a drill, once the fault has ended.
+    RollBack {
+        target: Target,
+        #[serde(with = "duration")]
+        lasts: Duration,
+    },
+    /// Waits until the target, a leader, has appended `entry` and not committed it.
+    DuringChange {
+        target: Target,
+        entry: ChangeEntry,
+        #[serde(with = "duration")]
+        lasts: Duration,
+        effect: ChangeFault,
+    },
 }
 
 /// A process state so brief that a fault scheduled by time would rarely hit it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum Moment {
     /// The process reads its disk after a start.
     Recovering,
@@ -251,6 +313,22 @@ pub enum Moment {
     Sending,
     /// It is the leader, and has an uncommitted entry that begins or ends a change of the voters.
     ChangingVoters,
+    /// The process records in META that it has prepared a level.
+    PreparingLevel,
+    /// It runs the newest program, in a plan with a floor.
+    Rising(RiseMoment),
+    /// It writes to its log.
+    Writing,
+    /// It packs the values of a snapshot, and has done this many steps.
+    Packing(u8),
+    /// It removes or merges packs, or packs fetched values, and has done this many steps.
+    TendingPacks(u8),
+    /// It takes values from a peer.
+    Fetching,
+    /// It reads values for a peer.
+    SendingValues,
+    /// It has started since the fault began to wait, and has run for this long.
+    Restarted(#[serde(with = "duration")] Duration),
 }
 
 /// What happens when a [`Fault::Triggered`] or [`Fault::DuringMove`] fires.
@@ -272,6 +350,88 @@ pub enum TriggeredFault {
     Rot(BitRot),
     /// As [`Fault::Pause`], for this long.
     Pause(#[serde(with = "duration")] Duration),
+}
+
+/// A story of `world/events/drills`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Drill {
+    /// An old copy from a time when its node was the only voter.
+    LoneCopy,
+    /// An old copy that lacks only the last few entries.
+    RecentCopy,
+    /// A member forms a cluster of its own by mistake.
+    SecondCluster,
+    /// A value has one good copy left.
+    LastCopy,
+    /// A member needs a snapshot, one of whose values its peers have lost.
+    LostValue,
+    /// The only good copy of a value is one that the members are about to give up.
+    Removal,
+    /// State machines hang.
+    HungState,
+    /// Some voters are preferred as the leader, during the faults too.
+    Priority,
+    /// Replicas differ. No drill follows this one.
+    Comparison,
+    /// Clients contend for a lock. This and the next are stories of `kv/drills`.
+    Locks,
+    /// An operator reserves places for members.
+    Reservations,
+    /// A member's folder or directory is another one for a while.
+    Folders,
+    /// Two sharded stores run side by side. A story of `kv/drills`.
+    Stores,
+    /// Rights are given and taken, in this cluster and in a sharded store. A story of `kv/drills`.
+    Rights,
+    /// Nodes are slow. They avoid slow leaders, during the faults too.
+    SlowNode,
+}
+
+/// One of the two entries that change the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeEntry {
+    /// The membership with the old and the new voters.
+    Joint,
+    /// The membership with only the new voters.
+    Final,
+}
+
+/// What happens when a [`Fault::DuringChange`] fires, and for how long. A partition also ends
+/// with its fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeFault {
+    /// A partition leaves the leader a bare majority of the old voters, with few new ones.
+    KeepOldVoters(#[serde(with = "duration")] Duration),
+    /// A partition leaves the leader a bare majority of the new voters, with few old ones.
+    KeepNewVoters(#[serde(with = "duration")] Duration),
+    /// The leader crashes, and its last messages reach only the voters that depart.
+    Crash(#[serde(with = "duration")] Duration),
+}
+
+/// A step on the way to the floor. [`Moment::PreparingLevel`] comes before `Prepared`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RiseMoment {
+    /// The process has not opened its log yet.
+    Waiting,
+    /// It has learned of a leader, or has become that.
+    Replaying,
+    /// As the leader, it asks the members.
+    Asking,
+    /// It has not applied the entry that confirms an old shard map.
+    Confirming,
+    /// Its directory is prepared.
+    Prepared,
+    /// It has not synced the raise.
+    Appended,
+    /// It has synced the raise, and not applied it.
+    Synced,
+    /// It has applied the raise.
+    Risen,
 }
 
 /// What is wrong with a list of peers. These errors are used only in clusters of three machines or
@@ -409,15 +569,52 @@ pub enum WrongFileOrigin {
 }
 
 impl Fault {
-    /// The machine that the fault affects, if it affects a single one. `None` for
-    /// [`Fault::Triggered`], which chooses its machine later, and for faults of links.
+    /// The machine that the fault affects, if it affects a single one. `None` for a fault that waits
+    /// for its moment and chooses its machine then, and for faults of links.
     pub fn target(&self) -> Option<Target> {
-        AnyFault::Basic(*self).target()
+        let target = self.field("target").filter(|_| !self.waits_for_trigger());
+        target.and_then(|it| Target::deserialize(it).ok())
     }
 
     /// The duration of the fault; `None` if the fault is never reverted.
     pub fn lasts(&self) -> Option<Duration> {
-        AnyFault::Basic(*self).lasts()
+        self.field("lasts").and_then(|it| duration::deserialize(it).ok())
+    }
+
+    /// Whether the fault waits for its moment, instead of striking at its time.
+    pub(crate) fn waits_for_trigger(&self) -> bool {
+        matches!(
+            self,
+            Fault::Triggered { .. }
+                | Fault::DuringMove { .. }
+                | Fault::FillDisk { .. }
+                | Fault::DuringChange { .. }
+        )
+    }
+
+    /// The value of a field in the fault's JSON form, if this kind of fault has the field. This
+    /// method and [`Fault::with_edited_values`] work on JSON so that they need no code for each
+    /// kind of fault.
+    fn field(&self, name: &str) -> Option<Value> {
+        self.to_json().get_mut(name).map(Value::take)
+    }
+
+    /// A copy of the fault in which `edit` has been applied to each leaf value of its JSON form.
+    pub(super) fn with_edited_values(&self, mut edit: impl FnMut(&mut Value)) -> Fault {
+        fn edit_leaves(value: &mut Value, edit: &mut dyn FnMut(&mut Value)) {
+            match value {
+                Value::Object(fields) => fields.values_mut().for_each(|it| edit_leaves(it, edit)),
+                Value::Array(items) => items.iter_mut().for_each(|it| edit_leaves(it, edit)),
+                value => edit(value),
+            }
+        }
+        let mut json = self.to_json();
+        edit_leaves(&mut json, &mut edit);
+        Fault::deserialize(json).expect("the edited JSON is still a valid fault")
+    }
+
+    fn to_json(self) -> Value {
+        serde_json::to_value(self).expect("every fault can be serialized")
     }
 }
 

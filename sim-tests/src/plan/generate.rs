@@ -1,4 +1,4 @@
-//! Generates a plan (the script of a simulated run) from a seed.
+//! Generates a plan from a seed.
 //!
 //! Faults are grouped into classes (network, disk, clock and so on), and each class is enabled in
 //! half of the plans. One plan in eight has no class enabled, and one in eight has them all. Rates
@@ -14,8 +14,16 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::app_drills::add_app_drills;
+use super::damage::add_damage;
+use super::generate_floor::add_floor;
+use super::generate_levels::add_levels;
 use super::generate_moves::add_moves;
 use super::scenarios::{PlanLines, ScenarioGenerator};
+use super::sequences::{add_cut_off_submitters, add_sequences};
+use super::space::add_space_limits;
+use super::user_code::add_user_code_faults;
+use super::values::add_values;
 use super::*;
 use crate::rng::Rng;
 
@@ -29,7 +37,32 @@ const USUAL_MACHINES_MAX: u8 = 9;
 /// A disk counts as slow if every sync takes at least this long.
 pub(super) const SLOW_SYNC: Duration = Duration::from_millis(200);
 
-/// Generates the plan for `seed`.
+/// The plan of [`generate()`], with what the key-value service can meet besides: programs, upgrades,
+/// small disks, quotas, sequences of faults, values in files, more damage, and faults of the state
+/// machine.
+pub fn generate_for_service(seed: u64) -> Plan {
+    let mut plan = generate(seed);
+    if !add_floor(&mut plan) {
+        add_levels(&mut plan);
+    }
+    add_space_limits(&mut plan);
+    add_sequences(&mut plan);
+    add_values(&mut plan);
+    add_damage(&mut plan);
+    add_user_code_faults(&mut plan);
+    add_app_drills(&mut plan);
+    plan
+}
+
+/// The plan of [`generate()`], with submitters that are cut off, and faults of the state machine.
+pub fn generate_for_library(seed: u64) -> Plan {
+    let mut plan = generate(seed);
+    add_cut_off_submitters(&mut plan);
+    add_user_code_faults(&mut plan);
+    plan
+}
+
+/// Generates the plan for `seed`, with the faults that suit any application.
 pub fn generate(seed: u64) -> Plan {
     let stream = |name| Rng::stream(seed, name, 0);
     let mut shape_rng = stream("shape");
@@ -120,12 +153,11 @@ pub fn generate(seed: u64) -> Plan {
 fn spread_leader_faults_over_clusters(plan: &mut Plan, rng: &mut Rng) {
     let clusters: Vec<Cluster> = plan.clusters().collect();
     for fault in &mut plan.faults {
-        let edited = AnyFault::Basic(fault.what).with_edited_values(|value| {
+        fault.what = fault.what.with_edited_values(|value| {
             if value == "leader" {
                 *value = json!({ "leader-of": rng.pick(&clusters) });
             }
         });
-        fault.what = *edited.basic().expect("the kind of the fault is the same");
     }
 }
 
@@ -675,5 +707,15 @@ mod tests {
         assert!(50 < count_plans_with(|it| matches!(it, Fault::Rot { .. })));
         assert!(0 < count_plans_with(|it| matches!(it, Fault::Swap { .. })));
         assert!(0 < count_plans_with(|it| matches!(it, Fault::Wipe { .. })));
+    }
+
+    #[test]
+    fn generated_plans_mix_the_kinds_of_upgrades() {
+        let levels = Vec::from_iter((0..400).map(|seed| generate_for_service(seed).levels));
+        let count = |holds: fn(&&LevelSettings) -> bool| levels.iter().filter(holds).count();
+        assert!((110..190).contains(&count(|it| it.rises_at_once && !it.has_floor)));
+        assert!((80..160).contains(&count(|it| it.finishes_at_end && !it.rises_at_once)));
+        assert!((20..60).contains(&count(|it| it.has_floor && it.programs.is_empty())));
+        assert!((50..100).contains(&count(|it| it.has_floor && !it.programs.is_empty())));
     }
 }

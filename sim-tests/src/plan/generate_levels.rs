@@ -7,17 +7,15 @@ use std::time::Duration;
 use super::*;
 use crate::rng::Rng;
 
-pub(super) fn add_levels(script: &mut Script) {
-    let plan = &script.plan;
+pub(super) fn add_levels(plan: &mut Plan) {
     let mut rng = Rng::stream(plan.seed, "levels", 0);
     let kind = rng.below(10);
     if kind < 5 {
-        script.levels.rises_at_once = true;
+        plan.levels.rises_at_once = true;
         return;
     }
     let has_upgrades = kind < 9;
-    let has_faults =
-        script.faults.iter().any(|it| !matches!(it.what.basic(), Some(Fault::Membership { .. })));
+    let has_faults = plan.faults.iter().any(|it| !matches!(it.what, Fault::Membership { .. }));
     let mut lines = LevelFaults { plan, rng, faults: Vec::new() };
     let programs = plan.machines().map(|_| lines.any_program()).collect();
     for cluster in plan.clusters() {
@@ -35,9 +33,9 @@ pub(super) fn add_levels(script: &mut Script) {
         }
     }
     let faults = lines.faults;
-    script.faults.extend(faults.into_iter().filter(|fault| fault.at < plan.fault_phase));
-    script.faults.sort_by_key(|fault| fault.at);
-    script.levels = LevelSettings {
+    plan.faults.extend(faults.into_iter().filter(|fault| fault.at < plan.fault_phase));
+    plan.faults.sort_by_key(|fault| fault.at);
+    plan.levels = LevelSettings {
         programs,
         rises_at_once: false,
         finishes_at_end: has_upgrades,
@@ -48,7 +46,7 @@ pub(super) fn add_levels(script: &mut Script) {
 struct LevelFaults<'a> {
     plan: &'a Plan,
     rng: Rng,
-    faults: Vec<Timed<AnyFault>>,
+    faults: Vec<Timed<Fault>>,
 }
 
 impl LevelFaults<'_> {
@@ -67,7 +65,7 @@ impl LevelFaults<'_> {
                 false => self.any_machine(cluster),
             };
             let at = self.any_time();
-            self.add(at, AddedFault::FinishUpgrade { target });
+            self.add(at, Fault::FinishUpgrade { target });
         }
     }
 
@@ -81,7 +79,7 @@ impl LevelFaults<'_> {
                 self.add_restart(finish_at - lead_time, Target::Machine(machine), Program::Newest);
             }
         }
-        let finish = AddedFault::FinishUpgrade { target: Target::LeaderOf(cluster) };
+        let finish = Fault::FinishUpgrade { target: Target::LeaderOf(cluster) };
         self.add(finish_at, finish);
         for _ in 0..self.rng.below(3) {
             let delay = self.millis(0, 6_000);
@@ -111,8 +109,8 @@ impl LevelFaults<'_> {
             let loss = *self.rng.pick(&[CrashLoss::RandomSectors, CrashLoss::Nothing]);
             let (down, after_disk_ops) = (self.millis(10, 1_000), self.rng.below(8) as u8);
             let effect = TriggeredFault::Crash { down, after_disk_ops, loss };
-            let (target, moment) = (self.any_machine(cluster), AddedMoment::PreparingLevel);
-            self.add(just_before, AddedFault::Triggered { target, moment, lasts, effect });
+            let (target, moment) = (self.any_machine(cluster), Moment::PreparingLevel);
+            self.add(just_before, Fault::Triggered { target, moment, lasts, effect });
         }
         if self.rng.below(3) == 0 {
             let (at, target) = (finish_at + self.millis(0, 1_000), self.any_machine(cluster));
@@ -123,11 +121,11 @@ impl LevelFaults<'_> {
 
     fn add_restart(&mut self, at: Duration, target: Target, program: Program) {
         let down = self.millis(10, 1_000);
-        self.add(at, AddedFault::Program { target, program, down });
+        self.add(at, Fault::Program { target, program, down });
     }
 
-    fn add(&mut self, at: Duration, what: impl Into<AnyFault>) {
-        self.faults.push(Timed { at, what: what.into() });
+    fn add(&mut self, at: Duration, what: Fault) {
+        self.faults.push(Timed { at, what });
     }
 
     fn any_program(&mut self) -> Program {

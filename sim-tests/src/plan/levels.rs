@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Machine;
 
-/// The programs and upgrades of a script. By default, all machines run the newest program, and the
+/// The programs and upgrades of a plan. By default, all machines run the newest program, and the
 /// clusters stay at level 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -5,15 +5,12 @@
 //! any line can be removed, and the rest is still a valid plan. [`shrink()`] relies on that when it
 //! minimises a failing plan.
 //!
-//! A [`Script`] is a plan that can also mix old and new programs. `cargo sim` runs scripts.
-//!
 //! A failed run is saved as a plan and not as a seed, because the same seed gives a different plan
 //! once the generator has changed.
 //!
 //! Machines are numbered from 1 in text (`m1`, `m2`). A machine has a disk, a clock and network
 //! links. The node that runs on a machine gets its id from that machine's disk.
 
-mod any_fault;
 mod app_drills;
 mod damage;
 mod fault;
@@ -26,7 +23,6 @@ mod machines;
 mod moves;
 mod rises;
 mod scenarios;
-mod script;
 mod sequences;
 mod shrink;
 mod space;
@@ -38,21 +34,18 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use any_fault::{
-    AddedFault, AddedMoment, AnyFault, ChangeEntry, ChangeFault, Drill, RiseMoment,
-};
 pub use fault::*;
-pub use generate::generate;
-pub(crate) use levels::{LevelSettings, Program};
+pub use generate::{generate, generate_for_library, generate_for_service};
+pub use levels::{LevelSettings, Program};
 pub use machines::{Cluster, Machine, MachineSet, PerMachine};
 pub use moves::{MapChange, MoveRole, MoveSettings, MoveStep};
-pub use script::Script;
-pub use shrink::{ShrinkResult, ShrunkScript, shrink};
+pub use shrink::{ShrinkResult, shrink};
+pub(crate) use space::BULK_CLIENT;
 #[cfg(feature = "kv")]
 pub(crate) use space::BULK_VALUE_BYTES_MIN;
-pub(crate) use space::{BULK_CLIENT, FillMoment, SpaceSettings};
+pub use space::{FillMoment, SpaceSettings};
 use text::duration;
-pub(crate) use values::ValueSettings;
+pub use values::ValueSettings;
 
 /// The largest number of clusters in a plan.
 pub const CLUSTERS_MAX: u8 = 4;
@@ -66,6 +59,7 @@ const DRIFT_PPM_MAX: u32 = 100_000;
 /// A plan. A field that is missing in the text has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Plan {
     /// The seed of all random choices during the run: delays, jitter, which sectors a crash loses.
     /// In a generated plan, this is the seed from which the plan was generated.
@@ -105,6 +99,12 @@ pub struct Plan {
     /// plan, the faults damage only a minority of each cluster's disks. In other plans, a cluster
     /// is allowed to halt, but must still never give a wrong answer.
     pub recoverable: bool,
+    /// Which programs run, and when the level of the clusters rises.
+    pub levels: LevelSettings,
+    /// The sizes of the disks, and the application's quota.
+    pub space: SpaceSettings,
+    /// If set, the nodes keep large values in files.
+    pub values: Option<ValueSettings>,
     /// The faults. Generated plans have them in the order of their times.
     #[serde(skip)]
     pub faults: Vec<Timed<Fault>>,
@@ -320,6 +320,11 @@ impl Plan {
         }
     }
 
+    /// How many faults and requests there are.
+    pub fn line_count(&self) -> usize {
+        self.faults.len() + self.ops.len()
+    }
+
     fn cluster_size(&self) -> u8 {
         self.voters + self.learners + self.spares
     }
@@ -327,16 +332,11 @@ impl Plan {
     /// Returns an error message if a line names a machine or cluster that does not exist, or if a
     /// clock drifts too much.
     pub fn validation_error(&self) -> Option<String> {
-        self.validation_error_with(&Vec::from_iter(self.faults.iter().copied().map(Timed::from)))
+        self.unknown_name_error().or_else(|| self.drift_error())
     }
 
-    /// Validates the plan as if it had these faults instead of its own.
-    fn validation_error_with(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
-        self.unknown_name_error(faults).or_else(|| self.drift_error(faults))
-    }
-
-    fn drift_error(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
-        let fault_drifts = faults.iter().filter_map(|fault| match fault.what.basic()? {
+    fn drift_error(&self) -> Option<String> {
+        let fault_drifts = self.faults.iter().filter_map(|fault| match &fault.what {
             Fault::Drift { ppm, .. } => Some(ppm),
             _ => None,
         });
@@ -348,7 +348,7 @@ impl Plan {
         Some(format!("a drift of {ppm} ppm; -{DRIFT_PPM_MAX} to {DRIFT_PPM_MAX} are allowed"))
     }
 
-    fn unknown_name_error(&self, faults: &[Timed<AnyFault>]) -> Option<String> {
+    fn unknown_name_error(&self) -> Option<String> {
         let unused_machines =
             (self.machine_count()..MACHINES_MAX).map(|it| Machine(it).to_string());
         let unused_clusters = (self.clusters..MACHINES_MAX).map(|it| Cluster(it).to_string());
@@ -357,7 +357,7 @@ impl Plan {
             let mut words = text.split(|it: char| !it.is_alphanumeric());
             words.find_map(|word| unused_names.iter().find(|name| *name == word))
         };
-        let fault_error = faults.iter().find_map(|Timed { at, what }| {
+        let fault_error = self.faults.iter().find_map(|Timed { at, what }| {
             let text = what.to_string();
             Some(format!("there is no {}: {text} at {at:?}", find_unused_name(&text)?))
         });
@@ -388,6 +388,9 @@ impl Default for Plan {
             disk: DiskLatency::default(),
             encrypted: false,
             recoverable: true,
+            levels: LevelSettings::default(),
+            space: SpaceSettings::default(),
+            values: None,
             faults: Vec::new(),
             ops: Vec::new(),
         }

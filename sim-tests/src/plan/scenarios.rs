@@ -4,7 +4,7 @@
 //! still considers itself the leader, or a snapshot that is still being sent when a newer one is
 //! taken. A scenario combines faults to create such a situation. The scenario's times are multiples
 //! of the election timeout, and its clients send requests to all machines. In the *plan* (the
-//! script of one simulator run), a scenario consists of ordinary faults and requests.
+//! plan of one simulator run), a scenario consists of ordinary faults and requests.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Shrinks a failing plan (the script of a simulated run): finds a plan that breaks the same rule
-//! with fewer faults, fewer requests and smaller numbers.
+//! Shrinks a failing plan: finds a plan that breaks the same rule with fewer faults, fewer requests
+//! and smaller numbers.
 //!
 //! Each fault and each request is one *line* of the plan. The shrinker first removes the lines that
 //! come after the failure or long before it, and replaces settings by their defaults. Then it
@@ -30,18 +30,6 @@ pub struct ShrinkResult {
     pub run_count: u64,
 }
 
-/// The result of shrinking a script.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct ShrunkScript {
-    /// The smaller script.
-    pub script: Script,
-    /// The failure of the smaller script. It breaks the same rule as the original script.
-    pub violation: Violation,
-    /// How many scripts were run.
-    pub run_count: u64,
-}
-
 /// How many seeds to try for a smaller plan, depending on its number of lines.
 const SEEDS_FOR_MANY_LINES: u64 = 1;
 const SEEDS_FOR_FEW_LINES: u64 = 6;
@@ -54,45 +42,31 @@ const FEW_LINES_MAX: usize = 200;
 /// Returns `None` if the plan does not fail.
 pub fn shrink(
     plan: &Plan,
-    mut run: impl FnMut(&Plan) -> (Option<Violation>, Duration),
+    run: impl FnMut(&Plan) -> (Option<Violation>, Duration),
     is_time_up: impl FnMut() -> bool,
 ) -> Option<ShrinkResult> {
-    let run = |script: &Script| run(&script.clone().into_plan());
-    let ShrunkScript { script, violation, run_count } =
-        Script::from(plan.clone()).shrink(run, is_time_up)?;
-    Some(ShrinkResult { plan: script.into_plan(), violation, run_count })
-}
-
-impl Script {
-    /// Shrinks a failing script, as [`shrink()`] does with a plan.
-    pub fn shrink(
-        &self,
-        run: impl FnMut(&Script) -> (Option<Violation>, Duration),
-        is_time_up: impl FnMut() -> bool,
-    ) -> Option<ShrunkScript> {
-        let mut shrinker = Shrinker { run, is_time_up, run_count: 1 };
-        let (violation, failed_at) = (shrinker.run)(self);
-        let mut best = SmallestFailure { script: self.clone(), violation: violation?, failed_at };
-        loop {
-            let before = best.script.clone();
-            shrinker.trim_end(&mut best);
-            shrinker.trim_start(&mut best);
-            shrinker.reset_settings(&mut best);
-            shrinker.remove_lines(&mut best, |script| &mut script.plan.ops);
-            shrinker.remove_lines(&mut best, |script| &mut script.faults);
-            shrinker.trim_end(&mut best);
-            shrinker.reduce_numbers(&mut best);
-            if before == best.script || (shrinker.is_time_up)() {
-                let SmallestFailure { script, violation, .. } = best;
-                return Some(ShrunkScript { script, violation, run_count: shrinker.run_count });
-            }
+    let mut shrinker = Shrinker { run, is_time_up, run_count: 1 };
+    let (violation, failed_at) = (shrinker.run)(plan);
+    let mut best = SmallestFailure { plan: plan.clone(), violation: violation?, failed_at };
+    loop {
+        let before = best.plan.clone();
+        shrinker.trim_end(&mut best);
+        shrinker.trim_start(&mut best);
+        shrinker.reset_settings(&mut best);
+        shrinker.remove_lines(&mut best, |plan| &mut plan.ops);
+        shrinker.remove_lines(&mut best, |plan| &mut plan.faults);
+        shrinker.trim_end(&mut best);
+        shrinker.reduce_numbers(&mut best);
+        if before == best.plan || (shrinker.is_time_up)() {
+            let SmallestFailure { plan, violation, .. } = best;
+            return Some(ShrinkResult { plan, violation, run_count: shrinker.run_count });
         }
     }
 }
 
 /// The smallest plan so far.
 struct SmallestFailure {
-    script: Script,
+    plan: Plan,
     violation: Violation,
     failed_at: Duration,
 }
@@ -105,13 +79,13 @@ struct Shrinker<Run, IsTimeUp> {
 
 impl<Run, IsTimeUp> Shrinker<Run, IsTimeUp>
 where
-    Run: FnMut(&Script) -> (Option<Violation>, Duration),
+    Run: FnMut(&Plan) -> (Option<Violation>, Duration),
     IsTimeUp: FnMut() -> bool,
 {
     /// Replaces the best plan by `candidate` if `candidate` breaks the same rule, with the current
     /// seed or one of the next few seeds. Returns whether the plan was replaced.
-    fn try_candidate(&mut self, best: &mut SmallestFailure, candidate: Script) -> bool {
-        if candidate == best.script {
+    fn try_candidate(&mut self, best: &mut SmallestFailure, candidate: Plan) -> bool {
+        if candidate == best.plan {
             return false;
         }
         let line_count = candidate.line_count();
@@ -121,12 +95,12 @@ where
             if (self.is_time_up)() {
                 return false;
             }
-            let mut script = candidate.clone();
-            script.plan.seed = best.script.plan.seed.wrapping_add(offset);
+            let mut plan = candidate.clone();
+            plan.seed = best.plan.seed.wrapping_add(offset);
             self.run_count += 1;
-            let (violation, failed_at) = (self.run)(&script);
+            let (violation, failed_at) = (self.run)(&plan);
             if let Some(violation) = violation.filter(|it| it.rule == best.violation.rule) {
-                *best = SmallestFailure { script, violation, failed_at };
+                *best = SmallestFailure { plan, violation, failed_at };
                 return true;
             }
         }
@@ -135,25 +109,23 @@ where
 
     /// Removes everything after the failure.
     fn trim_end(&mut self, best: &mut SmallestFailure) {
-        let mut script = best.script.clone();
+        let mut plan = best.plan.clone();
         let end = best.failed_at + Duration::from_millis(1);
-        script.faults.retain(|it| it.at <= end);
-        script.plan.ops.retain(|it| it.at <= end);
-        script.plan.fault_phase = script.plan.fault_phase.min(end);
-        if !self.try_candidate(best, script.clone()) {
+        plan.faults.retain(|it| it.at <= end);
+        plan.ops.retain(|it| it.at <= end);
+        plan.fault_phase = plan.fault_phase.min(end);
+        if !self.try_candidate(best, plan.clone()) {
             // Some failures appear only after the fault phase (the part of the run in which faults
             // are injected) has ended. Try ending that phase shortly after the last line instead.
-            let last_line_time = |script: &Script| {
-                let faults = script.faults.iter().map(|it| it.at);
-                faults.chain(script.plan.ops.iter().map(|it| it.at)).max().unwrap_or_default()
+            let last_line_time = |plan: &Plan| {
+                let faults = plan.faults.iter().map(|it| it.at);
+                faults.chain(plan.ops.iter().map(|it| it.at)).max().unwrap_or_default()
             };
             for after_ms in [1, 100, 2_000, 10_000] {
-                let mut script = best.script.clone();
-                script.plan.fault_phase = script
-                    .plan
-                    .fault_phase
-                    .min(last_line_time(&script) + Duration::from_millis(after_ms));
-                if self.try_candidate(best, script) {
+                let mut plan = best.plan.clone();
+                plan.fault_phase =
+                    plan.fault_phase.min(last_line_time(&plan) + Duration::from_millis(after_ms));
+                if self.try_candidate(best, plan) {
                     return;
                 }
             }
@@ -165,15 +137,14 @@ where
     fn trim_start(&mut self, best: &mut SmallestFailure) {
         for (numerator, denominator) in [(15, 16), (7, 8), (3, 4), (1, 2), (1, 4)] {
             let cut_at = best.failed_at * numerator / denominator;
-            let mut script = best.script.clone();
-            script.faults.retain(|it| cut_at <= it.at);
-            script.plan.ops.retain(|it| cut_at <= it.at);
-            script.faults.iter_mut().for_each(|it| it.at -= cut_at);
-            script.plan.ops.iter_mut().for_each(|it| it.at -= cut_at);
+            let mut plan = best.plan.clone();
+            plan.faults.retain(|it| cut_at <= it.at);
+            plan.ops.retain(|it| cut_at <= it.at);
+            plan.faults.iter_mut().for_each(|it| it.at -= cut_at);
+            plan.ops.iter_mut().for_each(|it| it.at -= cut_at);
             // Add three seconds, because the shortened run has to elect its first leader.
-            script.plan.fault_phase =
-                script.plan.fault_phase.saturating_sub(cut_at) + Duration::from_secs(3);
-            if self.try_candidate(best, script) {
+            plan.fault_phase = plan.fault_phase.saturating_sub(cut_at) + Duration::from_secs(3);
+            if self.try_candidate(best, plan) {
                 return;
             }
         }
@@ -183,20 +154,20 @@ where
     fn remove_lines<T: Clone>(
         &mut self,
         best: &mut SmallestFailure,
-        lines_of: fn(&mut Script) -> &mut Vec<Timed<T>>,
+        lines_of: fn(&mut Plan) -> &mut Vec<Timed<T>>,
     ) {
-        let mut block_len = lines_of(&mut best.script).len();
+        let mut block_len = lines_of(&mut best.plan).len();
         while 0 < block_len {
             let mut from = 0;
             loop {
-                let mut script = best.script.clone();
-                let lines = lines_of(&mut script);
+                let mut plan = best.plan.clone();
+                let lines = lines_of(&mut plan);
                 if lines.len() <= from {
                     break;
                 }
                 let to = lines.len().min(from + block_len);
                 lines.drain(from..to);
-                if !self.try_candidate(best, script) {
+                if !self.try_candidate(best, plan) {
                     from += block_len;
                 }
                 if (self.is_time_up)() {
@@ -209,46 +180,46 @@ where
 
     /// Replaces settings by their defaults, and tries a smaller cluster that starts already formed.
     fn reset_settings(&mut self, best: &mut SmallestFailure) {
-        let changes: [fn(&mut Script); 14] = [
-            |script| script.plan.clusters = 1,
-            |script| script.plan.moves = MoveSettings::default(),
-            |script| script.plan.settings = Settings::default(),
-            |script| script.plan.alternate_limits = None,
-            |script| script.plan.drift_ppm.clear(),
-            |script| script.plan.disk = DiskLatency::default(),
-            |script| script.plan.encrypted = false,
-            |script| script.values = None,
-            |script| {
+        let changes: [fn(&mut Plan); 14] = [
+            |plan| plan.clusters = 1,
+            |plan| plan.moves = MoveSettings::default(),
+            |plan| plan.settings = Settings::default(),
+            |plan| plan.alternate_limits = None,
+            |plan| plan.drift_ppm.clear(),
+            |plan| plan.disk = DiskLatency::default(),
+            |plan| plan.encrypted = false,
+            |plan| plan.values = None,
+            |plan| {
                 // Otherwise a move of values could wait for an upgrade for ever.
-                let finishes_at_end = script.levels.finishes_at_end && script.values.is_some();
-                script.levels = LevelSettings { finishes_at_end, ..LevelSettings::default() };
+                let finishes_at_end = plan.levels.finishes_at_end && plan.values.is_some();
+                plan.levels = LevelSettings { finishes_at_end, ..LevelSettings::default() };
             },
-            |script| script.plan.start = Start::Formed,
-            |script| script.plan.learners = 0,
-            |script| script.plan.spares = 0,
-            |script| script.plan.voters = script.plan.voters.min(3),
-            |script| script.plan.voters = script.plan.voters.min(5),
+            |plan| plan.start = Start::Formed,
+            |plan| plan.learners = 0,
+            |plan| plan.spares = 0,
+            |plan| plan.voters = plan.voters.min(3),
+            |plan| plan.voters = plan.voters.min(5),
         ];
         for change in changes {
-            let mut script = best.script.clone();
-            change(&mut script);
+            let mut plan = best.plan.clone();
+            change(&mut plan);
             // Skip the candidate if a line names a machine or cluster that the change removed.
-            if script.validation_error().is_none() {
-                self.try_candidate(best, script);
+            if plan.validation_error().is_none() {
+                self.try_candidate(best, plan);
             }
         }
     }
 
     /// Reduces durations and sizes.
     fn reduce_numbers(&mut self, best: &mut SmallestFailure) {
-        for fault_index in 0..best.script.faults.len() {
+        for fault_index in 0..best.plan.faults.len() {
             let mut value_count = 0;
-            best.script.faults[fault_index].what.with_edited_values(|_| value_count += 1);
+            best.plan.faults[fault_index].what.with_edited_values(|_| value_count += 1);
             let mut edit = |edit: &mut dyn FnMut(&mut Value)| {
-                let mut script = best.script.clone();
-                script.faults[fault_index].what =
-                    script.faults[fault_index].what.with_edited_values(edit);
-                self.try_candidate(best, script);
+                let mut plan = best.plan.clone();
+                plan.faults[fault_index].what =
+                    plan.faults[fault_index].what.with_edited_values(edit);
+                self.try_candidate(best, plan);
             };
             for divisor in [100, 10, 2] {
                 edit(&mut |value| {
@@ -267,11 +238,11 @@ where
                 });
             }
         }
-        let mut script = best.script.clone();
-        for op in &mut script.plan.ops {
+        let mut plan = best.plan.clone();
+        for op in &mut plan.ops {
             (op.what.size, op.what.key) = (1, 0);
         }
-        self.try_candidate(best, script);
+        self.try_candidate(best, plan);
     }
 }
 

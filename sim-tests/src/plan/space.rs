@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::rng::Rng;
 
-/// The limits of a script. By default there are none.
+/// The limits of a plan. By default there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SpaceSettings {
@@ -43,9 +43,8 @@ impl SpaceSettings {
     }
 }
 
-pub(super) fn add_space_limits(script: &mut Script) {
-    let plan = &mut script.plan;
-    script.space.copies_on_write = Rng::stream(plan.seed, "copy on write", 0).below(3) == 0;
+pub(super) fn add_space_limits(plan: &mut Plan) {
+    plan.space.copies_on_write = Rng::stream(plan.seed, "copy on write", 0).below(3) == 0;
     let mut rng = Rng::stream(plan.seed, "space", 0);
     if rng.below(6) != 0 || !plan.recoverable || generate::SLOW_SYNC <= plan.disk.sync_min {
         return;
@@ -56,7 +55,7 @@ pub(super) fn add_space_limits(script: &mut Script) {
     add_large_values(plan, &mut rng);
 
     // Old data waits for a lost member until its replacement has caught up, and nobody here removes one.
-    let has_old_data = script.levels.has_floor && !script.levels.programs.is_empty();
+    let has_old_data = plan.levels.has_floor && !plan.levels.programs.is_empty();
     let (common_bytes, are_equal) =
         (rng.log_uniform(1200 << 10, 4 << 20), rng.coin() || has_old_data);
     let disk_bytes = plan.machines().map(|_| match rng.below(3) {
@@ -64,11 +63,11 @@ pub(super) fn add_space_limits(script: &mut Script) {
         0 => 32 << 20,
         _ => rng.log_uniform(1200 << 10, 3 << 20),
     });
-    script.space.disk_bytes = disk_bytes.collect();
-    script.space.quota_bytes = (rng.below(3) == 0).then(|| rng.log_uniform(64 << 10, 512 << 10));
+    plan.space.disk_bytes = disk_bytes.collect();
+    plan.space.quota_bytes = (rng.below(3) == 0).then(|| rng.log_uniform(64 << 10, 512 << 10));
     let mut inode_rng = Rng::stream(plan.seed, "inodes", 0);
     for _ in 0..rng.log_uniform(0, 10) {
-        let what = AddedFault::FillDisk {
+        let what = Fault::FillDisk {
             when: draw_moment(plan, &mut rng),
             lasts: plan.fault_phase,
             stays: rng.log_uniform_duration(Duration::from_secs(1), plan.fault_phase * 10),
@@ -76,9 +75,9 @@ pub(super) fn add_space_limits(script: &mut Script) {
             takes_inodes: inode_rng.below(3) == 0,
         };
         let at = rng.uniform_duration(Duration::from_millis(1), plan.fault_phase);
-        script.faults.push(Timed { at, what: what.into() });
+        plan.faults.push(Timed { at, what });
     }
-    script.faults.sort_by_key(|fault| fault.at);
+    plan.faults.sort_by_key(|fault| fault.at);
 }
 
 /// Large values must fit into entries, and be sent and stored in reasonable time.

@@ -10,8 +10,7 @@
 //! ```
 //!
 //! The types [`Plan`], [`Fault`] and [`ClientOp`] define the field names; `serde` reads and writes
-//! them. Lines without an `at` field hold settings. A missing setting has its default. A
-//! [`Script`] has the same text, with the setting `levels` and more kinds of faults.
+//! them. Lines without an `at` field hold settings. A missing setting has its default.
 
 use std::fmt::{self, Display, Formatter};
 use std::str::FromStr;
@@ -21,35 +20,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{
-    AnyFault, CLUSTERS_MAX, ClientOp, Fault, LevelSettings, MACHINES_MAX, Plan, Script, Timed,
-    ValueSettings,
-};
+use super::{CLUSTERS_MAX, ClientOp, Fault, MACHINES_MAX, Plan, Timed};
 
 impl Display for Plan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        Script::from(self.clone()).fmt(f)
-    }
-}
-
-impl Display for Script {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let settings = settings_to_json(self).map_err(|_| fmt::Error)?;
-        let defaults = settings_to_json(&Plan::default().into()).map_err(|_| fmt::Error)?;
+        let settings = serde_json::to_value(self).map_err(|_| fmt::Error)?;
+        let defaults = serde_json::to_value(Plan::default()).map_err(|_| fmt::Error)?;
         writeln!(f, "{}", without_defaults(settings, &defaults))?;
         self.faults.iter().try_for_each(|fault| write_timed(f, fault))?;
-        self.plan.ops.iter().try_for_each(|op| write_timed(f, op))
+        self.ops.iter().try_for_each(|op| write_timed(f, op))
     }
-}
-
-fn settings_to_json(
-    Script { plan, levels, space, values, .. }: &Script,
-) -> serde_json::Result<Value> {
-    let mut settings = serde_json::to_value(plan)?;
-    settings["levels"] = serde_json::to_value(levels)?;
-    settings["space"] = serde_json::to_value(space)?;
-    settings["values"] = serde_json::to_value(values)?;
-    Ok(settings)
 }
 
 /// Removes every field that has its default.
@@ -74,24 +54,6 @@ impl FromStr for Plan {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Plan, String> {
-        let script: Script = text.parse()?;
-        if script.levels != LevelSettings::default()
-            || script.space != Default::default()
-            || script.values.is_some()
-            || script.faults.iter().any(|it| it.what.basic().is_none())
-        {
-            return Err(
-                "a `Plan` has no programs, upgrades or limits; parse this as a `Script`".to_owned()
-            );
-        }
-        Ok(script.into_plan())
-    }
-}
-
-impl FromStr for Script {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Script, String> {
         let mut settings = Map::new();
         let (mut faults, mut ops) = (Vec::new(), Vec::new());
         for (line_index, line) in text.lines().enumerate() {
@@ -105,26 +67,19 @@ impl FromStr for Script {
             match fields.remove("at") {
                 None => settings.extend(fields),
                 Some(at) if fields.contains_key("fault") => {
-                    faults
-                        .push(deserialize_timed::<AnyFault>(at, fields).map_err(error_with_line)?);
+                    faults.push(deserialize_timed::<Fault>(at, fields).map_err(error_with_line)?);
                 }
                 Some(at) => {
                     ops.push(deserialize_timed::<ClientOp>(at, fields).map_err(error_with_line)?)
                 }
             }
         }
-        let levels =
-            settings.remove("levels").map(deserialize_value).transpose()?.unwrap_or_default();
-        let space =
-            settings.remove("space").map(deserialize_value).transpose()?.unwrap_or_default();
-        let values: Option<ValueSettings> =
-            settings.remove("values").map(deserialize_value).transpose()?;
-        if values.is_some_and(|it| {
+        let plan: Plan = deserialize_value(Value::Object(settings))?;
+        if plan.values.is_some_and(|it| {
             !(1..=it.chunk_bytes).contains(&it.threshold_bytes) || 1 << 20 < it.chunk_bytes
         }) {
             return Err("a plan needs 1 <= threshold_bytes <= chunk_bytes <= 1 MiB".to_owned());
         }
-        let plan: Plan = deserialize_value(Value::Object(settings))?;
         let is_cluster_size_valid = (1..=7).contains(&plan.voters) && plan.learners <= 2;
         let machine_count = u32::from(plan.clusters)
             * (u32::from(plan.voters) + u32::from(plan.learners) + u32::from(plan.spares));
@@ -141,7 +96,7 @@ impl FromStr for Script {
         if !(4..=8).contains(&plan.moves.slot_bits) || plan.moves.slots_per_move == 0 {
             return Err("a plan needs 4 to 8 slot bits and at least one slot per move".to_owned());
         }
-        Ok(Script { plan: Plan { ops, ..plan }, levels, space, values, faults })
+        Ok(Plan { faults, ops, ..plan })
     }
 }
 
@@ -160,12 +115,6 @@ fn deserialize_value<T: DeserializeOwned>(value: Value) -> Result<T, String> {
 /// Formats a fault for the transcript (the readable log of a run), for example
 /// `crash target=leader down=500ms after_disk_ops=3 loss=some`.
 impl Display for Fault {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        AnyFault::Basic(*self).fmt(f)
-    }
-}
-
-impl Display for AnyFault {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let text = serde_json::to_string(self).map_err(|_| fmt::Error)?;
         let text = text.trim_start_matches(r#"{"fault":"#).strip_suffix('}').unwrap_or_default();
@@ -260,24 +209,23 @@ mod tests {
     #[test]
     fn generated_plans_survive_a_round_trip() {
         for seed in 0..300 {
-            let plan = Script::generate(seed);
-            let parsed: Script =
+            let plan = crate::plan::generate_for_service(seed);
+            let parsed: Plan =
                 plan.to_string().parse().unwrap_or_else(|why| panic!("{seed}: {why}"));
             assert!(parsed == plan, "seed {seed}: the parsed plan differs");
         }
     }
 
     #[test]
-    fn only_a_script_has_levels() {
+    fn upgrades_survive_a_round_trip() {
         for line in [
             r#"{"levels":{"rises_at_once":true}}"#,
             r#"{"at":"1s","fault":"finish-upgrade","target":"m1"}"#,
             r#"{"at":"1s","fault":"triggered","target":"m1","moment":"preparing-level","lasts":"2s","effect":{"rot":"flip"}}"#,
         ] {
-            assert_eq!(line.parse::<Script>().unwrap().to_string().lines().last(), Some(line));
-            assert!(line.parse::<Plan>().unwrap_err().contains("`Script`"), "{line}");
+            assert_eq!(line.parse::<Plan>().unwrap().to_string().lines().last(), Some(line));
         }
-        let error = r#"{"at":"1s","fault":"finish-upgrade"}"#.parse::<Script>().unwrap_err();
+        let error = r#"{"at":"1s","fault":"finish-upgrade"}"#.parse::<Plan>().unwrap_err();
         assert_eq!(error, "line 1: missing field `target`");
     }
 

@@ -9,8 +9,7 @@ use crate::app::{App, LogIndex, OpId};
 use crate::plan::{ClientOp, Machine};
 
 pub(super) struct Client<A: App> {
-    /// Operations that are due according to the plan (the script of the run), but must wait for the
-    /// open operation to end.
+    /// Operations that are due according to the plan, but must wait for the open operation to end.
     pub(super) queue: VecDeque<ClientOp>,
     pub(super) open_op: Option<OpenOp<A>>,
     /// The machine that the client sends requests to.

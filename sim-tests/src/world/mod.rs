@@ -51,8 +51,7 @@ use crate::observers::marks::CoverageMarks;
 use crate::observers::summary::{Counts, RunSummary};
 use crate::observers::trace::{DeliveryId, MachineEvent, TraceEvent};
 use crate::plan::{
-    AnyFault, BULK_CLIENT, Cluster, LevelSettings, Machine, MachineSet, PerMachine, Plan, Script,
-    SpaceSettings, Start, Timed, ValueSettings,
+    BULK_CLIENT, Cluster, Machine, MachineSet, PerMachine, Plan, SpaceSettings, Start,
 };
 use crate::rng::Rng;
 use crate::rules::{Rule, Violation};
@@ -77,13 +76,8 @@ use view::WorldView;
 
 pub struct World<A: App> {
     plan: Plan,
-    levels: LevelSettings,
-    /// `None` unless both the script and the application have a floor.
+    /// `None` unless both the plan and the application have a floor.
     floor: Option<&'static dyn Floor<A>>,
-    space: SpaceSettings,
-    values: Option<ValueSettings>,
-    /// All faults of the script. `plan.faults` lacks the added ones.
-    faults: Vec<Timed<AnyFault>>,
     /// Whether tracing is on: replicas describe each of their decisions, and `observers` also see
     /// the events that are only details of replication.
     is_traced: bool,
@@ -187,13 +181,13 @@ impl<A: App> World<A> {
     /// # Panics
     ///
     /// If the plan cannot be run ([`Plan::validation_error`]).
-    pub fn new(script: Script) -> World<A> {
-        assert_eq!(script.validation_error(), None, "the plan is invalid");
-        let (levels, faults) = (script.levels.clone(), script.faults.clone());
-        let has_limiter = A::limiter(&A::empty_state(), &script.plan, u64::MAX).is_some();
-        let space = if has_limiter { script.space.clone() } else { SpaceSettings::default() };
-        let values = script.values.filter(|_| A::empty_state().value_store().is_some());
-        let plan = script.into_plan();
+    pub fn new(mut plan: Plan) -> World<A> {
+        assert_eq!(plan.validation_error(), None, "the plan is invalid");
+        // An application runs without the settings that it has no use for.
+        if A::limiter(&A::empty_state(), &plan, u64::MAX).is_none() {
+            plan.space = SpaceSettings::default();
+        }
+        plan.values = plan.values.filter(|_| A::empty_state().value_store().is_some());
         let rng_stream = |name, number| Rng::stream(plan.seed, name, number);
         let machine_count = plan.machine_count();
         let hosts = plan.machines().map(|machine @ Machine(number)| {
@@ -202,16 +196,16 @@ impl<A: App> World<A> {
             if rng_stream("direct", number.into()).below(4) != 0 {
                 enable_direct_io(&disk);
             }
-            if space.copies_on_write {
+            if plan.space.copies_on_write {
                 enable_copy_on_write(&disk);
             }
-            space.disk_bytes.get(usize::from(number)).inspect(|bytes| disk.resize(**bytes));
+            plan.space.disk_bytes.get(usize::from(number)).inspect(|bytes| disk.resize(**bytes));
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);
-            let level_max = levels.first_program_of(machine).level_max(A::LEVEL_MAX);
+            let level_max = plan.levels.first_program_of(machine).level_max(A::LEVEL_MAX);
             Host::new(disk, drift_ppm, level_max, rng_stream("machine", number.into()))
         });
         let last_client = plan.ops.iter().map(|op| op.what.client).max().unwrap_or(0);
-        let last_client = last_client.max(if space.is_limited() { BULK_CLIENT } else { 0 });
+        let last_client = last_client.max(if plan.space.is_limited() { BULK_CLIENT } else { 0 });
         let clients =
             (0..=last_client.max(plan.clusters - 1)).map(|it| Machine(it % machine_count));
         World {
@@ -227,12 +221,8 @@ impl<A: App> World<A> {
             last_delivery_id: DeliveryId(0),
             packets: Vec::new(),
             free_packet_indexes: Vec::new(),
-            active_faults: vec![None; faults.len()],
-            faults,
-            floor: A::floor().filter(|_| levels.has_floor),
-            levels,
-            space,
-            values,
+            active_faults: vec![None; plan.faults.len()],
+            floor: A::floor().filter(|_| plan.levels.has_floor),
             waiting_triggers: Vec::new(),
             machines_with_new_commands: MachineSet::default(),
             agreed_to_form_at: BTreeMap::new(),
@@ -347,7 +337,7 @@ impl<A: App> World<A> {
             let delay = self.rng.uniform_duration(Duration::ZERO, Duration::from_millis(50));
             self.schedule_for_process(machine, delay, ProcessEvent::Start);
         }
-        let faults = (0..).zip(&self.faults);
+        let faults = (0..).zip(&self.plan.faults);
         self.queue.push_planned(
             faults.map(|(index, fault)| (Time(0) + fault.at, Event::BeginFault(index))),
         );

@@ -32,7 +32,7 @@ pub(super) type LinkSet = [MachineSet; MACHINES_MAX as usize];
 
 #[derive(Clone, Copy, Debug)]
 struct LinkFault {
-    /// The number of the fault in the plan (the script of a simulation run).
+    /// The number of the fault in the plan.
     number: usize,
     links: LinkSet,
     effect: LinkEffect,

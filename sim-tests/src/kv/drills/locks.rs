@@ -14,7 +14,7 @@ use kv_service::request::{Answer, Failure, LeaseAction, ListQuery, Reason, Recor
 use raft_core::types::Time;
 
 use crate::kv::Kv;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::world::{ProcessId, Response, Testbed};
 
 const NAME: Bytes = Bytes::from_static(b"lock");
@@ -121,7 +121,7 @@ fn late_call(bed: &mut Bed<'_>) -> Option<Vec<Client>> {
         "a late call has deleted the key of its retry".to_owned()
     })?;
     if !waiter.calls.is_empty() {
-        bed.hit(AddedMark::GaveUpBesideWaiter);
+        bed.hit(CoverageMark::GaveUpBesideWaiter);
     }
     Some(clients.into())
 }
@@ -267,7 +267,7 @@ impl Client {
         let (now, has_given_up) = (bed.now(), call.gives_up_at <= bed.now());
         let Some(store) = bed.state(call.node).cloned() else {
             if call.contender.is_waiting() {
-                bed.hit(AddedMark::WaiterLostNode);
+                bed.hit(CoverageMark::WaiterLostNode);
             }
             self.must_revoke = true;
             self.todo.extend((!has_given_up && self.ttl == LONG_TTL).then_some(Action::Call));
@@ -279,7 +279,7 @@ impl Client {
             _ if bed.is_paused(call.node) => return true,
             _ if has_given_up && call.contender.is_waiting() => {
                 if !self.held.is_empty() {
-                    bed.hit(AddedMark::GaveUpBesideHolder);
+                    bed.hit(CoverageMark::GaveUpBesideHolder);
                 }
                 Input::Aborted
             }
@@ -312,7 +312,7 @@ impl Client {
                 Step::Sleep(pause) => {
                     if !call.contender.is_waiting() {
                         call.failure_count += 1;
-                        bed.hit(AddedMark::WithdrawalRetried);
+                        bed.hit(CoverageMark::WithdrawalRetried);
                     }
                     break Wait::Until(now + pause);
                 }
@@ -336,7 +336,7 @@ impl Client {
         }
         self.held.push(place.clone());
         if !self.released.is_empty() {
-            bed.hit(AddedMark::LockWonAgain);
+            bed.hit(CoverageMark::LockWonAgain);
         }
         if self.ttl == LONG_TTL || bed.rng.coin() {
             self.todo.extend([

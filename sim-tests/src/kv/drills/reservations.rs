@@ -16,7 +16,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Time};
 
 use crate::kv::Kv;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::world::{HeldChange, ProcessId, Response, Testbed};
 
@@ -237,7 +237,7 @@ impl Story<'_, '_> {
             let level = ReadLevel::Linearizable;
             let read = Request::Get { key: "barrier".into(), revision: None, level };
             self.at_barrier.push((self.bed.send(change.leader, read), change));
-            self.bed.hit(AddedMark::ChangeAwaitedReservations);
+            self.bed.hit(CoverageMark::ChangeAwaitedReservations);
         } else {
             self.decide(change);
         }
@@ -249,7 +249,7 @@ impl Story<'_, '_> {
             if is_invitation(&held) {
                 let Ok(claim) = roster.accept(self.id, self.invited.as_ref()?, node) else {
                     if matches!(self.answer, Answer::Delivered) {
-                        self.bed.hit(AddedMark::MovedDuringInvitation);
+                        self.bed.hit(CoverageMark::MovedDuringInvitation);
                     }
                     return None;
                 };
@@ -260,7 +260,7 @@ impl Story<'_, '_> {
             }
         }
         if let Some(claim) = roster.prepare_change(&held.request, &mut held.change) {
-            self.bed.hit(AddedMark::RemovedBeforeClaim);
+            self.bed.hit(CoverageMark::RemovedBeforeClaim);
             // The operator asks again.
             self.propose(held.leader, Some(claim));
         } else {
@@ -277,7 +277,7 @@ impl Story<'_, '_> {
             self.claim.take_if(|(leader, _)| has_joined && leader.machine == view.leader.machine)
         {
             self.next_round_at = now + Roster::ROUND_PAUSE;
-            self.bed.hit(AddedMark::ClaimedAfterInvitation);
+            self.bed.hit(CoverageMark::ClaimedAfterInvitation);
             self.propose(leader, Some(claim));
         }
         if now < self.next_round_at {

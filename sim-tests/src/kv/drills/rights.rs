@@ -19,7 +19,7 @@ use raft_core::types::LogPosition;
 use super::entrances::{check_entrances, enter_after_restart};
 use super::views::{is_open_in_doubt, visible_keys};
 use crate::kv::Kv;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::world::{ProcessId, Response, Testbed};
 use kv_service::request::Reason;
 
@@ -304,7 +304,7 @@ impl Story<'_, '_> {
                 format!("{request:?} gets {result:?}")
             })?;
         }
-        self.bed.hit(AddedMark::LeaseOfOthersRefused);
+        self.bed.hit(CoverageMark::LeaseOfOthersRefused);
         Some(())
     }
 
@@ -360,7 +360,7 @@ impl Story<'_, '_> {
                 format!("a user whose right is {began_in:?} gets {result:?}")
             })?;
             if result.is_err() && began_in == Phase::Revoking {
-                self.bed.hit(AddedMark::RightEndedDuringRequest);
+                self.bed.hit(CoverageMark::RightEndedDuringRequest);
             }
         }
         Some(())

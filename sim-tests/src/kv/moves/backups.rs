@@ -16,7 +16,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
 
 use super::contents::loaded;
-use crate::observers::marks::{AddedMark, CoverageMarks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::plan::Plan;
 use crate::rules::{CheckResult, Rule, Violation, ensure};
 
@@ -71,7 +71,7 @@ impl BackupChecker {
     fn check(self, stores: &[&SharedStore], marks: &mut CoverageMarks) -> CheckResult {
         let in_views = self.views.iter().map(|view| view.paused_at().map(|index| index.0));
         if self.confirmed.iter().zip(in_views).any(|(it, view)| check_pause(*it, view).is_err()) {
-            marks.hit_added(AddedMark::BackupResumedEarly);
+            marks.hit(CoverageMark::BackupResumedEarly);
             return Ok(());
         }
         let unreadable = |error| Violation { rule: Rule::I18, details: format!("{error}") };
@@ -84,7 +84,7 @@ impl BackupChecker {
         }
         let ownerships = Vec::from_iter(ownerships.into_iter().flatten());
         if ownerships.iter().any(|it| it.import().is_some()) {
-            marks.hit_added(AddedMark::BackupDuringMove);
+            marks.hit(CoverageMark::BackupDuringMove);
         }
         let digest = ownerships.iter().map(|it| it.slots_digest()).fold(0, u64::wrapping_add);
         ensure(digest == ownerships[0].digest_of_all_slots(), Rule::I18, || {

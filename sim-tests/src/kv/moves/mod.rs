@@ -52,7 +52,7 @@ use super::app::answer_retention;
 use super::history::History;
 use super::random_transactions::all_operations;
 use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_count};
-use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
 use kv_service::store::command::Command;
@@ -228,7 +228,7 @@ impl MoveChecker {
             MoveEvent::Discarded(id, error @ Some(ImportError::Corrupt))
                 if self.mixed_moves.contains(id) =>
             {
-                self.marks.hit_added(AddedMark::MoveBetweenLayoutsFailed);
+                self.marks.hit(CoverageMark::MoveBetweenLayoutsFailed);
                 *error = None;
             }
             _ => {}
@@ -513,7 +513,7 @@ impl MoveChecker {
                 let level_of =
                     |it| self.clusters[usize::from(cluster_of(it).0)].store.cluster_level();
                 if level_of(&id.from) != level_of(&id.to) {
-                    self.marks.hit_added(AddedMark::MovedBetweenLevels);
+                    self.marks.hit(CoverageMark::MovedBetweenLevels);
                 }
             }
             _ => {}

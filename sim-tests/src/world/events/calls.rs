@@ -11,7 +11,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, ReadId, Time};
 
 use crate::app::{App, Call, CallInput, CallStep, LogIndex};
-use crate::observers::marks::{AddedMark, CoverageMark, CoverageMarks};
+use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::observers::trace::TraceEvent;
 use crate::plan::Machine;
 use crate::world::call::{ActiveCall, CallId, CallStage, Caller};
@@ -102,7 +102,7 @@ impl<A: App> World<A> {
         if let Some((_, member)) = active.probe.take() {
             running.waiting_for_leader.retain(|(call, _)| *call != id);
             match (&step, view.leader) {
-                (CallStep::Forward { .. }, None) => self.marks.hit_added(AddedMark::RequestRelayed),
+                (CallStep::Forward { .. }, None) => self.marks.hit(CoverageMark::RequestRelayed),
                 _ => running.last_failed_relay = member,
             }
         }
@@ -111,7 +111,7 @@ impl<A: App> World<A> {
         {
             match step {
                 CallStep::WaitToRetry { .. } => {
-                    self.marks.hit_added(AddedMark::RequestWaitedBelowFloor)
+                    self.marks.hit(CoverageMark::RequestWaitedBelowFloor)
                 }
                 // A state that is being restored, or that no leader reaches, says nothing about the level of its cluster.
                 CallStep::Forward { .. } if view.is_restoring || view.leader.is_none() => {}
@@ -130,7 +130,7 @@ impl<A: App> World<A> {
             CallStep::Propose(command) => {
                 let limiter = running.limiter.as_ref();
                 if let Some(refusal) = limiter.and_then(|it| it.refusal(active.call.request())) {
-                    self.marks.hit_added(AddedMark::QuotaRefusedWrite);
+                    self.marks.hit(CoverageMark::QuotaRefusedWrite);
                     return self.end_call(id, refusal);
                 }
                 active.stage = CallStage::WaitingForReplica;

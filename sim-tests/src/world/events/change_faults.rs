@@ -6,7 +6,7 @@ use raft_core::membership::Membership;
 use raft_core::types::NodeId;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{
     ChangeEntry, ChangeFault, ClientOp, CrashLoss, Links, Machine, MachineSet, OpKind,
 };
@@ -66,7 +66,7 @@ impl<A: App> World<A> {
         let cut_off: MachineSet =
             voters.filter(|it| *it != leader && !majority.contains(it)).collect();
         if others.iter().count() <= 2 * others.iter().filter(|it| cut_off.contains(*it)).count() {
-            self.marks.hit_added(AddedMark::OldAndNewVotersSplit);
+            self.marks.hit(CoverageMark::OldAndNewVotersSplit);
         }
         let links = self.network.select_links(Links::Split(cut_off), |_| None);
         self.network.begin_fault(fault_index, links, LinkEffect::Cut);

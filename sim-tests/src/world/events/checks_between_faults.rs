@@ -130,7 +130,7 @@ impl<A: App> World<A> {
     /// Whether no fault is active, and all `members` are undamaged, not paused, and have been
     /// running without a restart from time `since` on.
     fn is_calm(&self, members: MachineSet, since: Time) -> bool {
-        let mut faults = self.faults.iter().zip(&self.active_faults);
+        let mut faults = self.plan.faults.iter().zip(&self.active_faults);
         let has_fault =
             faults.any(|(fault, active_on)| active_on.is_some() && !fault.what.waits_for_trigger());
         // A slow-disk fault can have an effect after its end, because a disk call that began during

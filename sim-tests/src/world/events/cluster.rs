@@ -16,7 +16,7 @@ use raft_core::types::{NodeId, ReadId, Time};
 
 use super::membership::CHANGE_TIMEOUT;
 use crate::app::App;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -300,7 +300,7 @@ impl<A: App> World<A> {
             MembershipChange::Add { goal: LearnerGoal::Replacement(_), .. } => {
                 self.marks.hit(CoverageMark::ReplacementAdmitted)
             }
-            MembershipChange::Update { .. } => self.marks.hit_added(AddedMark::NewAddressFound),
+            MembershipChange::Update { .. } => self.marks.hit(CoverageMark::NewAddressFound),
             _ => {}
         }
         let deadline = self.local_time(machine) + CHANGE_TIMEOUT;

@@ -13,7 +13,7 @@ use raft_core::types::{Index, LogPosition, ProposalId, ReadId, Term, Time};
 use crate::app::database::Database;
 use crate::app::{App, CallInput};
 use crate::checkers::submissions::Fate;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{Machine, OpKind};
 use crate::rng::Rng;
 use crate::rules::{CheckResult, Rule, ensure};
@@ -163,9 +163,9 @@ impl<A: App> World<A> {
         let kind = if is_stale { ReadKind::Stale } else { ReadKind::Linearizable };
         running.embedded.new_reads.push_back((id, kind, deadline));
         if running.replica.raft().leader().is_none() {
-            self.marks.hit_added(match is_stale {
-                true => AddedMark::StaleReadWithoutLeader,
-                false => AddedMark::ReadWaitedForLeader,
+            self.marks.hit(match is_stale {
+                true => CoverageMark::StaleReadWithoutLeader,
+                false => CoverageMark::ReadWaitedForLeader,
             });
         }
         self.wake_raft_thread(machine);
@@ -180,7 +180,7 @@ impl<A: App> World<A> {
             let positions =
                 Vec::from_iter(sent.batch.commands.iter().map(|(id, command, term)| {
                     if term.zip(running.replica.led_term()).is_some_and(|(term, led)| term < led) {
-                        self.marks.hit_added(AddedMark::CommandMetLaterTerm);
+                        self.marks.hit(CoverageMark::CommandMetLaterTerm);
                     }
                     let proposal = ProposalId(running.next_request_id());
                     let result =
@@ -280,15 +280,15 @@ impl<A: App> World<A> {
                 }
                 Update::Queued => {
                     call.log_index.index = Index::ZERO;
-                    self.marks.hit_added(match was_appended {
-                        true => AddedMark::SubmissionReplaced,
-                        false => AddedMark::SubmissionRetried,
+                    self.marks.hit(match was_appended {
+                        true => CoverageMark::SubmissionReplaced,
+                        false => CoverageMark::SubmissionRetried,
                     });
                     continue;
                 }
                 Update::Applied(at, reply) => {
                     if !was_appended {
-                        self.marks.hit_added(AddedMark::AppliedBeforeAnswer);
+                        self.marks.hit(CoverageMark::AppliedBeforeAnswer);
                     }
                     let reply_digest = A::digest_reply(&reply);
                     (Some(Fate::Applied { at, reply_digest }), Outcome::Applied { at, reply })
@@ -296,7 +296,7 @@ impl<A: App> World<A> {
                 Update::NotApplied(why) => (Some(Fate::Refused), Outcome::Refused(why)),
                 Update::Unknown(_) => {
                     if was_appended {
-                        self.marks.hit_added(AddedMark::AppendedSubmissionUnknown);
+                        self.marks.hit(CoverageMark::AppendedSubmissionUnknown);
                     }
                     (None, Outcome::Unknown(UnknownOutcomeCause::Failed))
                 }

@@ -1,5 +1,5 @@
-//! Injects each fault of the plan (the script of a run) at its time, and reverts it when its
-//! duration is over. A fault is identified by its index in `World::faults`.
+//! Injects each fault of the plan at its time, and reverts it when its duration is over. A fault is
+//! identified by its index in `World::faults`.
 
 use std::time::Duration;
 
@@ -14,10 +14,7 @@ use crate::checkers::invariants::durability;
 use crate::disk::{Crash, WrongFile};
 use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent, TraceEvent};
-use crate::plan::{
-    AddedFault, AnyFault, BitRot, CrashLoss, Fault, FileKind, Machine, Target, Timed,
-    WrongFileOrigin,
-};
+use crate::plan::{BitRot, CrashLoss, Fault, FileKind, Machine, Target, Timed, WrongFileOrigin};
 use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::{FaultEffects, Process};
@@ -64,13 +61,13 @@ impl<A: App> World<A> {
     }
 
     pub(in crate::world) fn inject_fault(&mut self, fault_index: usize) {
-        let fault = self.faults[fault_index].what;
+        let fault = self.plan.faults[fault_index].what;
         let target = fault.target();
         let target_machine = target.and_then(|target| self.resolve_target(target));
         // The simulator checks that a cluster has recovered once `counts.faults` has stayed the
         // same for a while (see `checks_between_faults.rs`). A change of the shard map must not
         // postpone that check, so the change is not counted.
-        self.counts.faults += u64::from(!matches!(fault.basic(), Some(Fault::ShardMap { .. })));
+        self.counts.faults += u64::from(!matches!(fault, Fault::ShardMap { .. }));
         self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: target_machine });
         if target.is_some() && target_machine.is_none() {
             return;
@@ -91,7 +88,7 @@ impl<A: App> World<A> {
         if let Some(machine) = self.active_faults[fault_index].take() {
             self.switch_fault(fault_index, machine, Switch::Off);
             self.recompute_fault_effects();
-            let fault = self.faults[fault_index].what;
+            let fault = self.plan.faults[fault_index].what;
             self.emit(TraceEvent::FaultOver { fault_index, fault: &fault });
         }
     }
@@ -105,20 +102,14 @@ impl<A: App> World<A> {
             }
             host.faults = FaultEffects::default();
         }
-        for (fault, active_on) in self.faults.iter().zip(&self.active_faults) {
+        for (fault, active_on) in self.plan.faults.iter().zip(&self.active_faults) {
             let Some(machine) = *active_on else { continue };
             let effects = &mut self.hosts[machine].faults;
-            let fault = match fault.what {
-                AnyFault::Basic(fault) => fault,
-                AnyFault::Added(fault) => {
-                    if let AddedFault::SlowState { call_time, .. } = fault {
-                        effects.call_time = effects.call_time.max(call_time);
-                    }
-                    effects.has_bad_snapshots |= matches!(fault, AddedFault::BadSnapshots { .. });
-                    continue;
+            match fault.what {
+                Fault::SlowState { call_time, .. } => {
+                    effects.call_time = effects.call_time.max(call_time)
                 }
-            };
-            match fault {
+                Fault::BadSnapshots { .. } => effects.has_bad_snapshots = true,
                 Fault::FullDisk { exempt_file_kind, .. } => {
                     // If two full-disk faults overlap, a kind of file has room only if both faults
                     // leave room for that kind.
@@ -150,33 +141,8 @@ impl<A: App> World<A> {
     /// Begins or reverts a fault. Returns false if the fault cannot begin now.
     fn switch_fault(&mut self, fault_index: usize, machine: Machine, switch: Switch) -> bool {
         let is_beginning = switch == Switch::On;
-        let fault = match self.faults[fault_index].what {
-            AnyFault::Basic(fault) => fault,
-            AnyFault::Added(fault) => {
-                match fault {
-                    AddedFault::Program { program, down, .. } => {
-                        self.install_program(machine, program, down)
-                    }
-                    AddedFault::RotEverywhere {} => self.rot_everywhere = Some(fault_index),
-                    AddedFault::RollBack { .. } if is_beginning => self.copy_disk(machine),
-                    AddedFault::RollBack { .. } => self.drills.insert(0, (fault_index, machine)),
-                    AddedFault::Drill { .. } => self.drills.push((fault_index, machine)),
-                    AddedFault::RotPack { .. } => self.rot_pack(machine),
-                    AddedFault::SlowState { .. } | AddedFault::BadSnapshots { .. } => {}
-                    AddedFault::FinishUpgrade { .. } => self.survey_members(machine, 0),
-                    AddedFault::DuringChange { .. } => {
-                        self.network.end_fault(fault_index);
-                        self.switch_trigger(fault_index, switch)
-                    }
-                    AddedFault::Triggered { .. } | AddedFault::FillDisk { .. } => {
-                        self.switch_trigger(fault_index, switch)
-                    }
-                }
-                return true;
-            }
-        };
         let host = &mut self.hosts[machine];
-        match fault {
+        match self.plan.faults[fault_index].what {
             Fault::Links { links, quality, .. } if is_beginning => {
                 let links = self.network.select_links(links, |target| self.resolve_target(target));
                 self.network.begin_fault(fault_index, links, LinkEffect::Quality(quality));
@@ -225,7 +191,7 @@ impl<A: App> World<A> {
                 self.send_admin_request(machine, |id| Input::SnapshotNow { id });
             }
             Fault::ShardMap { change } => self.start_operator_task(change),
-            Fault::Triggered { .. } | Fault::DuringMove { .. } => {
+            Fault::Triggered { .. } | Fault::DuringMove { .. } | Fault::FillDisk { .. } => {
                 self.switch_trigger(fault_index, switch)
             }
             Fault::WrongFile { file, origin, .. } if is_beginning => {
@@ -239,9 +205,22 @@ impl<A: App> World<A> {
                 self.crash(machine, 0, CrashLoss::Nothing);
                 self.schedule_start(machine, MAINTENANCE_DOWNTIME);
             }
+            Fault::Program { program, down, .. } => self.install_program(machine, program, down),
+            Fault::RotEverywhere {} => self.rot_everywhere = Some(fault_index),
+            Fault::RollBack { .. } if is_beginning => self.copy_disk(machine),
+            Fault::RollBack { .. } => self.drills.insert(0, (fault_index, machine)),
+            Fault::Drill { .. } => self.drills.push((fault_index, machine)),
+            Fault::RotPack { .. } => self.rot_pack(machine),
+            Fault::FinishUpgrade { .. } => self.survey_members(machine, 0),
+            Fault::DuringChange { .. } => {
+                self.network.end_fault(fault_index);
+                self.switch_trigger(fault_index, switch)
+            }
             // These faults are handled entirely by `recompute_fault_effects`.
             Fault::FullDisk { .. }
             | Fault::SlowDisk { .. }
+            | Fault::SlowState { .. }
+            | Fault::BadSnapshots { .. }
             | Fault::LateTimers { .. }
             | Fault::LostAnswers { .. }
             | Fault::ForeignPeer { .. }
@@ -263,8 +242,8 @@ impl<A: App> World<A> {
     /// Toggles a flapping `Fault::Cut`: restores its links if they are cut, or else cuts them.
     /// Schedules the next toggle after the interval `flap_interval`.
     pub(in crate::world) fn toggle_cut(&mut self, fault_index: usize) {
-        let Timed { at, what } = self.faults[fault_index];
-        if let AnyFault::Basic(Fault::Cut { lasts, flap_interval, .. }) = what
+        let Timed { at, what } = self.plan.faults[fault_index];
+        if let Fault::Cut { lasts, flap_interval, .. } = what
             && self.active_faults[fault_index].is_some()
         {
             self.network.toggle_cut(fault_index);
@@ -311,10 +290,8 @@ impl<A: App> World<A> {
 
     /// Whether this machine has another machine's disk, because of an active `Fault::Swap`.
     pub(super) fn has_swapped_disk(&self, machine: Machine) -> bool {
-        self.faults.iter().zip(&self.active_faults).any(|(fault, active)| match fault.what {
-            AnyFault::Basic(Fault::Swap { one, other, .. }) => {
-                active.is_some() && [one, other].contains(&machine)
-            }
+        self.plan.faults.iter().zip(&self.active_faults).any(|(fault, active)| match fault.what {
+            Fault::Swap { one, other, .. } => active.is_some() && [one, other].contains(&machine),
             _ => false,
         })
     }

@@ -1,4 +1,4 @@
-//! The newest program on data below its floor, in a script with `has_floor`. The rules are those of
+//! The newest program on data below its floor, in a plan with `has_floor`. The rules are those of
 //! the application ([`Floor`]); as in the daemon, a process waits before it opens its log, stands
 //! aside, and as the leader raises the level by itself. This file also checks rule I25.
 //!
@@ -20,7 +20,7 @@ use raft_core::types::{Entry, Payload, ReadId};
 use super::membership::CHANGE_TIMEOUT;
 use crate::app::floor::{Floor, RiseStep};
 use crate::app::{App, whole_state_digest};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{Cluster, Machine, RiseMoment};
 use crate::rules::Rule;
 use crate::world::World;
@@ -78,7 +78,7 @@ impl<A: App> World<A> {
                     && self.answers(machine, peer)
             });
         if !floor.may_start(&members, &reports, has_started) {
-            self.marks.hit_added(AddedMark::StartHeldBack);
+            self.marks.hit(CoverageMark::StartHeldBack);
             return self.schedule_for_process(machine, ASK_INTERVAL, ProcessEvent::AskMembers);
         }
         if reports.values().flatten().any(|it| it.level_max() < floor.level()) {
@@ -121,7 +121,7 @@ impl<A: App> World<A> {
 
     /// With `has_unconfirmed_map`: an older leader writes that map, and no risen state lacks it.
     fn tend_old_map(&mut self, machine: Machine) {
-        let floor = self.floor.filter(|_| self.levels.has_unconfirmed_map);
+        let floor = self.floor.filter(|_| self.plan.levels.has_unconfirmed_map);
         let Some((floor, running)) = floor.zip(self.hosts[machine].running()) else { return };
         let (state, log) = (running.replica.state().inner(), running.replica.raft().log());
         if floor.level() <= state.cluster_level() && !floor.is_confirmed(state) {
@@ -146,7 +146,7 @@ impl<A: App> World<A> {
         let has_heard_older = reports.values().flatten().any(|it| it.level_max() < A::LEVEL_MAX);
         let stands_aside = !floor.may_stand(members, reports);
         if stands_aside && has_heard_older {
-            self.marks.hit_added(AddedMark::StoodAsideForOlderRelease);
+            self.marks.hit(CoverageMark::StoodAsideForOlderRelease);
         }
         Rise { is_cluster_below: true, stands_aside, has_heard_older, barrier: None }
     }
@@ -206,7 +206,7 @@ impl<A: App> World<A> {
             }
             RiseStep::Level(UpgradeStep::Prepare(level)) => self.begin_rise_barrier(machine, level),
             RiseStep::Level(UpgradeStep::Silent(_)) => {
-                self.marks.hit_added(AddedMark::RiseWaitedForMember)
+                self.marks.hit(CoverageMark::RiseWaitedForMember)
             }
             RiseStep::Level(UpgradeStep::Done | UpgradeStep::TooOld(_)) => {}
             RiseStep::Level(UpgradeStep::Raise(confirmation)) => {
@@ -232,10 +232,10 @@ impl<A: App> World<A> {
                 self.record_violation(Rule::I25, format!("{machine} rises only to level {level}"));
             }
             if !is_empty && level == A::LEVEL_MAX {
-                self.marks.hit_added(AddedMark::OldDataRose);
+                self.marks.hit(CoverageMark::OldDataRose);
             }
         } else if is_empty {
-            self.marks.hit_added(AddedMark::RoseWithoutFounder);
+            self.marks.hit(CoverageMark::RoseWithoutFounder);
         } else {
             self.record_violation(Rule::I25, format!("{machine} raises old data without a member"));
         }
@@ -244,8 +244,8 @@ impl<A: App> World<A> {
     /// An empty cluster that an older program has founded is taken for a new one, so a member that
     /// was away reaches the floor without having prepared it. Returns that level, or else 0.
     pub(super) fn level_prepared_by_trust(&self) -> u32 {
-        let is_trusted = self.marks.contains_added(AddedMark::RoseWithoutFounder)
-            && !self.levels.programs.is_empty();
+        let is_trusted = self.marks.contains(CoverageMark::RoseWithoutFounder)
+            && !self.plan.levels.programs.is_empty();
         self.floor.filter(|_| is_trusted).map_or(0, |it| it.level())
     }
 

@@ -10,7 +10,7 @@ use raft_core::node::OpenError;
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine};
 use crate::rules::Rule;
@@ -93,7 +93,7 @@ impl<A: App> World<A> {
 
     pub(super) fn check_fenced(&mut self, machine: Machine, at: Time) {
         match self.hosts[machine].driver.as_ref().map(|driver| driver.standing(at, None)) {
-            Some(Standing::Fenced(_)) => self.marks.hit_added(AddedMark::NodeFenced),
+            Some(Standing::Fenced(_)) => self.marks.hit(CoverageMark::NodeFenced),
             _ => self.record_violation(Rule::I21, format!("{machine} serves a second cluster")),
         }
     }

@@ -1,7 +1,7 @@
 //! Old and new programs, and the rise of a cluster's level. The rules are those of
 //! [`raft_core::level`]; as in the daemon, the leader asks the nodes over the network.
 //!
-//! Calls of `marks.hit_added` only record that a rare situation occurred, to measure coverage.
+//! Calls of `marks.hit` only record that a rare situation occurred, to measure coverage.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use raft_core::types::{AdminRequestId, NodeId, ProposalId, Time};
 use super::membership::CHANGE_TIMEOUT;
 use crate::app::App;
 use crate::checkers::invariants::levels::{NodeLevels, check_levels};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::Exit;
 use crate::plan::{CrashLoss, Machine, MachineSet, Program};
 use crate::rules::Rule;
@@ -66,10 +66,10 @@ impl<A: App> World<A> {
             return self.record_violation(Rule::I14, what);
         }
         if disk.wrong_file().is_none() {
-            self.marks.hit_added(AddedMark::PreparedDirectoryRefused);
+            self.marks.hit(CoverageMark::PreparedDirectoryRefused);
             let state = self.newest_state(self.plan.cluster_of(machine));
             if state.is_some_and(|it| it.cluster_level() <= self.hosts[machine].level_max) {
-                self.marks.hit_added(AddedMark::DowngradedBetweenSteps);
+                self.marks.hit(CoverageMark::DowngradedBetweenSteps);
             }
         }
         self.exit_process(machine, Exit::from_storage_error(error));
@@ -79,7 +79,7 @@ impl<A: App> World<A> {
 
     /// Lets a leader try to raise the level, if its cluster is new or the faults are over.
     pub(super) fn finish_upgrade_if_due(&mut self, machine: Machine) {
-        let levels = &self.levels;
+        let levels = &self.plan.levels;
         let is_due = match &self.phase {
             Phase::Faults => levels.rises_at_once && self.now < Time(0) + RISE_TIMEOUT,
             Phase::Recovery(checks) => {
@@ -99,7 +99,7 @@ impl<A: App> World<A> {
     /// Whether these machines are at the level that the plan requires after the faults.
     pub(super) fn is_upgrade_finished(&self, machines: MachineSet) -> bool {
         machines.iter().all(|it| self.floor_above(it).is_none())
-            && (!self.levels.finishes_at_end
+            && (!self.plan.levels.finishes_at_end
                 || machines.iter().all(|it| self.has_highest_level(it)))
     }
 
@@ -220,8 +220,8 @@ impl<A: App> World<A> {
         };
         let result = match step {
             UpgradeStep::Done => return,
-            UpgradeStep::TooOld(_) => return self.marks.hit_added(AddedMark::MemberTooOld),
-            UpgradeStep::Silent(_) => return self.marks.hit_added(AddedMark::MemberSilent),
+            UpgradeStep::TooOld(_) => return self.marks.hit(CoverageMark::MemberTooOld),
+            UpgradeStep::Silent(_) => return self.marks.hit(CoverageMark::MemberSilent),
             UpgradeStep::Prepare(level) => return self.survey_members(machine, level),
             UpgradeStep::Raise(confirmation) => SurveyResult::Raise(confirmation, members),
         };
@@ -243,7 +243,7 @@ impl<A: App> World<A> {
             match result {
                 SurveyResult::Raise(confirmation, asked) => {
                     if membership.members().any(|(node, _)| !asked.contains(node)) {
-                        self.marks.hit_added(AddedMark::JoinedDuringSurvey);
+                        self.marks.hit(CoverageMark::JoinedDuringSurvey);
                     }
                     let command =
                         replica.state().inner().cluster_level_command(confirmation.level());
@@ -255,9 +255,9 @@ impl<A: App> World<A> {
                     let level = running.dir.level_mark().report().prepared();
                     if matches!(change, MembershipChange::Add { id, .. } if !membership.contains(id))
                     {
-                        self.marks.hit_added(match report.prepared() < level {
-                            true => AddedMark::JoiningNodeTooOld,
-                            false => AddedMark::JoiningNodePrepared,
+                        self.marks.hit(match report.prepared() < level {
+                            true => CoverageMark::JoiningNodeTooOld,
+                            false => CoverageMark::JoiningNodePrepared,
                         });
                     }
                     replica.admit(now, AdminRequestId(id), (change, report), deadline);

@@ -1,14 +1,15 @@
-//! Leader priorities. In a script with their drill, the nodes have random ones during the faults.
-//! Likewise, they avoid slow leaders throughout a script with the drill for that.
+//! Leader priorities. In a plan with their drill, the nodes have random ones during the faults.
+//! Likewise, they avoid slow leaders throughout a plan with the drill for that.
 
 use crate::app::App;
-use crate::plan::{AddedFault, AnyFault, Drill, Machine};
+use crate::plan::{Drill, Fault, Machine};
 use crate::world::{Phase, World};
 
 impl<A: App> World<A> {
     pub(super) fn takes_part_in(&self, drill: Drill, machine: Machine) -> bool {
-        let drill = AnyFault::Added(AddedFault::Drill { drill });
-        !self.hosts[machine].has_older_program() && self.faults.iter().any(|it| it.what == drill)
+        let drill = Fault::Drill { drill };
+        !self.hosts[machine].has_older_program()
+            && self.plan.faults.iter().any(|it| it.what == drill)
     }
 
     /// The priority for a process that starts; `None` if it uses none.

@@ -8,7 +8,7 @@ use raft_core::types::{ProposalId, Time};
 
 use crate::app::uploads::{AppOutcome, Upload, UploadStep};
 use crate::app::{App, CallInput};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::world::World;
 use crate::world::call::CallId;
@@ -67,7 +67,7 @@ impl<A: App> World<A> {
                 self.propose_entry(machine, Some(id), entry, deadline);
             }
             UploadStep::Wait => {
-                self.marks.hit_added(AddedMark::UploadWaitedForTurn);
+                self.marks.hit(CoverageMark::UploadWaitedForTurn);
                 let host = &mut self.hosts[machine];
                 let until =
                     host.clock.world_time(deadline).max(self.now + Duration::from_millis(1));

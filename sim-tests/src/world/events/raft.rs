@@ -23,7 +23,7 @@ use super::faults::MAINTENANCE_DOWNTIME;
 use crate::app::observed::StateEvent;
 use crate::app::{App, CallInput};
 use crate::checkers::invariants::cluster::TERM_JUMP_MAX;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{DeliveryId, Exit, LossReason, MachineEvent, TraceEvent};
 use crate::plan::{CrashLoss, Machine};
 use crate::rules::Rule;
@@ -413,7 +413,7 @@ impl<A: App> World<A> {
         if write.truncate_from.is_some() {
             self.marks.hit(CoverageMark::LogTruncated);
             if self.floor_above(machine).is_some() {
-                self.marks.hit_added(AddedMark::OldTailReplaced);
+                self.marks.hit(CoverageMark::OldTailReplaced);
             }
         }
         if write.snapshots.iter().any(|it| matches!(it, SnapshotWrite::Install(_))) {
@@ -456,7 +456,7 @@ impl<A: App> World<A> {
         }
         running.leader = leader;
         if leader.is_some() && running.is_fetching() {
-            self.marks.hit_added(AddedMark::LeaderChangedInFetching);
+            self.marks.hit(CoverageMark::LeaderChangedInFetching);
         }
         let waiting = std::mem::take(&mut running.waiting_for_leader);
         let (to_resume, still_waiting): (Vec<_>, Vec<_>) =
@@ -548,7 +548,7 @@ impl<A: App> World<A> {
                 self.marks.hit(CoverageMark::LeaderElected);
                 let raft = running.replica.raft();
                 if !raft.log().membership().voters().contains(&raft.status().id) {
-                    self.marks.hit_added(AddedMark::DepartingVoterElected);
+                    self.marks.hit(CoverageMark::DepartingVoterElected);
                 }
             }
             (RoleName::Leader, _) => self.marks.hit(CoverageMark::SteppedDown),

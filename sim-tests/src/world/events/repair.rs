@@ -13,7 +13,7 @@ use raft_core::storage::snapshot::SnapshotStore;
 use raft_core::storage::{Scrubber, Storage, trust};
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::Exit;
 use crate::plan::{CrashLoss, Machine, MachineSet};
 use crate::rules::Rule;
@@ -74,10 +74,10 @@ impl<A: App> World<A> {
             }
             Ok(Step::Wait(until)) => until.since(now) + Duration::from_millis(1),
             Ok(Step::Repaired(_)) => {
-                self.marks.hit_added(if process.has_asked {
-                    AddedMark::RepairedFromPeers
+                self.marks.hit(if process.has_asked {
+                    CoverageMark::RepairedFromPeers
                 } else {
-                    AddedMark::RepairedAlone
+                    CoverageMark::RepairedAlone
                 });
                 return self.run_node_or_wait(machine, process.dir);
             }
@@ -111,13 +111,13 @@ impl<A: App> World<A> {
             return Some((delay, Err("connection refused".to_owned())));
         };
         if let Process::Repairing(_) = peer.process {
-            self.marks.hit_added(AddedMark::DamagedNodeAnswered);
+            self.marks.hit(CoverageMark::DamagedNodeAnswered);
         }
         match Query::decode(query) {
-            Ok((_, Query::Chunk(..))) => self.marks.hit_added(AddedMark::RepairFetchedSnapshot),
+            Ok((_, Query::Chunk(..))) => self.marks.hit(CoverageMark::RepairFetchedSnapshot),
             Ok((_, Query::Values(request))) => {
                 self.hosts[from].disk.excuse_losses_of(&peer.disk, &request);
-                self.marks.hit_added(AddedMark::RepairFetchedValues);
+                self.marks.hit(CoverageMark::RepairFetchedValues);
             }
             _ => {}
         }
@@ -173,7 +173,7 @@ impl<A: App> World<A> {
             Some(what) if is_faultless => {
                 self.record_violation(Rule::I20, format!("{machine} has no damage, but: {what}"))
             }
-            Some(_) => self.marks.hit_added(AddedMark::ScrubberFoundDamage),
+            Some(_) => self.marks.hit(CoverageMark::ScrubberFoundDamage),
             None => {}
         }
         self.schedule_for_process(machine, pause, ProcessEvent::ScrubStep);

@@ -12,7 +12,7 @@ use raft_core::storage::format::{
 
 use crate::app::App;
 use crate::disk::{BitRot, FileKind, MachineDisk};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{CrashLoss, Machine};
 use crate::world::World;
@@ -43,8 +43,8 @@ impl<A: App> World<A> {
         let Some(fault_index) = self.rot_everywhere.take().filter(|_| is_possible) else {
             return false;
         };
-        let fault = self.faults[fault_index].what;
-        self.marks.hit_added(AddedMark::RotEverywhere);
+        let fault = self.plan.faults[fault_index].what;
+        self.marks.hit(CoverageMark::RotEverywhere);
         let snapshot_of = |it: &Machine| {
             self.hosts[*it].running().map(|it| it.replica.raft().log().snapshot().position)
         };

@@ -13,7 +13,7 @@ use raft_core::storage::disk::Disk;
 use raft_core::types::{NodeId, Time};
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{BULK_CLIENT, ClientOp, Machine, OpKind};
 use crate::world::packet::Packet;
 use crate::world::{Phase, World};
@@ -121,12 +121,12 @@ impl<A: App> World<A> {
         let was_full = std::mem::replace(&mut running.was_disk_full, report.is_full());
         host.has_failed_snapshot_when_full |= report.is_full() && host.faults.has_bad_snapshots;
         let situations = [
-            (was_full && !report.is_full() && is_filled, AddedMark::LeftFilledDisk),
-            (report.is_full() && has_packs, AddedMark::FullDiskWithPacks),
-            (report.needs_snapshot, AddedMark::FollowerLackedRoom),
-            (SpacePriority::FreesLittle < report.priority_min, AddedMark::SmallDeletesRefused),
+            (was_full && !report.is_full() && is_filled, CoverageMark::LeftFilledDisk),
+            (report.is_full() && has_packs, CoverageMark::FullDiskWithPacks),
+            (report.needs_snapshot, CoverageMark::FollowerLackedRoom),
+            (SpacePriority::FreesLittle < report.priority_min, CoverageMark::SmallDeletesRefused),
         ];
-        situations.into_iter().filter(|it| it.0).for_each(|it| self.marks.hit_added(it.1));
+        situations.into_iter().filter(|it| it.0).for_each(|it| self.marks.hit(it.1));
         if let Some(to) =
             leader.filter(|it| is_due && *it != node).and_then(|it| self.machine_of_node(it))
         {

@@ -22,7 +22,7 @@ use crate::app::App;
 use crate::app::observed::ObservedState;
 use crate::checkers::invariants::durability;
 use crate::checkers::invariants::quarantine::Quarantine;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{Drill, Machine, PeerListError};
 use crate::rules::Rule;
@@ -163,11 +163,11 @@ impl<A: App> World<A> {
             return self
                 .record_violation(Rule::I14, format!("{machine} cannot load its state: {why}"));
         }
-        if let Some((store, settings)) = state.value_store().zip(self.values) {
+        if let Some((store, settings)) = state.value_store().zip(self.plan.values) {
             store.set_pack_bytes(settings.pack_bytes);
             store.set_cache_bytes(settings.cache_bytes);
         }
-        let uploader = self.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
+        let uploader = self.plan.values.and_then(|it| A::uploader(state.inner(), &self.plan, it));
         let host = &self.hosts[machine];
         let has_table = host.disk.contents(trust::ACKED_FILE).is_some();
         let setup = Setup {
@@ -175,7 +175,7 @@ impl<A: App> World<A> {
             waiting_max: settings.waiting_max as usize,
             defers_state_calls: self.has_apply_threads(),
             log_bytes_max: self.plan.log_bytes_max().filter(|_| !A::IS_EMBEDDED),
-            watches_space: self.space.is_limited(),
+            watches_space: self.plan.space.is_limited(),
         };
         let (mut replica, log_writer) =
             match setup.assemble((storage, recovered), state, local_time) {
@@ -186,9 +186,9 @@ impl<A: App> World<A> {
             return self.record_violation(Rule::I14, format!("{machine} cannot start: {why}"));
         }
         if replica.state().applied_position().is_some_and(|it| it != LogPosition::ORIGIN) {
-            self.marks.hit_added(match replica.applied() {
-                Index::ZERO => AddedMark::DatabaseOutdated,
-                _ => AddedMark::DatabaseResumed,
+            self.marks.hit(match replica.applied() {
+                Index::ZERO => CoverageMark::DatabaseOutdated,
+                _ => CoverageMark::DatabaseResumed,
             });
         }
         let quarantine = has_table.then(|| Quarantine::begin(id, replica.raft()));
@@ -200,15 +200,15 @@ impl<A: App> World<A> {
         }
         replica.set_tracing(self.is_traced);
         let mut limiter = None;
-        if self.space.is_limited() {
-            let quota_bytes = self.space.quota_bytes.unwrap_or(u64::MAX);
+        if self.plan.space.is_limited() {
+            let quota_bytes = self.plan.space.quota_bytes.unwrap_or(u64::MAX);
             limiter = A::limiter(replica.state().inner(), &self.plan, quota_bytes);
         }
         if had_no_space {
-            self.marks.hit_added(AddedMark::StartedOnFullDisk);
+            self.marks.hit(CoverageMark::StartedOnFullDisk);
         }
         if lacks_only_inodes {
-            self.marks.hit_added(AddedMark::StartedWithoutInodes);
+            self.marks.hit(CoverageMark::StartedWithoutInodes);
         }
         let running = RunningNode {
             replica,

@@ -15,7 +15,7 @@ use raft_core::values::ValueStore;
 
 use crate::app::App;
 use crate::disk::Crash;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{CrashLoss, Machine, WrongFileOrigin};
 use crate::rules::Rule;
@@ -198,7 +198,7 @@ impl<A: App> World<A> {
                 // The cache still holds what the last process did not sync.
                 host.disk.crash(Crash::Power);
             } else if host.running().is_some_and(|it| it.started_at == self.now) {
-                self.marks.hit_added(AddedMark::PowerLossAfterRecovery);
+                self.marks.hit(CoverageMark::PowerLossAfterRecovery);
             }
         }
         self.crash(machine, after_disk_ops, loss);
@@ -236,7 +236,7 @@ impl<A: App> World<A> {
         if let Some((mark, question)) = host.level_mark().zip(host.levels_to_prepare.front()) {
             let _ = mark.prepare(question.level);
             if host.disk.has_stopped() {
-                self.marks.hit_added(AddedMark::CrashInPreparingLevel);
+                self.marks.hit(CoverageMark::CrashInPreparingLevel);
             }
         }
         match &mut host.process {
@@ -279,13 +279,13 @@ impl<A: App> World<A> {
                 }
                 if let Some(job) = &mut running.snapshot_job {
                     if job.packing_steps.is_some() {
-                        self.marks.hit_added(AddedMark::CrashInPacking);
+                        self.marks.hit(CoverageMark::CrashInPacking);
                     }
                     let _ = job.step(&running.snapshot_store);
                 }
                 if let Some(job) = running.value_writer.jobs.front_mut() {
                     job.step(&running.snapshot_store);
-                    self.marks.hit_added(AddedMark::CrashInTendingPacks);
+                    self.marks.hit(CoverageMark::CrashInTendingPacks);
                 }
                 if !runs_log_first {
                     run_log_thread();
@@ -318,7 +318,7 @@ impl<A: App> World<A> {
                     self.marks.hit(CoverageMark::CrashInRestore);
                 }
                 if running.is_fetching() {
-                    self.marks.hit_added(AddedMark::CrashInFetching);
+                    self.marks.hit(CoverageMark::CrashInFetching);
                 }
                 if running.snapshot_job.is_some() {
                     self.marks.hit(CoverageMark::CrashInSnapshot);
@@ -331,7 +331,7 @@ impl<A: App> World<A> {
                     self.marks.hit(CoverageMark::CandidateCrashed);
                 }
             }
-            Process::Repairing(_) => self.marks.hit_added(AddedMark::CrashInRepair),
+            Process::Repairing(_) => self.marks.hit(CoverageMark::CrashInRepair),
             Process::Forming(_) | Process::Waiting(_) | Process::Down => {}
         }
     }

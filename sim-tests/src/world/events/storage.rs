@@ -14,7 +14,7 @@ use raft_core::storage::disk::Disk;
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::Machine;
 use crate::rules::Rule;
@@ -106,7 +106,7 @@ impl<A: App> World<A> {
         running.log_thread.unwritten_bytes += entries.map(|it| it.size()).sum::<u64>();
         // A batch that is larger than a segment gets a segment of its own size. With copy on write, filling that
         // takes as much again.
-        let copy_count = 1 + u64::from(self.space.copies_on_write);
+        let copy_count = 1 + u64::from(self.plan.space.copies_on_write);
         let needed_bytes = 2 * self.plan.settings.segment_bytes_max
             + copy_count * running.log_thread.unwritten_bytes;
         if host.lacks_room() || host.disk.free_bytes().is_some_and(|free| free < needed_bytes) {
@@ -118,7 +118,7 @@ impl<A: App> World<A> {
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
         if has_refused_overwrite(&host.disk) {
-            self.marks.hit_added(AddedMark::OverwriteRefused);
+            self.marks.hit(CoverageMark::OverwriteRefused);
         }
         let Some(running) = host.running_mut() else { return };
         let has_writes = !writes.is_empty();
@@ -152,7 +152,7 @@ impl<A: App> World<A> {
                 self.marks.hit(CoverageMark::GroupCommit);
             }
             self.emit_on_machine(machine, MachineEvent::Persisted(&writes));
-            if self.values.is_some() {
+            if self.plan.values.is_some() {
                 self.check_marked_snapshots(machine, &writes);
             }
             // Reuse the allocation of `writes` for the queue.

@@ -14,7 +14,7 @@ use raft_core::proposals::Outcome;
 
 use crate::app::task::{TaskInput, TaskStep};
 use crate::app::{AnswerKind, App, CallInput};
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{Cluster, Machine, MachineSet, MapChange};
 use crate::world::World;
@@ -90,7 +90,7 @@ impl<A: App> World<A> {
                 let id = self.schedule_task_step(active_task, timeout);
                 let running = self.hosts[machine].running_mut().expect("a leader runs");
                 if running.limiter.as_ref().is_some_and(|it| !it.allows_command(&command)) {
-                    self.marks.hit_added(AddedMark::QuotaRefusedPiece);
+                    self.marks.hit(CoverageMark::QuotaRefusedPiece);
                     let refused = Outcome::Refused(ProposalRefusal::NoSpace);
                     return self.record_task_result(id, CallInput::Proposed(refused));
                 }

@@ -8,14 +8,14 @@ use raft_core::types::Time;
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
-use crate::observers::marks::{AddedMark, CoverageMark};
+use crate::observers::marks::CoverageMark;
 use crate::observers::trace::TraceEvent;
 use crate::plan::{
-    AddedFault, AddedMoment, AnyFault, Fault, FileKind, FillMoment, Machine, MachineSet, Moment,
-    MoveRole, MoveStep, Target, TriggeredFault,
+    Fault, FileKind, FillMoment, Machine, MachineSet, Moment, MoveRole, MoveStep, Target,
+    TriggeredFault,
 };
 use crate::world::World;
-use crate::world::host::{Host, Process, ReadJob, RunningNode};
+use crate::world::host::{Process, ReadJob, RunningNode};
 
 impl<A: App> World<A> {
     /// Injects each waiting fault whose moment has come.
@@ -24,34 +24,26 @@ impl<A: App> World<A> {
         let mut next_trigger = 0;
         while let Some(&fault_index) = self.waiting_triggers.get(next_trigger) {
             next_trigger += 1;
-            let (victim, effect) = match self.faults[fault_index].what {
-                AnyFault::Basic(Fault::Triggered { target, moment, effect, .. }) => (
-                    self.resolve_target(target).filter(|it| self.hosts[*it].is_at_moment(moment)),
-                    effect,
-                ),
-                AnyFault::Added(AddedFault::Triggered { target, moment, effect, .. }) => (
+            let (victim, effect) = match self.plan.faults[fault_index].what {
+                Fault::Triggered { target, moment, effect, .. } => (
                     self.resolve_target(target)
-                        .filter(|it| self.is_at_added_moment(*it, moment, fault_index)),
+                        .filter(|it| self.is_at_moment(*it, moment, fault_index)),
                     effect,
                 ),
-                AnyFault::Basic(Fault::DuringMove { step, role, effect, .. }) => {
+                Fault::DuringMove { step, role, effect, .. } => {
                     (self.victim_during_move(machines_with_new_commands, step, role), effect)
                 }
-                AnyFault::Added(AddedFault::FillDisk {
-                    when,
-                    stays,
-                    keeps_filling,
-                    takes_inodes,
-                    ..
-                }) => {
-                    if let Some(machine) = self.victim_of_filler(machines_with_new_commands, when) {
+                Fault::FillDisk { when, stays, keeps_filling, takes_inodes, .. } => {
+                    if let Some(machine) =
+                        self.victim_of_filler(machines_with_new_commands, when, fault_index)
+                    {
                         next_trigger -= 1;
                         self.take_trigger(next_trigger, machine);
                         self.fill_disk(machine, stays, keeps_filling, takes_inodes);
                     }
                     continue;
                 }
-                AnyFault::Added(AddedFault::DuringChange { target, entry, effect, .. }) => {
+                Fault::DuringChange { target, entry, effect, .. } => {
                     if let Some(leader) = self.resolve_target(target)
                         && let Some(joint) = self.change_at(leader, entry)
                     {
@@ -64,15 +56,12 @@ impl<A: App> World<A> {
                 _ => continue,
             };
             let Some(machine) = victim else { continue };
-            let fault = self.faults[fault_index].what;
-            if matches!(fault.basic(), Some(Fault::DuringMove { .. })) {
+            let fault = self.plan.faults[fault_index].what;
+            if matches!(fault, Fault::DuringMove { .. }) {
                 self.marks.hit(CoverageMark::FaultDuringMove);
             }
-            if let AnyFault::Added(AddedFault::Triggered {
-                moment: AddedMoment::Rising(_), ..
-            }) = fault
-            {
-                self.marks.hit_added(AddedMark::CrashInRise);
+            if let Fault::Triggered { moment: Moment::Rising(_), .. } = fault {
+                self.marks.hit(CoverageMark::CrashInRise);
             }
             next_trigger -= 1;
             self.take_trigger(next_trigger, machine);
@@ -98,54 +87,39 @@ impl<A: App> World<A> {
     /// Ends the wait of the fault at `position` of `waiting_triggers`, which strikes `victim`.
     fn take_trigger(&mut self, position: usize, victim: Machine) {
         let fault_index = self.waiting_triggers.remove(position);
-        let fault = self.faults[fault_index].what;
+        let fault = self.plan.faults[fault_index].what;
         self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: Some(victim) });
     }
 
-    fn is_at_added_moment(
-        &self,
-        machine: Machine,
-        moment: AddedMoment,
-        fault_index: usize,
-    ) -> bool {
+    /// Whether `machine` is at the moment for which a fault waits.
+    fn is_at_moment(&self, machine: Machine, moment: Moment, fault_index: usize) -> bool {
         let host = &self.hosts[machine];
-        match moment {
-            AddedMoment::PreparingLevel => !host.levels_to_prepare.is_empty(),
-            AddedMoment::Rising(moment) => self.is_at_rise_moment(machine, moment),
-            AddedMoment::Writing => {
-                let writes =
-                    host.running().and_then(|it| it.log_thread.writes_in_progress.as_ref());
-                writes.is_some_and(|it| !it.is_empty())
+        match (moment, &host.process) {
+            (Moment::PreparingLevel, _) => !host.levels_to_prepare.is_empty(),
+            (Moment::Rising(moment), _) => self.is_at_rise_moment(machine, moment),
+            (Moment::Recovering, Process::Opening) => true,
+            (Moment::Forming, Process::Forming(process)) => process.decision.is_some(),
+            (_, Process::Running(running)) => {
+                running.is_at_moment(moment, Time(0) + self.plan.faults[fault_index].at, self.now)
             }
-            AddedMoment::Packing(steps) => {
-                let job = host.running().and_then(|it| it.snapshot_job.as_ref());
-                job.is_some_and(|it| it.packing_steps == Some(steps.into()))
-            }
-            AddedMoment::TendingPacks(steps) => host.running().is_some_and(|it| {
-                !it.value_writer.jobs.is_empty() && it.value_writer.step_count == u32::from(steps)
-            }),
-            AddedMoment::Fetching => host
-                .running()
-                .is_some_and(|it| !it.value_reader.jobs.is_empty() && it.is_fetching()),
-            AddedMoment::SendingValues => {
-                host.running().is_some_and(|it| !it.value_reader.jobs.is_empty())
-            }
-            AddedMoment::Restarted(uptime) => host.running().is_some_and(|it| {
-                Time(0) + self.faults[fault_index].at < it.started_at
-                    && it.started_at + uptime <= self.now
-            }),
+            _ => false,
         }
     }
 
-    fn victim_of_filler(&mut self, machines: MachineSet, when: FillMoment) -> Option<Machine> {
+    fn victim_of_filler(
+        &mut self,
+        machines: MachineSet,
+        when: FillMoment,
+        fault_index: usize,
+    ) -> Option<Machine> {
         match when {
             FillMoment::Now(target) => self.resolve_target(target),
             FillMoment::Process(target, moment) => {
-                self.resolve_target(target).filter(|it| self.hosts[*it].is_at_moment(moment))
+                self.resolve_target(target).filter(|it| self.is_at_moment(*it, moment, fault_index))
             }
             FillMoment::Move(step, role) => {
                 let victim = self.victim_during_move(machines, step, role);
-                victim.inspect(|_| self.marks.hit_added(AddedMark::FilledDuringMove))
+                victim.inspect(|_| self.marks.hit(CoverageMark::FilledDuringMove))
             }
         }
     }
@@ -170,24 +144,14 @@ impl<A: App> World<A> {
     }
 }
 
-impl<A: App> Host<A> {
-    fn is_at_moment(&self, moment: Moment) -> bool {
-        match &self.process {
-            Process::Opening => moment == Moment::Recovering,
-            Process::Waiting(_) | Process::Repairing(_) => false,
-            Process::Forming(process) => moment == Moment::Forming && process.decision.is_some(),
-            Process::Running(running) => running.is_at_moment(moment),
-            Process::Down => false,
-        }
-    }
-}
-
 impl<A: App> RunningNode<A> {
-    fn is_at_moment(&self, moment: Moment) -> bool {
+    fn is_at_moment(&self, moment: Moment, waits_since: Time, now: Time) -> bool {
         let raft = self.replica.raft();
         let (log, is_leader) = (raft.log(), raft.role_name() == RoleName::Leader);
         match moment {
-            Moment::Recovering | Moment::Forming => false,
+            Moment::Recovering | Moment::Forming | Moment::PreparingLevel | Moment::Rising(_) => {
+                false
+            }
             Moment::Campaigning => raft.role_name() == RoleName::Candidate,
             Moment::JustElected => is_leader && log.term_at(log.durable()) != Some(raft.term()),
             Moment::Synced => {
@@ -216,6 +180,21 @@ impl<A: App> RunningNode<A> {
                 let is_later_chunk =
                     |job: &ReadJob| matches!(job, ReadJob::Chunk(it) if 0 < it.offset);
                 self.read_jobs.iter().any(is_later_chunk)
+            }
+            Moment::Writing => {
+                self.log_thread.writes_in_progress.as_ref().is_some_and(|it| !it.is_empty())
+            }
+            Moment::Packing(steps) => {
+                self.snapshot_job.as_ref().is_some_and(|it| it.packing_steps == Some(steps.into()))
+            }
+            Moment::TendingPacks(steps) => {
+                !self.value_writer.jobs.is_empty()
+                    && self.value_writer.step_count == u32::from(steps)
+            }
+            Moment::Fetching => !self.value_reader.jobs.is_empty() && self.is_fetching(),
+            Moment::SendingValues => !self.value_reader.jobs.is_empty(),
+            Moment::Restarted(uptime) => {
+                waits_since < self.started_at && self.started_at + uptime <= now
             }
         }
     }

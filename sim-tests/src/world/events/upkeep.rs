@@ -12,7 +12,7 @@ use raft_core::replica::Input;
 use raft_core::types::ProposalId;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::world::queue::Event;
 use crate::world::task::LateProposal;
@@ -37,7 +37,7 @@ impl<A: App> World<A> {
                 self.start_leader_tasks(machine);
             }
             self.finish_upgrade_if_due(machine);
-            if self.space.is_limited() {
+            if self.plan.space.is_limited() {
                 self.tend_space(machine);
             }
             let floor = self.hosts[machine].dir().and_then(|it| self.floor_of(it));
@@ -72,7 +72,7 @@ impl<A: App> World<A> {
             let is_due = |it: &mut LateProposal| it.due_at <= self.now || it.term != term;
             for late in running.late_proposals.extract_if(.., is_due) {
                 if late.term != term {
-                    self.marks.hit_added(AddedMark::ProposedInLaterTerm);
+                    self.marks.hit(CoverageMark::ProposedInLaterTerm);
                 }
                 commands.push(late.command);
             }
@@ -94,7 +94,7 @@ impl<A: App> World<A> {
             // Make the machine's Raft thread process its inbox.
             self.wake_raft_thread(machine);
         }
-        if self.values.is_some() {
+        if self.plan.values.is_some() {
             self.check_values();
         }
         self.schedule(UPKEEP_INTERVAL, Event::Upkeep);

@@ -1,6 +1,6 @@
 //! The thread that calls the state machine, and the faults of that machine's code.
 //!
-//! Nodes have that thread, as in the library, if the application is embedded or the script has a slow
+//! Nodes have that thread, as in the library, if the application is embedded or the plan has a slow
 //! state. Otherwise their passes make the calls, as in the server. A job takes effect at the end of its simulated duration.
 
 use std::sync::{Arc, OnceLock};
@@ -12,8 +12,8 @@ use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX, SnapshotSource};
 use raft_core::values::ValueId;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
-use crate::plan::{AddedFault, AnyFault, Drill, Machine};
+use crate::observers::marks::CoverageMark;
+use crate::plan::{Drill, Fault, Machine};
 use crate::world::World;
 use crate::world::queue::ProcessEvent;
 
@@ -22,13 +22,10 @@ const STEP_TIME_MAX: Duration = Duration::from_millis(100);
 
 impl<A: App> World<A> {
     pub(super) fn has_apply_threads(&self) -> bool {
-        use AddedFault::{Drill as InDrill, SlowState};
+        use Fault::{Drill as InDrill, SlowState};
         A::IS_EMBEDDED
-            || self.faults.iter().any(|fault| {
-                matches!(
-                    fault.what,
-                    AnyFault::Added(SlowState { .. } | InDrill { drill: Drill::HungState })
-                )
+            || self.plan.faults.iter().any(|fault| {
+                matches!(fault.what, SlowState { .. } | InDrill { drill: Drill::HungState })
             })
     }
 
@@ -71,7 +68,7 @@ impl<A: App> World<A> {
         });
         replica.finish_state_job(local_now, report);
         if was_restoring && replica.is_restoring() && applied < replica.applied() {
-            self.marks.hit_added(AddedMark::SnapshotOvertookApply);
+            self.marks.hit(CoverageMark::SnapshotOvertookApply);
         }
         self.report_applied(machine);
     }
@@ -89,7 +86,7 @@ impl<A: App> World<A> {
         };
         let failure = running.replica.state().injected_failure();
         let flaw = *host.rng.pick(&[Error, EmptyPiece, HugePiece, FailsState]);
-        self.marks.hit_added(AddedMark::SnapshotSourceFailed);
+        self.marks.hit(CoverageMark::SnapshotSourceFailed);
         (Box::new(BadSource { inner, flaw, good_count: host.rng.below(3), failure }), true)
     }
 }

@@ -12,7 +12,7 @@ use raft_core::values::{ValueId, ValueStore};
 use raft_core::write::{SnapshotWrite, Write};
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::{CheckResult, Rule, ensure};
 use crate::world::{Phase, World};
@@ -47,7 +47,7 @@ impl<A: App> World<A> {
             Phase::SettlingValues(deadline) if self.rng.below(5) == 0 => {
                 match self.plan.machines().try_for_each(|it| self.check_settled(it)) {
                     Ok(()) => {
-                        self.marks.hit_added(AddedMark::ValuesSettled);
+                        self.marks.hit(CoverageMark::ValuesSettled);
                         self.phase = Phase::Done;
                         Ok(())
                     }
@@ -72,7 +72,7 @@ impl<A: App> World<A> {
         });
         let is_linking = self.is_linking(machine, writes);
         if is_linking {
-            self.marks.hit_added(AddedMark::SegmentBecamePack);
+            self.marks.hit(CoverageMark::SegmentBecamePack);
         }
         if (is_due || is_linking)
             && let Err(violation) = self.check_kept_snapshots(machine, Rule::I9)
@@ -116,7 +116,8 @@ impl<A: App> World<A> {
     pub(super) fn begin_settling_values(&mut self) {
         let time =
             Duration::from_secs(180) + self.plan.disk.sync_max * 500 + self.snapshot_send_time();
-        self.phase = self.values.map_or(Phase::Done, |_| Phase::SettlingValues(self.now + time));
+        self.phase =
+            self.plan.values.map_or(Phase::Done, |_| Phase::SettlingValues(self.now + time));
     }
 
     /// Notices references that the state does not list, and so no other check reads.
@@ -137,7 +138,7 @@ impl<A: App> World<A> {
         let old_view = running.held_view.replace(state.snapshot());
         let ids = old_view.iter().chain(&running.held_view).flat_map(|it| it.value_ids()).collect();
         if store.stats().repaired != 0 {
-            self.marks.hit_added(AddedMark::ValueRepaired);
+            self.marks.hit(CoverageMark::ValueRepaired);
         }
         let lost = self.first_lost_value(machine, &store, ids);
         ensure(lost.is_none(), Rule::I14, || format!("a view of {machine} has lost {lost:?}"))
@@ -188,7 +189,7 @@ impl<A: App> World<A> {
         let host = &self.hosts[machine];
         let memberships = &self.memberships[usize::from(self.plan.cluster_of(machine).0)];
         let running = host.running().filter(|_| memberships.has_member(host.id));
-        let Some((running, settings)) = running.zip(self.values) else { return Ok(()) };
+        let Some((running, settings)) = running.zip(self.plan.values) else { return Ok(()) };
         let work = running.uploader.as_ref().and_then(|it| it.unfinished_work());
         let work = work.or(running.replica.is_restoring().then_some("is restoring"));
         ensure(work.is_none(), Rule::I19, || format!("{machine} {}", work.unwrap_or("")))?;

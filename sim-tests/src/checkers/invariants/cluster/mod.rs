@@ -27,8 +27,7 @@ use crate::app::{App, OpId};
 use crate::observers::View;
 use crate::observers::trace::{Exit, MachineEvent};
 use crate::plan::{
-    AddedFault, AnyFault, CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine,
-    TriggeredFault,
+    CrashLoss, Fault, MACHINES_MAX, Machine, MachineSet, PerMachine, TriggeredFault,
 };
 use crate::rules::{CheckResult, Rule, ensure};
 
@@ -310,37 +309,28 @@ impl<A: App> ClusterRules<A> {
         self.freshness.check_answer(op, index, self.log_history.commit_index())
     }
 
-    pub(super) fn record_forger(&mut self, now: Time, fault: &AnyFault) {
-        if let AnyFault::Basic(Fault::ByzantinePeer { lasts, .. }) = fault {
+    pub(super) fn record_forger(&mut self, now: Time, fault: &Fault) {
+        if let Fault::ByzantinePeer { lasts, .. } = fault {
             self.forgeries_end_at = self.forgeries_end_at.max(now + *lasts);
         }
     }
 
     /// Records that a fault has damaged a disk or made it fail. If the process on that machine
     /// later exits with a storage error, `check_exit` can then accept the exit as expected.
-    pub(super) fn record_disk_fault(&mut self, fault: &AnyFault, hit_machine: Option<Machine>) {
-        use AnyFault::{Added, Basic};
+    pub(super) fn record_disk_fault(&mut self, fault: &Fault, hit_machine: Option<Machine>) {
         match (fault, hit_machine) {
-            (Added(AddedFault::RotEverywhere {}), Some(machine)) => {
-                self.damaged_disks.insert(machine)
-            }
-            (Basic(Fault::Swap { one, other, .. }), _) => {
+            (Fault::RotEverywhere {}, Some(machine)) => self.damaged_disks.insert(machine),
+            (Fault::Swap { one, other, .. }, _) => {
                 self.damaged_disks.insert(*one);
                 self.damaged_disks.insert(*other);
             }
             (
-                Basic(
-                    Fault::Wipe { .. }
-                    | Fault::Crash { loss: CrashLoss::Garbage, .. }
-                    | Fault::Rot { .. },
-                ),
+                Fault::Wipe { .. }
+                | Fault::Crash { loss: CrashLoss::Garbage, .. }
+                | Fault::Rot { .. },
                 Some(machine),
             ) => self.damaged_disks.insert(machine),
-            (
-                Basic(Fault::Triggered { effect, .. })
-                | Added(AddedFault::Triggered { effect, .. }),
-                Some(machine),
-            ) => {
+            (Fault::Triggered { effect, .. }, Some(machine)) => {
                 if let TriggeredFault::Rot(_)
                 | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. } = effect
                 {
@@ -348,8 +338,7 @@ impl<A: App> ClusterRules<A> {
                 }
             }
             (
-                Basic(Fault::DiskError { .. } | Fault::FullDisk { .. })
-                | Added(AddedFault::FillDisk { .. }),
+                Fault::DiskError { .. } | Fault::FullDisk { .. } | Fault::FillDisk { .. },
                 Some(machine),
             ) => {
                 self.failing_disks.insert(machine);

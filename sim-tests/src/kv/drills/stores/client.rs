@@ -15,7 +15,7 @@ use kv_service::store::moves::ImportError;
 use super::Store;
 use super::cluster::Cluster;
 use super::executor::Checked;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 pub(super) const KEY_COUNT: u64 = 40;
 const LEASE_COUNT: usize = 4;
@@ -128,9 +128,9 @@ impl Client {
         };
         match store.compare(&via, request).await? {
             Some(Ok(Answer::LeaseRevoked { .. })) => lease.homes.clear(),
-            Some(Err(_)) if has_left => world.hit(AddedMark::DepartedLeaseIdRefused),
+            Some(Err(_)) if has_left => world.hit(CoverageMark::DepartedLeaseIdRefused),
             Some(Ok(_)) if has_left && 0 < number => {
-                world.hit(AddedMark::LeaseFollowedFromSecondHome)
+                world.hit(CoverageMark::LeaseFollowedFromSecondHome)
             }
             _ => {}
         }

@@ -49,7 +49,7 @@ use raft_core::types::Time;
 use self::cluster::Cluster;
 use self::executor::{Checked, Executor};
 use crate::kv::Kv;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::rng::Rng;
 use crate::world::Testbed;
 
@@ -67,7 +67,7 @@ struct World {
     cuts: RefCell<BTreeSet<(u64, u64)>>,
     /// Is called with each cluster that has just applied a command.
     on_apply: RefCell<Option<Observer>>,
-    marks: RefCell<Vec<AddedMark>>,
+    marks: RefCell<Vec<CoverageMark>>,
     /// Whether its nodes authenticate each other, so that stores can have rights.
     has_certificates: bool,
     /// Whether a survey of a cluster that cannot be reached lasts until its timeout.
@@ -208,7 +208,7 @@ impl World {
         self.cuts.borrow().contains(&(first.id.min(second.id), first.id.max(second.id)))
     }
 
-    fn hit(&self, mark: AddedMark) {
+    fn hit(&self, mark: CoverageMark) {
         self.marks.borrow_mut().push(mark);
     }
 }

@@ -18,7 +18,7 @@ use raft_core::state_machine::StateMachine;
 use super::cluster::Cluster;
 use crate::app::App;
 use crate::kv::Kv;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use kv_service::internal::rights::Envelope;
 
 /// What a request says about its sender. With the default, it comes from no store.
@@ -189,7 +189,7 @@ impl Cluster {
                 match self.send(member, Headers::of(&self.store, member), (request, 1)).await {
                     Ok((other, result)) => other.finding(member, result),
                     Err(Miss::OtherStore(why)) => {
-                        self.world.hit(AddedMark::OtherStoreRefused);
+                        self.world.hit(CoverageMark::OtherStoreRefused);
                         Finding::absent(Absence::Stranger(why))
                     }
                     Err(Miss::NotTheMember) => Finding::absent(Absence::not_the_member()),

@@ -20,7 +20,7 @@ use super::cluster::Cluster;
 use super::executor::Checked;
 use super::serving::PAUSE_MAX;
 use super::{Store, World, expect_failure};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const TURN_COUNT: u64 = 18;
@@ -285,7 +285,7 @@ impl Store {
         self.settle().await?;
         let has_stayed = to.store.ownership().is_some_and(|it| it.serves(&key));
         ensure!(has_stayed, "{key:?} was moved to {}, and has not stayed there", to.name);
-        self.world.hit(AddedMark::PinnedSlotStayed);
+        self.world.hit(CoverageMark::PinnedSlotStayed);
         Ok(())
     }
 
@@ -326,7 +326,7 @@ impl Store {
         }
         self.forget(&names).await?;
         if 1 < places.len() {
-            self.world.hit(AddedMark::SeveralClustersForgotten);
+            self.world.hit(CoverageMark::SeveralClustersForgotten);
         }
         self.retire_stale_spares().await;
         self.check_keys().await?;
@@ -352,7 +352,7 @@ impl Store {
             let forget = forgetting(std::slice::from_ref(&place.id));
             expect_failure(cluster.attach(forget).await, "has to answer, or be named")?;
         }
-        self.world.hit(AddedMark::ForgetRefusedInDoubt);
+        self.world.hit(CoverageMark::ForgetRefusedInDoubt);
         self.check_owners()?;
         away.is_cut_off.set(false);
         self.forget(std::slice::from_ref(&place.id)).await?;
@@ -395,7 +395,7 @@ impl Store {
         self.forget(std::slice::from_ref(&place.id)).await?;
         self.retire_stale_spares().await;
         self.check_keys().await?;
-        self.world.hit(AddedMark::EmptiedClusterForgotten);
+        self.world.hit(CoverageMark::EmptiedClusterForgotten);
         self.must(members(Change::Add(emptied.member()))).await
     }
 

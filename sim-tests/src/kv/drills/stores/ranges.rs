@@ -16,7 +16,7 @@ use super::Store;
 use super::client::{KEY_COUNT, key};
 use super::cluster::{Cluster, REQUEST_TIMEOUT};
 use super::executor::Checked;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 pub(super) const LEVEL: ReadLevel = ReadLevel::Linearizable;
 
@@ -45,7 +45,7 @@ impl Store {
             "{} answers {query:?} with {found:?}, and not {expected:?}",
             via.name
         );
-        world.hit(AddedMark::ShardedListCompared);
+        world.hit(CoverageMark::ShardedListCompared);
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl Store {
                     Some(count) == expected,
                     "{count} keys of {range:?} are deleted, and not {expected:?}"
                 );
-                self.world.hit(AddedMark::ShardedDeleteCompared);
+                self.world.hit(CoverageMark::ShardedDeleteCompared);
             }
             Err(Failure { outcome: Some(Outcome::Unknown), .. }) => {
                 self.doubtful_keys

@@ -19,7 +19,7 @@ use super::executor::Checked;
 use super::operator::members;
 use super::restore::copy_of;
 use super::{Store, expect_failure, text};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 impl Store {
     pub(super) async fn replace_member(&self) -> Checked {
@@ -40,7 +40,7 @@ impl Store {
 
         self.bring_back(&lost, &new, own_key).await?;
         if has_unseen_maps {
-            world.hit(AddedMark::ReplacementOutlastedUnseenMaps);
+            world.hit(CoverageMark::ReplacementOutlastedUnseenMaps);
         }
         if let Some(false_start) = false_start {
             let booted = false_start.boot_again();
@@ -52,7 +52,7 @@ impl Store {
                 world.sleep(Duration::from_millis(50)).await;
             }
             booted.url.take();
-            world.hit(AddedMark::FalseStartStayedOut);
+            world.hit(CoverageMark::FalseStartStayedOut);
         }
         // A former member may have fetched a map from the old URL, and must not pass it on.
         world.sleep(Duration::from_secs(4)).await;
@@ -98,7 +98,7 @@ impl Store {
             lost.name
         );
         old.url.take();
-        world.hit(AddedMark::ForgottenCoordinatorYielded);
+        world.hit(CoverageMark::ForgottenCoordinatorYielded);
         self.retire_stale_spares().await;
         self.start_cluster(lost.name.clone(), lost.address.borrow().clone(), LEVEL_MAX, false);
         self.check_keys().await
@@ -205,7 +205,7 @@ impl Store {
             old.name
         );
         restarted.url.take();
-        world.hit(AddedMark::ReplacedClusterTookNoWrite);
+        world.hit(CoverageMark::ReplacedClusterTookNoWrite);
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use super::cluster::Cluster;
 use super::executor::Checked;
 use super::operator::members;
 use super::{Store, expect_failure, text};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 impl Store {
     pub(super) async fn restore_after_move(&self) -> Checked {
@@ -44,7 +44,7 @@ impl Store {
         ensure!(!restored.speaks(), "{} serves before it is attached", restored.name);
         self.any_member().attach(attaching([&restored])).await.map_err(text)?;
         self.check_owners()?;
-        world.hit(AddedMark::RestoredClusterAttached);
+        world.hit(CoverageMark::RestoredClusterAttached);
         self.check_keys().await?;
         self.settle().await?;
 

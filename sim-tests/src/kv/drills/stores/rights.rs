@@ -27,7 +27,7 @@ use super::{Store, World, expect_failure};
 use crate::kv::drills::entrances::check_entrances;
 use crate::kv::drills::rights::{life_of_user, refusal_in};
 use crate::kv::drills::views::visible_keys;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 const USER_COUNT: u8 = 4;
 
@@ -76,7 +76,7 @@ pub(super) async fn run(world: Rc<World>) -> Checked {
                 let others = before.iter().filter(|it| !Rc::ptr_eq(&it.0, &newest.0));
                 store.restore(&Vec::from_iter(others.chain([&newest]))).await;
                 before.iter().for_each(|it| it.0.is_cut_off.set(false));
-                world.hit(AddedMark::RestoredClustersAgreedOnRights);
+                world.hit(CoverageMark::RestoredClustersAgreedOnRights);
             }
             _ => store.change_everywhere(revocation).await?,
         }
@@ -189,7 +189,7 @@ impl Store {
             spare.apply(
                 &RightsCommand::Change(vec![Change::EnsureRoot, Change::Enable([2; 32])]).encode(),
             );
-            self.world.hit(AddedMark::NewClusterGaveUpRights);
+            self.world.hit(CoverageMark::NewClusterGaveUpRights);
         }
         self.must(members(carp::Change::Add(spare.member()))).await?;
         self.check_clients(revoked, false).await?;
@@ -241,7 +241,7 @@ impl Store {
                     "a restored cluster answers {result:?} by the rights of its backup"
                 ));
             }
-            self.world.hit(AddedMark::RestoredClusterAwaitedRights);
+            self.world.hit(CoverageMark::RestoredClusterAwaitedRights);
         }
         backup.0.is_cut_off.set(false);
         self.check_clients(revoked, false).await?;

@@ -15,7 +15,7 @@ use super::Store;
 use super::client::{EXPIRING, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 /// From this level on, an undo leaves a key alone that expires.
 const SPARING_LEVEL: u32 = 11;
@@ -64,7 +64,7 @@ impl Store {
                     .must(Command { compares: Vec::new(), ..command }.into_request())
                     .await?;
             } else if is_overtaken {
-                world.hit(AddedMark::UndoOvertaken);
+                world.hit(CoverageMark::UndoOvertaken);
             }
         }
         Ok(())
@@ -91,8 +91,8 @@ impl Store {
         let obstacle =
             reversal.hear_owner(owner.revision(), key.obstacle(&owner), key.loses_ttl(&owner));
         match obstacle {
-            None => self.world.hit(AddedMark::UndoOfDepartedKey),
-            Some(Obstacle::Changed) => self.world.hit(AddedMark::UndoStoppedByNewOwner),
+            None => self.world.hit(CoverageMark::UndoOfDepartedKey),
+            Some(Obstacle::Changed) => self.world.hit(CoverageMark::UndoStoppedByNewOwner),
             Some(_) => {}
         }
         obstacle.is_none()

@@ -19,7 +19,7 @@ use super::operator::members;
 use super::ranges::delete_range;
 use super::{Store, World};
 use crate::kv::drills::views::OnlyStore;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 const MEMORY_TIMEOUT: Duration = Duration::from_millis(5);
 
@@ -120,7 +120,7 @@ impl Store {
             "a watch from before the last move gets {step:?}"
         );
         if is_refused {
-            self.world.hit(AddedMark::WatchBeforeMoveRefused);
+            self.world.hit(CoverageMark::WatchBeforeMoveRefused);
         }
         Ok(())
     }

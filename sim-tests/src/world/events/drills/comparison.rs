@@ -4,7 +4,7 @@
 use raft_core::types::Time;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::rules::Rule;
 use crate::world::World;
 
@@ -63,7 +63,7 @@ impl<A: App> World<A> {
                 format!("{me} has the votes {votes:?} of {membership} against it; gives way: {is_outvoted}")
             })?;
             if is_outvoted {
-                self.marks.hit_added(AddedMark::ReplicaOutvoted);
+                self.marks.hit(CoverageMark::ReplicaOutvoted);
             }
         }
         Some(())

@@ -10,7 +10,7 @@ use raft_core::storage::simulated_disk::SimulatedDisk;
 
 use crate::app::App;
 use crate::disk::mounts::{Cover, FOLDERS};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -135,9 +135,9 @@ impl<A: App> World<A> {
         };
         let is_at_start = !cover.folder.is_empty() && self.rng.coin();
         let mark = match (cover.folder, is_at_start) {
-            ("", _) => AddedMark::SecondProcessNoticed,
-            (_, true) => AddedMark::WrongFolderRefused,
-            (_, false) => AddedMark::WrongFolderNoticed,
+            ("", _) => CoverageMark::SecondProcessNoticed,
+            (_, true) => CoverageMark::WrongFolderRefused,
+            (_, false) => CoverageMark::WrongFolderNoticed,
         };
         let (other_disk, before) = (cover.disk.clone(), files_of(&cover.disk));
         let is_moved = cover.folder.is_empty() && before.is_empty();
@@ -162,7 +162,7 @@ impl<A: App> World<A> {
         self.require(self.raft_on(machine).is_none(), Rule::I14, || {
             format!("{machine} runs although its path leads elsewhere")
         })?;
-        self.marks.hit_added(mark);
+        self.marks.hit(mark);
         self.kill(&[machine]);
         disk.mounts().set_cover(None);
         self.restart(machine)
@@ -182,7 +182,7 @@ impl<A: App> World<A> {
         self.restart(machine)?;
         self.settle()?;
         self.write(machine, 2)?;
-        self.marks.hit_added(AddedMark::OutdatedVolumeMounted);
+        self.marks.hit(CoverageMark::OutdatedVolumeMounted);
         Some(Cover { folder, disk, is_volume: true })
     }
 

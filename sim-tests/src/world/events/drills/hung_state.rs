@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::internal::STALL_TIMEOUT;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::rules::Rule;
 use crate::world::World;
 
@@ -38,7 +38,7 @@ impl<A: App> World<A> {
             self.expect("a leader with a hung state machine gives way", |world| {
                 world.leader_among(members.iter().copied()).is_some_and(|it| it != leader)
             })?;
-            self.marks.hit_added(AddedMark::HungLeaderGaveWay);
+            self.marks.hit(CoverageMark::HungLeaderGaveWay);
         }
         self.hosts[leader].faults.call_time = Duration::ZERO;
         self.expect("a write ends", |world| world.clients[0].is_idle())

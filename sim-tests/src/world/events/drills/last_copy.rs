@@ -9,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::values::ValueId;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::world::World;
 
@@ -65,7 +65,7 @@ impl<A: App> World<A> {
             flipped.retain(|(contents, path, _)| disk.contents(path) == *contents);
             flipped.iter().for_each(|(_, path, bit)| disk.flip_bit(path, *bit));
         }
-        self.marks.hit_added(AddedMark::HealedFromLastCopy);
+        self.marks.hit(CoverageMark::HealedFromLastCopy);
         self.expect("all have healed from the last copy of a value", is_healed)?;
         // The value is in memory now, and has yet to reach a pack.
         self.take_snapshots(&members)
@@ -91,7 +91,7 @@ impl<A: App> World<A> {
         };
         // There is time to remove a pack that seems to have nothing.
         if !self.run_until(self.a_while(), is_healed)? {
-            self.marks.hit_added(AddedMark::HealedFromLastCopy);
+            self.marks.hit(CoverageMark::HealedFromLastCopy);
         }
         // The first page of an encrypted pack has no value, only the salt of all.
         let disk = &self.hosts[keeper].disk;

@@ -9,7 +9,7 @@ use raft_core::values::ValueId;
 
 use crate::app::{AnswerKind, App};
 use crate::disk::{BitRot, FileKind};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::world::World;
 
@@ -19,7 +19,7 @@ const SNAPSHOTS_MAX: usize = 6;
 impl<A: App> World<A> {
     pub(super) fn drill_lost_value(&mut self) -> Option<()> {
         let members = self.members();
-        if self.values.is_none() || self.voters().len() < 3 {
+        if self.plan.values.is_none() || self.voters().len() < 3 {
             return Some(());
         }
         let without = |gone: &[Machine]| {
@@ -77,9 +77,9 @@ impl<A: App> World<A> {
             self.write(behind, 2)?;
             self.take_snapshots(&running)?;
             if self.lacks_value(behind, id) {
-                self.marks.hit_added(match is_hidden {
-                    true => AddedMark::CaughtUpWithoutDeletedValue,
-                    false => AddedMark::CaughtUpWithoutValue,
+                self.marks.hit(match is_hidden {
+                    true => CoverageMark::CaughtUpWithoutDeletedValue,
+                    false => CoverageMark::CaughtUpWithoutValue,
                 });
             }
             self.start(keeper);

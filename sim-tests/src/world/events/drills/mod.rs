@@ -28,9 +28,7 @@ use raft_core::replica::Input;
 use super::final_checks::LINK_QUALITY_FAULT_NUMBER;
 use crate::app::App;
 use crate::observers::trace::TraceEvent;
-use crate::plan::{
-    AddedFault, AnyFault, ClientOp, Cluster, CrashLoss, Drill, Links, Machine, MachineSet, OpKind,
-};
+use crate::plan::{ClientOp, Cluster, CrashLoss, Drill, Fault, Links, Machine, MachineSet, OpKind};
 use crate::rules::Rule;
 use crate::world::World;
 use crate::world::host::StartFlags;
@@ -42,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl<A: App> World<A> {
     pub(in crate::world) fn run_drills(&mut self) -> Option<()> {
         let is_possible =
-            self.plan.recoverable && self.plan.clusters == 1 && !self.space.is_limited();
+            self.plan.recoverable && self.plan.clusters == 1 && !self.plan.space.is_limited();
         if !is_possible || self.drills.is_empty() || self.members().is_empty() {
             return None;
         }
@@ -56,10 +54,10 @@ impl<A: App> World<A> {
         }
         for (fault_index, machine) in std::mem::take(&mut self.drills) {
             self.settle()?;
-            let fault = self.faults[fault_index].what;
+            let fault = self.plan.faults[fault_index].what;
             self.emit(TraceEvent::Fault { fault_index, fault: &fault, target: None });
             match fault {
-                AnyFault::Added(AddedFault::Drill { drill }) => match drill {
+                Fault::Drill { drill } => match drill {
                     Drill::LoneCopy => self.drill_lone_copy()?,
                     Drill::RecentCopy => self.drill_recent_copy()?,
                     Drill::SecondCluster => self.drill_second_cluster()?,

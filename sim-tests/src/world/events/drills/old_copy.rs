@@ -5,7 +5,7 @@
 use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 
 use crate::app::{App, whole_state_digest};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{Machine, MembershipAction};
 use crate::rules::Rule;
 use crate::world::World;
@@ -126,7 +126,7 @@ impl<A: App> World<A> {
         } else if !is_lone && !had_led {
             // Without a table, only the leader's next heartbeat reveals it.
             self.reconnect();
-            self.expect_distrust(copy, AddedMark::RollbackNoticedByHeartbeat)?;
+            self.expect_distrust(copy, CoverageMark::RollbackNoticedByHeartbeat)?;
         }
         self.join_anew(copy);
         self.reconnect();
@@ -140,7 +140,7 @@ impl<A: App> World<A> {
                 0 => self.restart(cast.copy)?,
                 1 => self.take_snapshots(&[cast.copy])?,
                 _ if cast.is_lone => {
-                    self.marks.hit_added(AddedMark::OldCopyTookWrites);
+                    self.marks.hit(CoverageMark::OldCopyTookWrites);
                     self.write(cast.copy, 10)?
                 }
                 _ => self.wait(self.a_while())?,
@@ -168,7 +168,7 @@ impl<A: App> World<A> {
                 self.restart(witness)?;
                 // After a snapshot, a lone copy cannot tell this witness from a removed one.
                 if !cast.is_lone || voters_since <= self.raft_on(witness)?.log().last() {
-                    self.expect_distrust(copy, AddedMark::RollbackNoticedByTable)?;
+                    self.expect_distrust(copy, CoverageMark::RollbackNoticedByTable)?;
                 }
                 self.wait(self.a_while())?;
             }
@@ -176,7 +176,7 @@ impl<A: App> World<A> {
                 let flipped = self.damage_recent_entry(witness);
                 self.start_all(&[cast.unaware.as_slice(), &[witness]].concat());
                 if asks_witness {
-                    self.expect_distrust(copy, AddedMark::DamagedWitnessAnswered)?;
+                    self.expect_distrust(copy, CoverageMark::DamagedWitnessAnswered)?;
                 }
                 self.wait(self.a_while())?;
                 // The witness may have had the last copy of that entry.
@@ -194,7 +194,7 @@ impl<A: App> World<A> {
             let limit = self.time_limits(super::CLUSTER).elect_within;
             self.run_until(limit, |world| world.raft_on(copy).is_none())?;
         }
-        self.expect_distrust(copy, AddedMark::RollbackNoticedByTable)
+        self.expect_distrust(copy, CoverageMark::RollbackNoticedByTable)
     }
 
     /// A witness whose table is damaged must not make a quorum with the copy, even after a restart.
@@ -202,7 +202,7 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[witness];
         host.disk.flip_bit(ACKED_FILE, 8 * host.disk.header_bytes() + self.rng.below(64));
         host.must_repair = true;
-        self.marks.hit_added(AddedMark::WitnessLostTable);
+        self.marks.hit(CoverageMark::WitnessLostTable);
         for _ in 0..2 {
             self.restart(witness)?;
             self.wait(self.a_while())?;
@@ -212,10 +212,10 @@ impl<A: App> World<A> {
         Some(())
     }
 
-    fn expect_distrust(&mut self, copy: Machine, mark: AddedMark) -> Option<()> {
+    fn expect_distrust(&mut self, copy: Machine, mark: CoverageMark) -> Option<()> {
         let is_marked = |world: &Self| world.hosts[copy].disk.contents(DISTRUSTED_FILE).is_some();
-        if !is_marked(self) || mark == AddedMark::RollbackNoticedByTable {
-            self.marks.hit_added(mark);
+        if !is_marked(self) || mark == CoverageMark::RollbackNoticedByTable {
+            self.marks.hit(mark);
         }
         let is_noticed = self.run_until(self.a_while(), is_marked)?;
         self.require(is_noticed, Rule::I14, || format!("{copy} is an old copy, and goes unnoticed"))

@@ -7,7 +7,7 @@ use raft_core::internal::SETTLE_TIME;
 use raft_core::replica::Input;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -39,7 +39,7 @@ impl<A: App> World<A> {
                 })
                 .map(|()| self.clear_leader_priorities());
         }
-        self.marks.hit_added(AddedMark::PreferredNodeLeads);
+        self.marks.hit(CoverageMark::PreferredNodeLeads);
         self.settle()?;
         self.write(second, 2)?;
         match self.rng.coin() {
@@ -64,7 +64,7 @@ impl<A: App> World<A> {
             return Some(());
         }
         self.wait(SETTLE_TIME * 3)?;
-        self.marks.hit_added(AddedMark::ChosenLeaderHeld);
+        self.marks.hit(CoverageMark::ChosenLeaderHeld);
         self.require(self.raft_on(chosen)?.term_if_ready_leader() == held, Rule::Liveness, || {
             format!("{chosen} was chosen by an operator, and has lost the lead")
         })
@@ -85,7 +85,7 @@ impl<A: App> World<A> {
                 self.raft_on(steady)?.term_if_ready_leader().map(|it| it.0).or(steady_term);
             self.wait(super::POLL_INTERVAL)?;
         }
-        self.marks.hit_added(AddedMark::PreferredNodeFlapped);
+        self.marks.hit(CoverageMark::PreferredNodeFlapped);
         self.require(transfer_count <= 3, Rule::Liveness, || {
             format!(
                 "{steady} hands over {transfer_count} times to {flapping}, which keeps crashing"

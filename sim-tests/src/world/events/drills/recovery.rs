@@ -5,7 +5,7 @@ use raft_core::node::{RecoverError, StoppedNode};
 use raft_core::storage::trust::DISTRUSTED_FILE;
 
 use crate::app::{App, whole_state_digest};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -29,7 +29,7 @@ impl<A: App> World<A> {
                 format!("a recovery from {machines:?} gives {result:?}, and the state was {digest}")
             })?;
         }
-        self.marks.hit_added(AddedMark::RecoveredBesideOldCopy);
+        self.marks.hit(CoverageMark::RecoveredBesideOldCopy);
         Some(())
     }
 

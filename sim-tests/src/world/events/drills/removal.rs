@@ -9,7 +9,7 @@ use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::values::ValueId;
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -29,7 +29,7 @@ const VALUE_BYTES_MIN: usize = 16;
 
 impl<A: App> World<A> {
     pub(super) fn drill_removal(&mut self) -> Option<()> {
-        let (Some(settings), members) = (self.values, self.members()) else { return Some(()) };
+        let (Some(settings), members) = (self.plan.values, self.members()) else { return Some(()) };
         if LARGE_VALUE_BYTES <= settings.chunk_bytes
             && self.state_on(members[0]).value_store().is_some_and(may_link_segments)
         {
@@ -64,7 +64,7 @@ impl<A: App> World<A> {
                 if members.iter().any(|it| self.has_in_log(*it, &value)) {
                     members.iter().for_each(|it| self.rot_value(*it, id));
                     if self.outlive_log(&members, &value)? {
-                        self.marks.hit_added(AddedMark::RemovalMetLastCopy);
+                        self.marks.hit(CoverageMark::RemovalMetLastCopy);
                     }
                 }
             }
@@ -88,7 +88,7 @@ impl<A: App> World<A> {
             self.store(members, &filler)?;
         }
         if members.iter().all(|it| is_unpacked(self, *it)) {
-            self.marks.hit_added(AddedMark::LinkingMetRot);
+            self.marks.hit(CoverageMark::LinkingMetRot);
         }
         let has_snapshots = self.snapshot_all(members)?;
         self.require(has_snapshots, Rule::Liveness, || "rot in a log holds up a snapshot".into())?;
@@ -115,7 +115,7 @@ impl<A: App> World<A> {
         })?;
         self.wait(self.a_while())?;
         members.iter().for_each(|it| self.hosts[*it].disk.resize(AMPLE_FREE_BYTES));
-        self.marks.hit_added(AddedMark::RepairMetLastCopy);
+        self.marks.hit(CoverageMark::RepairMetLastCopy);
         self.settle()
     }
 
@@ -140,7 +140,7 @@ impl<A: App> World<A> {
             self.start_all(&running);
             self.expect("a member has caught up", |world| world.agree(&running))?;
             self.hosts[behind].disk.set_logged_value(None);
-            self.marks.hit_added(AddedMark::RemovalMetLastCopy);
+            self.marks.hit(CoverageMark::RemovalMetLastCopy);
         }
         self.start(absent);
         self.settle()?;
@@ -154,7 +154,7 @@ impl<A: App> World<A> {
         if !self.store(members, value)? || !self.snapshot_all(members)? {
             return Some(());
         }
-        self.marks.hit_added(AddedMark::RottenValueWrittenAgain);
+        self.marks.hit(CoverageMark::RottenValueWrittenAgain);
         for machine in members {
             self.hosts[*machine].disk.end_excuse(id);
             let violation = self.check_kept_snapshots(*machine, Rule::I9).err();
@@ -183,7 +183,7 @@ impl<A: App> World<A> {
             }
         }
         self.start_all(members);
-        self.marks.hit_added(AddedMark::RemovalMetLastCopy);
+        self.marks.hit(CoverageMark::RemovalMetLastCopy);
         self.wait(self.a_while())?;
         self.settle()
     }

@@ -4,7 +4,7 @@
 //! Or a spare machine forms a cluster alone, and gets the members as its peers afterwards. It has to say so.
 
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::Machine;
 use crate::rules::Rule;
 use crate::world::World;
@@ -47,7 +47,7 @@ impl<A: App> World<A> {
             self.require(is_fenced(self), Rule::I21, || {
                 format!("{founder} serves a second cluster")
             })?;
-            self.marks.hit_added(AddedMark::FencedAfterRestart);
+            self.marks.hit(CoverageMark::FencedAfterRestart);
         }
         strays.iter().for_each(|it| self.join_anew(*it));
         self.kill(spare.as_slice());
@@ -85,7 +85,7 @@ impl<A: App> World<A> {
             };
             if lists_member(self) {
                 self.expect("a node has noticed that its peers are another cluster", has_noticed)?;
-                self.marks.hit_added(AddedMark::PeersWereAnotherCluster);
+                self.marks.hit(CoverageMark::PeersWereAnotherCluster);
             }
         }
         self.join_anew(stray);

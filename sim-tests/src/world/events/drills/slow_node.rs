@@ -9,7 +9,7 @@ use raft_core::replica::Input;
 
 use super::ailments::Ailment::{self, *};
 use crate::app::App;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{Machine, MachineSet};
 use crate::rules::Rule;
 use crate::world::World;
@@ -89,19 +89,19 @@ impl<A: App> World<A> {
 
     fn slow_leader_leaves(&mut self, leader: Machine, others: &[Machine]) -> Option<()> {
         let (ailment, periods, mark) = *self.rng.pick(&[
-            (DELAYED, MOVE_PERIODS, AddedMark::DelayedLeaderLeft),
-            (THROTTLED, MOVE_PERIODS, AddedMark::ThrottledLeaderLeft),
-            (Loss, LOSSY_MOVE_PERIODS, AddedMark::LossyLeaderLeft),
+            (DELAYED, MOVE_PERIODS, CoverageMark::DelayedLeaderLeft),
+            (THROTTLED, MOVE_PERIODS, CoverageMark::ThrottledLeaderLeft),
+            (Loss, LOSSY_MOVE_PERIODS, CoverageMark::LossyLeaderLeft),
         ]);
         let mut ill = vec![(leader, ailment)];
         if 4 <= others.len() && self.rng.coin() {
             ill.insert(0, (others[0], DELAYED));
         }
         if self.lead_leaves(&ill, periods)? {
-            self.marks.hit_added(mark);
+            self.marks.hit(mark);
             match others.len() + 1 {
-                3 => self.marks.hit_added(AddedMark::SlowLeaderOfThreeLeft),
-                5 => self.marks.hit_added(AddedMark::SlowLeaderOfFiveLeft),
+                3 => self.marks.hit(CoverageMark::SlowLeaderOfThreeLeft),
+                5 => self.marks.hit(CoverageMark::SlowLeaderOfFiveLeft),
                 _ => {}
             }
         }
@@ -117,7 +117,7 @@ impl<A: App> World<A> {
         self.lead_stays("the others are not much faster", &apart, MOVE_PERIODS)?;
         let ailment = *self.rng.pick(&[DELAYED, THROTTLED, Loss]);
         self.lead_stays("all are equally slow", &all(ailment), MOVE_PERIODS)?;
-        self.marks.hit_added(AddedMark::EquallySlowLeaderStayed);
+        self.marks.hit(CoverageMark::EquallySlowLeaderStayed);
         Some(())
     }
 
@@ -130,7 +130,7 @@ impl<A: App> World<A> {
         ] {
             self.lead_stays(why, &[(leader, ailment)], 10)?;
         }
-        self.marks.hit_added(AddedMark::HardlySlowLeaderStayed);
+        self.marks.hit(CoverageMark::HardlySlowLeaderStayed);
         Some(())
     }
 
@@ -142,7 +142,7 @@ impl<A: App> World<A> {
         self.send_admin_request(leader, |id| Input::Transfer { id, to });
         self.expect("the chosen node leads", |world| world.leadership(chosen).is_some())?;
         self.lead_stays("an operator has chosen it", &ill, MOVE_PERIODS)?;
-        self.marks.hit_added(AddedMark::ChosenSlowLeaderStayed);
+        self.marks.hit(CoverageMark::ChosenSlowLeaderStayed);
         self.check_named(chosen)
     }
 
@@ -151,7 +151,7 @@ impl<A: App> World<A> {
         self.set_leader_priority(leader, 1);
         self.lead_stays("the others have a lower priority", &ill, MOVE_PERIODS)?;
         self.check_named(leader)?;
-        self.marks.hit_added(AddedMark::PreferredSlowLeaderStayed);
+        self.marks.hit(CoverageMark::PreferredSlowLeaderStayed);
         self.set_leader_priority(others[0], 1);
         self.lead_leaves(&ill, MOVE_PERIODS)?;
         self.lead_stays("no priority is higher", &ill, 8)?;
@@ -164,7 +164,7 @@ impl<A: App> World<A> {
         let ill = [(self.settled_leader()?, DELAYED)];
         self.lead_stays("the last move is too recent", &ill, 12)?;
         self.lead_leaves(&ill, MOVE_PERIODS)?;
-        self.marks.hit_added(AddedMark::SlownessFollowedLead);
+        self.marks.hit(CoverageMark::SlownessFollowedLead);
         Some(())
     }
 
@@ -188,7 +188,7 @@ impl<A: App> World<A> {
             format!("no entry of {leader} has arrived for {waited:?}, and nobody else leads")
         })?;
         if has_left(self) {
-            self.marks.hit_added(AddedMark::BlockedLeaderLeft);
+            self.marks.hit(CoverageMark::BlockedLeaderLeft);
         }
         Some(())
     }
@@ -196,7 +196,7 @@ impl<A: App> World<A> {
     fn links_are_narrow(&mut self, leader: Machine, _: &[Machine]) -> Option<()> {
         self.begin_write_of(80_000, leader);
         self.term_stays("its links are only narrow", &[(leader, Narrow)])?;
-        self.marks.hit_added(AddedMark::NarrowLeaderStayed);
+        self.marks.hit(CoverageMark::NarrowLeaderStayed);
         Some(())
     }
 
@@ -214,7 +214,7 @@ impl<A: App> World<A> {
             })?;
             // A shorter wait is over before the next verdict.
             if 40 <= wait_periods {
-                self.marks.hit_added(AddedMark::SlowLeaderInheritedWait);
+                self.marks.hit(CoverageMark::SlowLeaderInheritedWait);
                 return Some(());
             }
             (wait, moved_at) = (SETTLE_TIME.max(wait * 2), self.now);

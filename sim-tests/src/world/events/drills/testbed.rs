@@ -13,7 +13,7 @@ use raft_core::types::{Index, NodeId, Time};
 use super::{CLUSTER, POLL_INTERVAL};
 use crate::app::App;
 use crate::app::task::{Task, TaskInput, TaskStep};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use crate::plan::{CrashLoss, Drill, Machine};
 use crate::rng::Rng;
 use crate::rules::Rule;
@@ -101,8 +101,8 @@ impl<A: App> Testbed<'_, A> {
         self.world.require(holds, Rule::Application, details)
     }
 
-    pub(crate) fn hit(&mut self, mark: AddedMark) {
-        self.world.marks.hit_added(mark);
+    pub(crate) fn hit(&mut self, mark: CoverageMark) {
+        self.world.marks.hit(mark);
     }
 
     /// Injects a fault that ends by itself, mostly at the leader.

@@ -15,7 +15,7 @@ use super::judge::Takeover;
 use crate::kv::drills::stores::attach::attaching;
 use crate::kv::drills::stores::cluster::{Cluster, lost_leader};
 use crate::kv::drills::stores::executor::unless;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 use kv_service::admin::map_change::MapChange;
 
 impl Schedule {
@@ -85,7 +85,7 @@ impl Schedule {
                 world.sleep(Duration::from_millis(world.below(1500))).await;
             }
             if unless(self.death(8, 12), command.carry_out(step)).await.is_none() {
-                world.hit(AddedMark::AttachDied);
+                world.hit(CoverageMark::AttachDied);
                 return Err(lost_leader());
             }
         }

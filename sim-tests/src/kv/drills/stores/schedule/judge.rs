@@ -25,7 +25,7 @@ use super::{SLOT_BITS, index_of};
 use crate::kv::drills::stores::World;
 use crate::kv::drills::stores::cluster::Cluster;
 use crate::kv::drills::stores::executor::Checked;
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 /// The second between two polls, and the time of a poll. A restarted cluster gets none: it asks first.
 pub(super) const ROUND: Duration = Duration::from_millis(1500);
@@ -279,13 +279,13 @@ impl Judge {
                 !has_found_member || forgotten.contains(holder) || newcomers.contains(holder);
         }
         if !has_found_member {
-            self.world.hit(AddedMark::AttachFoundNoMember);
+            self.world.hit(CoverageMark::AttachFoundNoMember);
         }
         let is_ready = |id| {
             self.clusters[id].1.as_ref().is_some_and(|it| 0 < it.slot_count_in(SlotState::Ready))
         };
         if self.present.iter().any(is_ready) {
-            self.world.hit(AddedMark::AttachMetReadyImport);
+            self.world.hit(CoverageMark::AttachMetReadyImport);
         }
     }
 

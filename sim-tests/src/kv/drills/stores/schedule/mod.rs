@@ -24,7 +24,7 @@ use super::executor::{Checked, unless};
 use super::operator::{members, name};
 use super::restore::copy_of;
 use super::{World, text};
-use crate::observers::marks::AddedMark;
+use crate::observers::marks::CoverageMark;
 
 const STEP_COUNT: u64 = 60;
 const SLOT_BITS: SlotBits = SlotBits::new(3).expect("a map may have 8 slots");
@@ -102,7 +102,7 @@ struct Schedule {
 }
 
 /// Returns the marks that it has hit.
-pub(super) fn run(seed: u64) -> Checked<Vec<AddedMark>> {
+pub(super) fn run(seed: u64) -> Checked<Vec<CoverageMark>> {
     let world = World::new(seed, false);
     let result = world.run(Schedule::new(&world).play());
     result.map_err(|why| format!("schedule {seed}, after {:?}: {why}", world.now()))?;
