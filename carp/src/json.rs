@@ -41,7 +41,6 @@ use crate::shard_map::{
     ShardMap, excerpt,
 };
 use crate::slots::{SCHEME, Slot, SlotBits};
-use crate::terms::without_ids;
 
 /// The version of the JSON format, stored in the field `carp`.
 pub const VERSION: u32 = 2;
@@ -427,7 +426,7 @@ impl ShardMap {
         let bytes = &*with_current_fields(bytes);
         let parsed = parse_map_json(bytes)?;
         if parsed.slot_owners.is_some() {
-            return ShardMap::from_json(bytes).map(without_ids);
+            return ShardMap::from_json(bytes).map(ShardMap::without_ids);
         }
         let bits = parsed.slot_bits.unwrap_or(SlotBits::DEFAULT.bits());
         let slot_bits = SlotBits::new(bits).ok_or(ShardMapError::InvalidSlotBits(bits))?;

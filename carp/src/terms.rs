@@ -12,24 +12,44 @@ use crate::plan::PlanError;
 use crate::shard_map::{ClusterName, Epoch, MemberState, ShardMap};
 use crate::slots::Slot;
 
-/// The epoch at which the ids were last replaced, or 0.
-pub fn term_of(map: &ShardMap) -> Epoch {
-    map.term
-}
+#[doc(hidden)]
+impl ShardMap {
+    /// The epoch at which the ids were last replaced, or 0.
+    pub fn term(&self) -> Epoch {
+        self.term
+    }
 
-/// The id of the Raft cluster that is the member `name`.
-pub fn cluster_id_in(map: &ShardMap, name: &ClusterName) -> Option<u64> {
-    map.cluster_ids.get(name).copied()
-}
+    /// The id of the Raft cluster that is the member `name`.
+    pub fn cluster_id(&self, name: &ClusterName) -> Option<u64> {
+        self.cluster_ids.get(name).copied()
+    }
 
-/// For a member that has just been added. Does not change the epoch.
-pub fn set_cluster_id(map: &mut ShardMap, name: &ClusterName, id: u64) {
-    map.cluster_ids.extend(map.member(name).map(|_| (name.clone(), id)));
-}
+    /// For a member that has just been added. Does not change the epoch.
+    pub fn set_cluster_id(&mut self, name: &ClusterName, id: u64) {
+        self.cluster_ids.extend(self.member(name).map(|_| (name.clone(), id)));
+    }
 
-/// The map as a release that knows neither ids nor terms reads it.
-pub fn without_ids(map: ShardMap) -> ShardMap {
-    ShardMap { term: Epoch(0), cluster_ids: BTreeMap::new(), ..map }
+    /// The map as a release that knows neither ids nor terms reads it.
+    pub fn without_ids(self) -> ShardMap {
+        ShardMap { term: Epoch(0), cluster_ids: BTreeMap::new(), ..self }
+    }
+
+    /// Raises the epochs of slots so that a cluster with the map `other` takes this one at a later epoch. Returns whether the
+    /// maps differ in an owner.
+    pub fn overrule(&mut self, other: &ShardMap) -> bool {
+        let disputed = Vec::from_iter(self.diff(other).iter().map(|it| usize::from(it.slot.0)));
+        for (index, (ours, theirs)) in
+            self.slot_epochs.iter_mut().zip(&other.slot_epochs).enumerate()
+        {
+            *ours = theirs.saturating_add(disputed.binary_search(&index).is_ok().into()).max(*ours);
+        }
+        !disputed.is_empty()
+    }
+
+    /// Unpins all slots. Does not change the epoch.
+    pub fn drop_pins(&mut self) {
+        self.set_pinned_slots(&[]);
+    }
 }
 
 /// A member of the next term.
@@ -168,8 +188,7 @@ impl Participant {
         let Some((stays, source)) = source.and_then(|it| Some((it.stays, it.ownership()?))) else {
             return false;
         };
-        let knows_us =
-            cluster_id_in(&source.map, &self.name) == cluster_id_in(&own.map, &self.name);
+        let knows_us = source.map.cluster_id(&self.name) == own.map.cluster_id(&self.name);
         let export = source.moves.exports.get(&self.name).filter(|_| knows_us);
         match export.map(|it| (it.number.cmp(&import.id.number), it.state)) {
             Some((Ordering::Equal, ExportState::Released { .. })) => false,

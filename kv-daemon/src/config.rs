@@ -17,20 +17,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use carp::ClusterName;
+use kv_api::units::format_size;
+use kv_service::retention::{Retention, SMALL_HISTORY_BYTES};
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
+use raft_core::bootstrap::address::split_address;
+use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::membership::NAME_BYTES_MAX;
 use raft_core::storage::packs::PACK_DIR;
 use raft_core::types::NodeId;
 use serde_json::{Value, json};
 
-pub use self::flags::{Flags, LogFormat};
 use self::security::SecurityConfig;
-pub(crate) use crate::config::preflight::format_host_port;
 use crate::config::preflight::{check_reachability, is_local_only, own_address};
-use kv_service::retention::{Retention, SMALL_HISTORY_BYTES};
-use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use kv_service::units::format_size;
-use raft_core::bootstrap::address::split_address;
-use raft_core::bootstrap::{PeerSpec, default_formation_delay};
+
+pub use self::flags::{Flags, LogFormat};
+pub(crate) use crate::config::preflight::format_host_port;
 
 /// The validated settings. [`Config::from_flags`] checks them, so code that uses them does not need
 /// to check them again.

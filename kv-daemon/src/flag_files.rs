@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind;
 
-use raft_core::internal::creation_error;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 
@@ -26,7 +25,7 @@ pub fn store_files<const N: usize>(
             _ => continue,
         };
         let synced = changed.and_then(|()| disk.sync_dir(""));
-        synced.map_err(|it| creation_error(disk, file, it))?;
+        synced.map_err(disk.error_mapper("create", file))?;
     }
     Ok(())
 }

@@ -45,12 +45,23 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use carp::ClusterName;
+use kv_api::failure::Reason;
+use kv_client::internal::reloadable::Reloadable;
+use kv_client::tls::ClientTls;
+use kv_service::revision_times::RevisionTimes;
+use kv_service::store::Store;
+use kv_service::store::files::Layout;
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::shared::SharedStore;
+use kv_service::upload::turns::Turns;
+use kv_service::watch::registry::Watches;
+use raft_core::bootstrap::{Identity, PeerSpec};
+use raft_core::cluster::{Driver, Settings};
 use raft_core::internal::Deadlines;
 use raft_core::node::{Handle, NodeStatus};
 use raft_core::types::{ClusterId, Index, NodeId, Time};
 use tokio::sync::{mpsc, watch};
 
-pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 use crate::cluster::transport::Peers;
 use crate::config::memory::Shares;
 use crate::connection::pool::{Pool, Pools};
@@ -63,18 +74,8 @@ use crate::sharding::ShardingState;
 use crate::telemetry::load::Load;
 use crate::telemetry::prometheus::Histogram;
 use crate::telemetry::role_history::RoleHistory;
-use kv_client::reloadable::Reloadable;
-use kv_client::tls::ClientTls;
-use kv_service::internal::Turns;
-use kv_service::internal::Watches;
-use kv_service::internal::history::RevisionTimes;
-use kv_service::request::Reason;
-use kv_service::store::Store;
-use kv_service::store::files::Layout;
-use kv_service::store::level::LEVEL_MAX;
-use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::{Identity, PeerSpec};
-use raft_core::cluster::{Driver, Settings};
+
+pub use self::serving::{FORWARD_GRACE, ForwardedRequests, RequestOrigin};
 
 /// The polling interval of a request that waits for the Raft node to start, or for a leader.
 /// Polling is needed because not every change triggers a notification.
@@ -356,7 +357,7 @@ impl KvNode {
     /// From now on, this node is not ready, and does not ask for the leadership.
     pub fn announce_stop(&self) {
         self.lifecycle.advance(Stage::HandingOver);
-        self.raft().inspect(|raft| raft_core::internal::announce_stop(&raft.handle));
+        self.raft().inspect(|raft| raft.handle.announce_stop());
     }
 
     /// Refuses new requests from now on. Requests in progress continue until the Raft node stops.

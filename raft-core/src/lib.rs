@@ -31,21 +31,18 @@
 
 #[doc(hidden)]
 pub mod bootstrap;
-#[doc(hidden)]
-pub mod buffer;
+mod buffer;
 pub mod cluster;
 pub mod codec;
 pub mod config;
 pub mod consensus;
 mod deadlines;
-#[doc(hidden)]
-pub mod integrity;
+mod integrity;
 #[doc(hidden)]
 pub mod internal;
 mod legacy;
 pub mod level;
-#[doc(hidden)]
-pub mod log_writer;
+mod log_writer;
 pub mod membership;
 pub mod message;
 pub mod node;
@@ -59,16 +56,14 @@ pub mod repair;
 pub mod replica;
 pub mod session;
 mod side_message;
-#[doc(hidden)]
-pub mod space;
+mod space;
 pub mod state_machine;
 pub mod storage;
 pub mod streams;
 pub mod transport;
 pub mod typed;
 pub mod types;
-#[doc(hidden)]
-pub mod value_job;
+mod value_job;
 pub mod values;
 pub mod write;
 pub mod yielding;

@@ -1,4 +1,4 @@
-//! What most programs need: `use raft_core::prelude::*;`.
+//! What most programs need: `use crate::prelude::*;`.
 
 pub use bytes::Bytes;
 

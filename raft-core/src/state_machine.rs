@@ -31,7 +31,7 @@ pub(crate) const STACK_BYTES: usize = 64 << 20;
 /// The replicated state, with commands as bytes and snapshots in pieces.
 ///
 /// ```
-/// use raft_core::prelude::*;
+/// use crate::prelude::*;
 ///
 /// #[derive(Default)]
 /// struct WordList(Vec<Bytes>);
@@ -243,9 +243,8 @@ pub(crate) fn snapshot_or_error(state: &impl StateMachine) -> Box<dyn SnapshotSo
 }
 
 /// The next piece, or whatever is wrong with the source.
-pub(crate) fn next_valid_piece(
-    source: &mut dyn SnapshotSource,
-) -> Result<Option<Bytes>, Malformed> {
+#[doc(hidden)]
+pub fn next_valid_piece(source: &mut dyn SnapshotSource) -> Result<Option<Bytes>, Malformed> {
     match catch_panic(|| source.try_next_piece())?? {
         Some(piece) if !(1..=PIECE_BYTES_MAX).contains(&piece.len()) => Err(Malformed(format!(
             "the source returned a piece of {} bytes; cut pieces of 1 to {PIECE_BYTES_MAX}",

@@ -16,10 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_core::internal::format::{PAGE, SECTOR};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
-use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::packs::PACK_DIR;
 pub use raft_core::storage::simulated_disk::{
     BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,

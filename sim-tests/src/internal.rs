@@ -1,5 +1,5 @@
-//! For the program `sim`. Nothing here is offered to other programs, and any release may change or
-//! remove it.
+//! For the program `sim` and the tests of this workspace. Nothing here is offered to other programs,
+//! and any release may change or remove it.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,16 @@ use raft_core::types::LogPosition;
 
 use crate::app::OpId;
 use crate::app::simple::SimpleApp;
+pub use crate::disk::{Crash, CrashEffects, MachineDisk, WrongFile};
+pub use crate::observers::report::Report;
+pub use crate::observers::transcript::install_library_logger;
 use crate::plan::{ClientOp, OpKind};
+pub use crate::wrong_files::forge;
+
+#[cfg(feature = "kv")]
+pub mod kv {
+    pub use crate::kv::*;
+}
 
 const RECENT_COMMANDS_MAX: usize = 8;
 

@@ -33,21 +33,19 @@
 
 pub mod app;
 mod checkers;
-#[doc(hidden)]
-pub mod disk;
+mod disk;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "kv")]
-#[doc(hidden)]
-pub mod kv;
+#[expect(missing_docs, reason = "only `internal` exports it")]
+mod kv;
 pub mod observers;
 pub mod plan;
 pub mod rules;
 pub mod run;
 mod typed;
 mod world;
-#[doc(hidden)]
-pub mod wrong_files;
+mod wrong_files;
 
 pub use raft_core::storage::simulated_disk::rng;
 pub use typed::{Simulated, SimulationError, simulate, simulate_from};

@@ -20,11 +20,9 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Parser};
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::time::{ClockId, clock_gettime};
-use sim_tests::internal::Journal;
-use sim_tests::kv::Kv;
-use sim_tests::observers::report::Report;
+use sim_tests::internal::kv::Kv;
+use sim_tests::internal::{Journal, Report, install_library_logger};
 use sim_tests::observers::summary::RunSummary;
-use sim_tests::observers::transcript;
 use sim_tests::plan::{Plan, ShrinkResult, generate_for_library, generate_for_service, shrink};
 use sim_tests::rules::Violation;
 use sim_tests::run::{self, CheckedApp};
@@ -104,7 +102,7 @@ fn main() -> ExitCode {
         std::panic::set_hook(Box::new(|_| {}));
     }
     if args.trace {
-        transcript::install_library_logger(runs_one_plan);
+        install_library_logger(runs_one_plan);
     }
     let run_one = if args.library { run_one::<Journal> } else { run_one::<Kv> };
     let result = match (&args.seed, &args.plan) {
@@ -134,7 +132,7 @@ fn replay_option(is_for_library: bool) -> &'static str {
 }
 
 fn read_plan(file: &PathBuf) -> Result<Plan, String> {
-    let text = fs::File::open(file).and_then(kv_service::text::json::read);
+    let text = fs::File::open(file).and_then(kv_api::text::json::read);
     let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
     let plan: Plan = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
     match plan.validation_error() {

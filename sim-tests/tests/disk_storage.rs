@@ -15,10 +15,9 @@ use raft_core::types::{
     ClusterId, Entry, HardState, Index, LogPosition, NodeId, Payload, Term, WriteId,
 };
 use raft_core::write::{RecoveredState, SnapshotWrite, Write};
-use sim_tests::disk::{Crash, CrashEffects, MachineDisk, WrongFile};
+use sim_tests::internal::{Crash, CrashEffects, MachineDisk, WrongFile, forge};
 use sim_tests::plan::{BitRot, DiskError, DiskLatency, FileKind, Machine, WrongFileOrigin};
 use sim_tests::rng::Rng;
-use sim_tests::wrong_files::forge;
 
 const CLUSTER: ClusterId = ClusterId(77);
 

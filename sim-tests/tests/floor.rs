@@ -3,7 +3,7 @@
 
 #![cfg(feature = "kv")]
 
-use sim_tests::kv::Kv;
+use sim_tests::internal::kv::Kv;
 use sim_tests::observers::marks::CoverageMark::{self, *};
 use sim_tests::plan::Plan;
 use sim_tests::run::run;

@@ -9,23 +9,22 @@
 #[path = "../fuzz/src/targets/mod.rs"]
 mod targets;
 
-use std::env;
-use std::fs;
 use std::panic::catch_unwind;
 use std::path::Path;
+use std::{env, fs};
 
 use bytes::{Bytes, BytesMut};
 use carp::{ClusterName, Epoch, Member, Moved, Ownership, ShardMap, Slot, SlotBits};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{ListQuery, ReadLevel};
+use kv_api::transaction::Command;
 use kv_proto::TxnRequest;
 use kv_proto::encoding::Encoding;
 use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::codec::{encode_request, encode_result};
-use kv_service::request::{
-    Answer, Condition, Failure, LeaseAction, ListQuery, Outcome, ReadLevel, Reason, Request,
-    RevisionMatch,
-};
+use kv_service::request::{Answer, Condition, LeaseAction, Request, RevisionMatch};
 use kv_service::sharding::ShardRequest;
-use kv_service::store::command::{Command, Reply};
+use kv_service::store::command::{CommandEncoding, CommandRules, Reply};
 use kv_service::store::files::FileCommand;
 use kv_service::store::moves::{Cursor, ExportStep, MoveCommand};
 use kv_service::store::ownership::SetMap;
@@ -34,14 +33,14 @@ use kv_service::store::{LeaseCommand, LogCommand};
 use kv_service::upload::Proposal;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::codec::encode_frame;
-use raft_core::membership::{Member as Node, Membership};
-use raft_core::message::{Body, Message};
-use raft_core::storage::format::{
+use raft_core::internal::SnapshotStore;
+use raft_core::internal::format::{
     PAGE, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
 };
+use raft_core::membership::{Member as Node, Membership};
+use raft_core::message::{Body, Message};
 use raft_core::storage::meta::{META_FILE, Meta};
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::SnapshotStore;
 use raft_core::storage::{Storage, StorageOptions};
 use raft_core::types::{
     ClusterId, Entry, HardState, Index, LogPosition, NodeId, Payload, Term, WriteId,
@@ -198,7 +197,7 @@ const TRANSACTION: &str = r#"{
  {"transaction":{"success":[{"put":{"key_b64":"/w==","value_b64":""}}]}}]}"#;
 
 fn transaction() -> Command {
-    kv_client::json::transaction::parse(TRANSACTION.as_bytes()).unwrap()
+    kv_api::json::transaction::parse(TRANSACTION.as_bytes()).unwrap()
 }
 
 fn command_seeds() -> Vec<Seed> {
@@ -309,7 +308,7 @@ fn value_seeds() -> Vec<Seed> {
 
     let stage = FileCommand::Stage { upload: 1, first: 1, chunks: vec!["more".into()] };
     let finish = |json: &str| {
-        let command = kv_client::json::transaction::parse(json.as_bytes()).unwrap().encode();
+        let command = kv_api::json::transaction::parse(json.as_bytes()).unwrap().encode();
         let mut proposal = Proposal::new(&command, &store.view(), 1).unwrap();
         while proposal.is_staging() {
             proposal.next_entry(1);

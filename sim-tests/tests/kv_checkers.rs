@@ -1,7 +1,7 @@
 //! Tests of the checkers of the key-value service: they accept correct histories of requests and
 //! answers, and find the errors in wrong ones.
 //!
-//! There are three checkers (see `sim_tests::kv`):
+//! There are three checkers (see `sim_tests::internal::kv`):
 //!
 //! - Checker A (`white_box`) knows the log, and checks all answers.
 //! - Checker B (`black_box`) knows only requests and answers, and searches for an order that
@@ -18,21 +18,22 @@
 mod support;
 
 use bytes::Bytes;
-use kv_service::request::{
-    Answer, Condition, LeaseAction, LeaseInfo, ListQuery, ListResult, Outcome, ReadLevel, Record,
-    Request, RevisionMatch,
-};
+use kv_api::failure::Outcome;
+use kv_api::keys::{LeaseInfo, ListQuery, ListResult, ReadLevel, Record};
+use kv_api::transaction::Command;
+use kv_service::request::{Answer, Condition, LeaseAction, Request, RevisionMatch};
 use kv_service::store::LeaseCommand;
-use kv_service::store::command::Command;
+use kv_service::store::command::{CommandEncoding, CommandRules};
 use raft_core::types::{Index, Term, Time};
 use sim_tests::app::{LogIndex, OpId};
-use sim_tests::kv::black_box::{self, SearchInput};
-use sim_tests::kv::history::{Ending, History};
-use sim_tests::kv::linearizability::{Call, Verdict, search};
-use sim_tests::kv::model::{
+use sim_tests::internal::kv::black_box::{self, SearchInput};
+use sim_tests::internal::kv::history::{Ending, History};
+use sim_tests::internal::kv::linearizability::{Call, Verdict, search};
+use sim_tests::internal::kv::model::{
     Compare, Op, OperationResult, Predicate, ReadRecord, Reply, Step, StoreModel, Value,
 };
-use sim_tests::kv::{brute_force, check_all, values, white_box};
+use sim_tests::internal::kv::{brute_force, check_all, values, white_box};
+
 use support::{HistoryShape, Rng, linearizable_history};
 
 const SMALL_SHAPE: HistoryShape = HistoryShape {
@@ -229,7 +230,7 @@ fn mutate_call(rng: &mut Rng, calls: &mut Vec<Call<Op>>) {
 /// Checks that `order` (indexes into `calls`) contains every ended call exactly once, respects
 /// real-time order, and explains all answers.
 fn assert_valid_order(model: &StoreModel, calls: &[Call<Op>], order: &[usize]) {
-    use sim_tests::kv::linearizability::Model;
+    use sim_tests::internal::kv::linearizability::Model;
     let mut states = vec![model.initial()];
     for (position, &call_index) in order.iter().enumerate() {
         assert!(!order[..position].contains(&call_index), "a call appears twice in the order");
@@ -478,7 +479,7 @@ impl HistoryWriter {
 
     /// Checks that all checkers accept the history.
     fn assert_passes(&self) {
-        let explain_all = |inconsistencies: Vec<sim_tests::kv::Inconsistency>| {
+        let explain_all = |inconsistencies: Vec<sim_tests::internal::kv::Inconsistency>| {
             let texts = inconsistencies.iter().map(|it| it.explain(&self.history));
             texts.collect::<Vec<_>>().join("\n")
         };
@@ -505,7 +506,10 @@ impl HistoryWriter {
 }
 
 #[track_caller]
-fn assert_rejected<T>(result: Result<T, sim_tests::kv::Inconsistency>, expected_text: &str) {
+fn assert_rejected<T>(
+    result: Result<T, sim_tests::internal::kv::Inconsistency>,
+    expected_text: &str,
+) {
     let Err(inconsistency) = result else { panic!("no error, but {expected_text:?} was expected") };
     assert!(
         inconsistency.what.contains(expected_text),

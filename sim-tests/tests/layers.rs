@@ -83,23 +83,17 @@ const LAYERS: [Layers; 4] = [
     Layers {
         source_dir: "kv-daemon/service/src",
         modules: &[
-            ("request", 0),
             ("shard_messages", 0),
             ("key", 0),
-            ("key_range", 0),
             ("legacy_map", 0),
             ("shared_limit", 0),
-            ("codec", 1),
-            ("frame", 1),
-            ("params", 1),
             ("reader", 1),
-            ("reference", 1),
-            ("units", 1),
-            ("text", 1),
+            ("reference", 2),
             ("etcd_flags", 1),
             ("version", 1),
             // The shared store also holds what a leader keeps beside it: timers, claims and its own writes.
             ("store", 2),
+            ("request", 2),
             ("rights", 2),
             ("retention", 2),
             ("revision_times", 2),
@@ -107,9 +101,10 @@ const LAYERS: [Layers; 4] = [
             ("call::contention", 2),
             ("call::own_writes", 2),
             ("destination", 2),
+            ("codec", 3),
+            ("frame", 3),
             ("admin::token_gate", 3),
             ("sharding::own_urls", 3),
-            ("fault", 3),
             ("lock", 3),
             ("quota", 3),
             ("backup", 3),
@@ -119,7 +114,6 @@ const LAYERS: [Layers; 4] = [
             ("watch", 5),
             ("admin", 5),
             ("sharding", 5),
-            ("internal", 6),
             ("lib", 6),
             ("tests", 6),
         ],
@@ -162,7 +156,7 @@ const NONDETERMINISTIC_NAMES: &[&str] = &[
 ];
 
 /// Pairs of a source path and the names that must not appear in the code at that path.
-const FORBIDDEN_NAMES: [(&str, &[&str]); 29] = [
+const FORBIDDEN_NAMES: [(&str, &[&str]); 31] = [
     ("raft-core/src/integrity", NONDETERMINISTIC_NAMES),
     ("raft-core/src/repair", NONDETERMINISTIC_NAMES),
     ("raft-core/src/cluster", NONDETERMINISTIC_NAMES),
@@ -190,6 +184,8 @@ const FORBIDDEN_NAMES: [(&str, &[&str]); 29] = [
     ("raft-core/src", &["tokio", "warp"]),
     ("kv-daemon/service/src", NONDETERMINISTIC_NAMES),
     ("kv-daemon/service/src", &["tokio", "warp"]),
+    ("kv-daemon/api/src", &["std::fs", "std::thread", "Instant", "SystemTime", "tokio"]),
+    ("kv-daemon/api/src/watch", NONDETERMINISTIC_NAMES),
     ("kv-daemon/client/src", &["warp", "kv_daemon", "raft_core"]),
     ("kv-daemon/cli/src", &["warp", "kv_daemon", "raft_core"]),
     (
@@ -284,6 +280,33 @@ fn the_simulator_is_built_without_tokio_and_warp() {
     }
 }
 
+/// A program with a client compiles neither the store nor Raft.
+#[test]
+fn the_client_is_built_without_the_service_and_raft() {
+    let tree = cargo_tree(&["--package", "kv-client", "--edges", "normal"]);
+    assert!(tree.contains("kv-api "), "{tree}");
+    for name in ["kv-service ", "raft-kv-core "] {
+        assert!(!tree.lines().any(|line| line.starts_with(name)), "kv-client depends on {name}");
+    }
+}
+
+/// The crates that are no interface hide nothing, and each library hides one module.
+#[test]
+fn only_the_libraries_have_a_hidden_module() {
+    let hidden_modules = |dir: &str| {
+        let texts = rust_files(&workspace_root().join(dir)).into_iter().map(fs::read_to_string);
+        let code: String =
+            texts.map(Result::unwrap).collect::<String>().split_whitespace().collect();
+        code.matches("#[doc(hidden)]pubmod").count()
+    };
+    for dir in ["carp", "raft-core", "sim-tests", "kv-daemon/client"] {
+        assert_eq!(hidden_modules(&format!("{dir}/src")), 1, "{dir}");
+    }
+    for dir in ["api/src", "cli/src", "proto/src", "service/src", "src"] {
+        assert_eq!(hidden_modules(&format!("kv-daemon/{dir}")), 0, "{dir}");
+    }
+}
+
 /// One more feature of a library makes cargo compile all crates above that library again.
 #[test]
 fn the_tests_reuse_the_crates_that_cargo_run_has_built() {
@@ -310,14 +333,7 @@ fn forbidden_names_do_not_appear() {
         let files = if path.is_dir() { rust_files(&path) } else { vec![path.with_extension("rs")] };
         assert!(!files.is_empty(), "{source_path} does not exist");
         for file in files {
-            let mut names = names_in_file(&file);
-            if source_path.starts_with("kv-daemon/client") {
-                // The lookup of host names knows nothing of Raft.
-                for lookup in ["raft_core::transport::names", "raft_core::internal::lookup_failure"]
-                {
-                    names = names.replace(lookup, "");
-                }
-            }
+            let names = names_in_file(&file);
             for word in forbidden_names {
                 assert!(!has_word(&names, word), "{}: must not use {word}", file.display());
             }

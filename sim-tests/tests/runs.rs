@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use sim_tests::kv::Kv;
+use sim_tests::internal::kv::Kv;
 use sim_tests::observers::marks::CoverageMark;
 use sim_tests::plan::{Plan, generate, generate_for_service};
 use sim_tests::run;

@@ -15,8 +15,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use kv_api::units::parse_duration;
 use kv_client::ServerUrl;
-use kv_service::units::parse_duration;
 
 pub use admin::*;
 pub use dev::*;

@@ -4,8 +4,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_client::json::status::{AppendedEntry, Digest, MemberStatus};
-use kv_client::pool::HttpRequest;
+use kv_api::json::status::{AppendedEntry, Digest, MemberStatus};
+use kv_client::internal::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
 use serde_json::json;
 

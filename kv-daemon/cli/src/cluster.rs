@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kv_client::headers::EPOCH;
+use kv_api::headers::EPOCH;
+use kv_api::json::status::{ClusterReport, ClusterStatus, Health, MemberStatus};
 use kv_client::internal::RECOVERY_HINT;
-use kv_client::json::status::{ClusterReport, ClusterStatus, Health, MemberStatus};
-use kv_client::pool::HttpRequest;
+use kv_client::internal::pool::HttpRequest;
 use kv_client::{Client, Error, ServerUrl, problem_from_response};
 use serde::de::DeserializeOwned;
 use serde_json::json;

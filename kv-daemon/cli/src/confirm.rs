@@ -4,8 +4,8 @@
 use std::io::{self, IsTerminal, Write as _};
 
 use bytes::Bytes;
+use kv_api::keys::KEY_BYTES_MAX;
 use kv_client::{Client, Error, ListOptions};
-use kv_service::request::KEY_BYTES_MAX;
 
 use crate::exit::CliError;
 use crate::output::escaped;

@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use kv_client::json::insert_bytes;
+use kv_api::json::insert_bytes;
+use kv_api::keys::Record;
 use kv_client::{Precondition, PutOptions};
-use kv_service::request::Record;
 use serde_json::{Map, Value};
 
 use crate::args::{Format, GetArgs, PutArgs};

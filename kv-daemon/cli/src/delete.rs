@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_client::internal::history::{self, UndoScope, locate_write};
-use kv_client::internal::rights::{AuthStatus, read};
+use kv_api::json::history::UndoScope;
+use kv_api::json::rights::AuthStatus;
+use kv_client::internal::history::{self, locate_write};
+use kv_client::internal::rights::read;
 use kv_client::internal::{delete_prefix, format_position};
 use kv_client::{DeleteResult, Error, KeyRange, ListOptions, Revision};
 use serde_json::json;

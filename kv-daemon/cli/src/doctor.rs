@@ -6,8 +6,8 @@ mod usage;
 use std::io::Write as _;
 
 use futures_util::future::join_all;
-use kv_client::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
-use kv_client::pool::HttpRequest;
+use kv_api::json::status::{ClusterStatus, HealthReport, NodeProblem, Version};
+use kv_client::internal::pool::HttpRequest;
 use kv_client::{ServerUrl, problem_from_response};
 use serde_json::json;
 

@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_api::json::history::UsagePage;
+use kv_api::json::insert_bytes;
 use kv_client::KeyRange;
-use kv_client::internal::history::{UsagePage, clusters_of, usage};
+use kv_client::internal::history::{clusters_of, usage};
 use kv_client::internal::rights;
-use kv_client::json::insert_bytes;
 use serde_json::{Map, json};
 
 use crate::args::{DuArgs, Format};

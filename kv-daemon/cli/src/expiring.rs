@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, LocalBoxStream, StreamExt};
+use kv_api::transaction::is_permanent;
 use kv_client::internal::{ShownTtl, ttl_of_last_event, watch_with_ttls};
 use kv_client::transaction::{Command, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Event, Item, Protocol, Revision, Settings, WatchOptions, Watcher};
-use kv_service::internal::is_permanent;
 
 use crate::batch::{self, Batch};
 use crate::import::present::{self, Present};

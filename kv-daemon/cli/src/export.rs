@@ -6,10 +6,10 @@ mod records;
 
 use std::io;
 
+use kv_api::json::insert_bytes;
+use kv_api::text::BOM;
 use kv_client::internal::{format_position, with_ttls};
-use kv_client::json::insert_bytes;
 use kv_client::{Error, Item, ListOptions, Revision, TTL_MS_RANGE};
-use kv_service::text::BOM;
 use serde_json::Value;
 
 use self::marks::{COUNT_FIELD, PREFIX_FIELD};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::error::{ContextKind, Error, ErrorKind};
 use clap::{Arg, Command, CommandFactory};
-use kv_service::text::without_secrets;
+use kv_api::text::without_secrets;
 
 use crate::args::Args;
 use crate::exit::{CliError, USAGE};

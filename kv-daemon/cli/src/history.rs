@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use kv_api::json::history::RevisionSummary;
 use kv_client::internal::format_position;
-use kv_client::internal::history::{RevisionSummary, clusters_of, page, resolve};
+use kv_client::internal::history::{clusters_of, page, resolve};
 use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;
 

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use clap::error::ErrorKind;
-use kv_client::json::members::JoinRequest;
-use kv_client::json::status::Health;
+use kv_api::json::members::JoinRequest;
+use kv_api::json::status::Health;
+use kv_api::text::bare_address;
 use kv_client::{HttpRequest, ServerUrl};
-use kv_service::text::bare_address;
 use serde::de::IgnoredAny;
 
 use crate::args::GlobalArgs;

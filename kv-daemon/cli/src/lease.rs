@@ -6,14 +6,15 @@
 use bytes::Bytes;
 use carp::ClusterName;
 use futures_util::{StreamExt, stream};
+use kv_api::json::lease::{LeaseJson, LeasePage};
+use kv_api::json::rights::AuthStatus;
+use kv_api::keys::LeaseInfo;
 use kv_client::internal::history::clusters_of;
 use kv_client::internal::lock::keep_renewing;
-use kv_client::internal::rights::{AuthStatus, read};
+use kv_client::internal::rights::read;
 use kv_client::internal::{leases_of_user, revoke_lease_in};
-use kv_client::json::lease::{LeaseJson, LeasePage};
 use kv_client::{Error, Item, KeyRange, ListOptions};
-use kv_service::internal::owners::owner_name;
-use kv_service::request::LeaseInfo;
+use kv_service::store::owners::owner_name;
 use serde_json::json;
 
 use crate::args::{Format, LeaseCommand};

@@ -1,6 +1,6 @@
 //! Tells the keys of held locks from ordinary keys with similar names.
 
-use kv_service::request::Record;
+use kv_api::keys::Record;
 
 /// Whether a process holds this key as a lock, or waits with it for one. A copy of such a key would
 /// have no lease, so it would never expire.

@@ -1,9 +1,9 @@
 //! `kv member`, `kv leader` and `kv snapshot`: manage the members and the leader of one cluster,
 //! and make a member take a snapshot.
 
+use kv_api::json::status::{Leader, MemberStatus, Snapshot};
+use kv_api::text::bare_address;
 use kv_client::Error;
-use kv_client::json::status::{Leader, MemberStatus, Snapshot};
-use kv_service::text::bare_address;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

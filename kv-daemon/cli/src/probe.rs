@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use kv_api::failure::Unready;
 use kv_client::{Client, HttpRequest, ServerUrl, Settings};
-use kv_service::internal::Unready;
 
 use crate::exit::{CliError, NO_SERVER, UNHEALTHY};
 

@@ -36,7 +36,7 @@ impl<T> Serialize for Received<T> {
 
 #[cfg(test)]
 mod tests {
-    use kv_client::json::status::Leader;
+    use kv_api::json::status::Leader;
 
     use super::*;
 

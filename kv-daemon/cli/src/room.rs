@@ -6,7 +6,7 @@ use carp::{ClusterName, ShardMap};
 use kv_client::internal::history::usage;
 use kv_client::internal::rights;
 use kv_client::{Client, Error, KeyRange};
-use kv_service::internal::room::{Effect, Limit, order};
+use kv_service::call::room::{Effect, Limit, order};
 
 use crate::batch::{self, BATCH_BYTES_MAX, BATCH_KEYS_MAX, write_if};
 use crate::du::format_size;

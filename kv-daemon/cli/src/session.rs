@@ -10,20 +10,18 @@ use bytes::Bytes;
 use carp::ClusterName;
 use futures_util::future::select_ok;
 use hyper::header::CONTENT_LENGTH;
-use kv_client::connect::look_up;
-use kv_client::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
+use kv_api::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
+use kv_api::keys::ReadLevel;
+use kv_client::internal::connect::look_up;
 use kv_client::internal::history::{clusters_of, locate_write};
-use kv_client::pool::ExchangeError;
+use kv_client::internal::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Exchange, KeyRange, Revision, ServerUrl, Settings};
-use kv_service::request::ReadLevel;
 
 use crate::args::{Consistency, Format, FormatArg, GlobalArgs, Protocol};
-use crate::dev;
 use crate::exit::{CliError, UNHEALTHY};
-use crate::suggest;
-use crate::terminal;
 use crate::unescape::unescape;
+use crate::{dev, suggest, terminal};
 
 /// The client and the options of one run of `kv`.
 pub struct Session {

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
-use kv_service::text;
+use kv_api::text;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::history::{DefaultHistory, History};

@@ -3,9 +3,9 @@
 //! cluster and which members are meant, and whoever answers elsewhere has to have their ids.
 
 use futures_util::future::join_all;
+use kv_api::json::status::{ClusterStatus, Health, MemberStatus};
 use kv_client::ServerUrl;
-use kv_client::json::status::{ClusterStatus, Health, MemberStatus};
-use kv_client::pool::{HttpRequest, HttpResponse};
+use kv_client::internal::pool::{HttpRequest, HttpResponse};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

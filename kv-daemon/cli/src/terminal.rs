@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
 use std::sync::LazyLock;
 
-use kv_service::internal::rights::mask_tokens;
+use kv_api::text::tokens::mask_tokens;
 
 pub static IS_STDOUT: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 

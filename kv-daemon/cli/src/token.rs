@@ -8,9 +8,9 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kv_api::text;
+use kv_client::internal::token::{advice_for_pattern, check_prefixes};
 use kv_client::tls::crypto_provider;
-use kv_client::token::{advice_for_pattern, check_prefixes};
-use kv_service::text;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

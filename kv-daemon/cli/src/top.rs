@@ -1,7 +1,7 @@
 //! `kv top`: the heaviest clients of the last minute, over all nodes.
 
+use kv_api::json::top::TopReport;
 use kv_client::internal::rights::read;
-use kv_client::internal::top::TopReport;
 
 use crate::args::Format;
 use crate::exit::{CliError, UNHEALTHY};

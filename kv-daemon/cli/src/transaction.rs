@@ -6,13 +6,13 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use kv_client::json::ValueEncoding;
-use kv_client::json::transaction::parse;
-use kv_client::json::transaction_result::TransactionResultJson;
+use kv_api::json::ValueEncoding;
+use kv_api::json::transaction::parse;
+use kv_api::json::transaction_result::TransactionResultJson;
+use kv_api::keys::{OperationResult, TransactionResult};
+use kv_api::text;
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
 use kv_client::{Error, KeyRange, Precondition, PutOptions};
-use kv_service::request::{OperationResult, TransactionResult};
-use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
-use kv_service::text;
 use serde_json::json;
 
 use crate::args::{CasArgs, Format, IncrArgs, TxnArgs};

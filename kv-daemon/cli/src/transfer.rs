@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kv_client::pool::BUFFERED_BYTES_MAX;
+use kv_client::internal::pool::BUFFERED_BYTES_MAX;
 use kv_client::{Error, PutOptions, PutResult, VALUE_BYTES_MAX, ValueStream};
 
 use crate::exit::CliError;

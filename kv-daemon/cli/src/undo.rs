@@ -5,9 +5,8 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use carp::ClusterName;
-use kv_client::internal::history::{
-    self, UndoAction, UndoItem, UndoReport, UndoScope, clusters_of, resolve,
-};
+use kv_api::json::history::{UndoAction, UndoItem, UndoReport, UndoScope};
+use kv_client::internal::history::{self, clusters_of, resolve};
 use kv_client::internal::{format_position, parse_position};
 use kv_client::{Error, KeyRange, Revision};
 use serde_json::json;

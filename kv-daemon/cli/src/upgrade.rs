@@ -3,12 +3,11 @@
 use carp::{ClusterName, ShardMap};
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
+use kv_api::json::problem::{ProblemJson, WriteOutcome};
+use kv_api::json::upgrade::{LEVEL_FLOOR, UpgradeStatus};
 use kv_client::internal::level_of;
-use kv_client::json::problem::{ProblemJson, WriteOutcome};
-use kv_client::json::upgrade::UpgradeStatus;
-use kv_client::pool::{HttpRequest, HttpResponse};
+use kv_client::internal::pool::{HttpRequest, HttpResponse};
 use kv_client::{Client, Error, Problem, ServerUrl, problem_from_response};
-use kv_service::store::level::LEVEL_FLOOR;
 use serde_json::json;
 
 use crate::args::UpgradeCommand;

@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::Command;
 use std::time::Duration;
 
-use kv_client::internal::{ShownTtl, WithTtl, more_follows, ttl_of_last_event, watch_with_ttls};
-use kv_client::json::{EventJson, ValueEncoding};
+use kv_api::json::ttl::WithTtl;
+use kv_api::json::{EventJson, ValueEncoding};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_client::internal::{ShownTtl, more_follows, ttl_of_last_event, watch_with_ttls};
 use kv_client::{WatchOptions, WatchPosition, Watcher};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId};
 use tempfile::NamedTempFile;
 
 use crate::args::{Format, WatchArgs};

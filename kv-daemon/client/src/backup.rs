@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
+use kv_api::headers::{BACKUP_SET, OWN_PART, PAUSED_AT, SEVERAL_CLUSTERS};
+use kv_api::url::ServerUrl;
 use tokio::time::timeout_at;
 
 use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::{BACKUP_SET, OWN_PART, PAUSED_AT, SEVERAL_CLUSTERS};
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::resumable::ResumableTimeout;
 use crate::revision::{is_part_from_old_node, several_clusters};
-use crate::url::ServerUrl;
 
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
 

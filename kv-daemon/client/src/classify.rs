@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use carp::Moved;
 use hyper::header::LOCATION;
+use kv_api::headers::ANOTHER_CLUSTER;
+use kv_api::json::problem::{ProblemJson, WriteOutcome};
 
 use crate::error::{Error, Problem};
-use crate::headers::ANOTHER_CLUSTER;
-use crate::json::problem::{ProblemJson, WriteOutcome};
 use crate::pool::{ExchangeError, HttpResponse};
 use crate::tls_errors::{NEEDS_TLS, asks_for_tls};
 

@@ -10,10 +10,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
+use kv_api::headers::ANOTHER_CLUSTER;
+use kv_api::url::ServerUrl;
+
 use crate::error::{Error, Problem};
-use crate::headers::ANOTHER_CLUSTER;
 use crate::health::SERVERS_MAX;
-use crate::url::ServerUrl;
 
 /// With a smaller value, one wiped node and a short outage of the others look like a restore.
 const REPLACED_AFTER: Duration = Duration::from_secs(3);

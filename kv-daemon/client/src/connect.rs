@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use raft_core::internal::lookup_failure;
-use raft_core::transport::names::{Found, Lookup};
+use raft_kv_names::{Found, Lookup, last_failure};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -87,7 +86,7 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
     }
     match last_error {
         Some(error) => {
-            let cause = lookup_failure(address).map(|why| why + "; at its former address: ");
+            let cause = last_failure(address).map(|why| why + "; at its former address: ");
             let message = cause.unwrap_or_default() + &error_text(&error);
             Err(ConnectError { is_port_closed, message })
         }

@@ -7,15 +7,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kv_api::json::status::ClusterStatus;
+use kv_api::url::ServerUrl;
 
 use crate::failover::PROBE_TIMEOUT;
 use crate::health::Round;
-use crate::json::status::ClusterStatus;
 use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::Target;
 use crate::route_cache::Servers;
-use crate::url::ServerUrl;
 use crate::{Client, Inner};
 
 /// A client that ends sooner than this sends no request for discovery.

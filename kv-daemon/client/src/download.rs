@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONTENT_RANGE, HeaderName, HeaderValue, IF_RANGE, RANGE};
+use kv_api::url::push_param;
 
 use crate::classify::RequestKind;
 use crate::keys::{etag, get_request, parse_record};
@@ -16,7 +17,6 @@ use crate::pool::HttpRequest;
 use crate::resumable::{ResumableTask, ResumableTimeout};
 use crate::retry::{Target, Transfer};
 use crate::revision::{invalid, only_owner, resolve_position};
-use crate::url::push_param;
 use crate::{Client, Error, KeyRange, ReadLevel, Record, Revision, ServerUrl};
 
 static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");

@@ -7,17 +7,16 @@ use std::time::{Duration, Instant};
 
 use carp::Epoch;
 use hyper::HeaderMap;
-use raft_core::transport::names;
+use kv_api::headers::{
+    CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, SHARD_MAP, cluster_id_value, parse_cluster_id,
+};
+use kv_api::url::ServerUrl;
 
 use crate::Client;
 use crate::cluster_ids::ClusterIds;
 use crate::error::Error;
-use crate::headers::{
-    CLUSTER, CLUSTER_ID, EPOCH, SERVED_BY, SHARD_MAP, cluster_id_value, parse_cluster_id,
-};
 use crate::health::{Failure, Health, Round};
 use crate::pool::HttpRequest;
-use crate::url::ServerUrl;
 
 /// How long to wait for an answer that needs neither a disk nor another node.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -159,7 +158,7 @@ impl Client {
 
     async fn probe(&self, server: &ServerUrl) {
         // A slow name server does not show that this server hangs.
-        if !matches!(names::known(server.authority()), Some(Ok(_))) {
+        if !matches!(raft_kv_names::known(server.authority()), Some(Ok(_))) {
             return;
         }
         let (request, started_at) = (HttpRequest::get("/livez"), Instant::now());

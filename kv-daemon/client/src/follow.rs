@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_api::headers::{ANOTHER_CLUSTER, SEVERAL_CLUSTERS};
 
-use crate::headers::{ANOTHER_CLUSTER, SEVERAL_CLUSTERS};
 use crate::history::current_position;
 use crate::resumable::ResumableTask;
 use crate::retry::{backoff, random_u64};

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::url::ServerUrl;
+use kv_api::url::ServerUrl;
 
 /// A client remembers at most this many servers.
 pub(super) const SERVERS_MAX: usize = 1 << 16;

@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::headers::{ANOTHER_CLUSTER, LEASE_ELSEWHERE};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::headers::{ANOTHER_CLUSTER, LEASE_ELSEWHERE};
 use crate::{Client, Error, Expiry, LeaseInfo, PutOptions};
 
 /// The reason for a loss at the deadline.

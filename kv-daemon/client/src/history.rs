@@ -6,16 +6,15 @@ use std::time::Duration;
 use carp::ClusterName;
 use futures_util::future::try_join_all;
 use hyper::Method;
-pub use kv_service::internal::history::UndoScope;
+use kv_api::headers::REVISION;
+use kv_api::json::history::{HistoryPage, UndoReport, UndoScope, UsagePage};
+use kv_api::url::push_param;
 
 use crate::classify::RequestKind;
-use crate::headers::REVISION;
-use crate::json::history::{HistoryPage, UndoReport, UsagePage};
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
 use crate::retry::Target;
 use crate::revision::{only_owner, resolve_position};
-use crate::url::push_param;
 use crate::{Client, Error, KeyRange, Revision};
 
 /// The longest that a server allows.

@@ -4,23 +4,22 @@
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use kv_api::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
+use kv_api::json::keys::{DeletedKeys, DeletedRange};
+use kv_api::json::{transaction, transaction_result};
+use kv_api::keys::{Expiry, LIST_ITEMS_MAX, ReadLevel, Record, TransactionResult};
+use kv_api::transaction::{Command, routing_key};
+use kv_api::url::{key_path, push_param};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::classify::RequestKind;
 use crate::error::{Error, Problem};
-use crate::headers::{CREATE_REVISION, IDEMPOTENCY_KEY, LEASE, VERSION};
-use crate::json::keys::{DeletedKeys, DeletedRange};
-use crate::json::{transaction, transaction_result};
 use crate::list::ListOptions;
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::random_u64;
 use crate::revision::{Revision, is_part_from_old_node, parse_position, several_clusters};
-use crate::url::{key_path, push_param};
 use crate::{Client, grpc};
-use kv_service::request::{Expiry, LIST_ITEMS_MAX, ReadLevel, Record, TransactionResult};
-use kv_service::store::command::Command;
-use kv_service::store::command::routing_key;
 
 /// The condition of a write. The server checks it and writes in one atomic step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

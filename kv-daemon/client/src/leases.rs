@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 use carp::ClusterName;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper::Method;
+use kv_api::headers::{CLUSTER_ID, parse_cluster_id};
+use kv_api::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
+use kv_api::keys::{Expiry, LeaseInfo};
+use kv_api::transaction::{Command, Operation};
+use kv_api::url::push_param;
 use serde_json::json;
 
 use crate::budget::Admission;
 use crate::classify::RequestKind;
 use crate::error::Error;
-use crate::headers::{CLUSTER_ID, parse_cluster_id};
 use crate::history::target_of;
-use crate::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
 use crate::keys::{DeleteResult, parse_json};
 use crate::pool::{HttpRequest, HttpResponse};
 use crate::retry::Target;
 use crate::revision::{is_part_from_old_node, several_clusters};
-use crate::url::push_param;
 use crate::{Client, KeyRange};
-use kv_service::request::{Expiry, LeaseInfo};
-use kv_service::store::command::{Command, Operation};
 
 /// A renewal that has no answer after each of these further delays is also sent on another connection, to the next server.
 /// The first delays fit the shortest time to live, and the last ones outlast an election.

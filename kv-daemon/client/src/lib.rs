@@ -67,16 +67,12 @@
 //! have connections of their own. `discovery` keeps the addresses up to date.
 //! `upload` and `download` stream the bodies of large values.
 
-#[cfg(feature = "schema")]
-#[doc(hidden)]
-pub mod api;
 mod background;
 mod backup;
 mod budget;
 mod classify;
 mod cluster_ids;
-#[doc(hidden)]
-pub mod connect;
+mod connect;
 mod detour;
 mod discovery;
 mod download;
@@ -84,43 +80,34 @@ mod error;
 mod failover;
 mod follow;
 pub mod grpc;
-#[doc(hidden)]
-pub mod headers;
+
 mod health;
 mod held_lease;
 mod history;
-#[doc(hidden)]
-pub mod json;
+
 mod keys;
 mod leases;
 mod list;
 mod lock;
 mod members;
-#[doc(hidden)]
-pub mod pem;
-#[doc(hidden)]
-pub mod pool;
+mod pem;
+mod pool;
 mod privacy;
-#[doc(hidden)]
-pub mod reloadable;
+mod reloadable;
 mod resumable;
 mod retry;
 mod revision;
 mod rights;
 mod route_cache;
 mod shard_map;
-#[doc(hidden)]
-pub mod stream;
+mod stream;
 pub mod tls;
-#[doc(hidden)]
-pub mod tls_errors;
-#[doc(hidden)]
-pub mod token;
+mod tls_errors;
+mod token;
 pub mod transaction;
 mod trust;
 mod upload;
-#[doc(hidden)]
-pub mod url;
+
 mod values;
 mod watch;
 
@@ -130,23 +117,30 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use pool::Pool;
+use privacy::Privacy;
+use route_cache::RouteCache;
+use tls::ClientTls;
+
 pub use backup::BackupStream;
 pub use classify::problem_from_response;
 pub use download::ValueStream;
 pub use error::{Error, Problem};
 pub use follow::{Follower, Update};
 pub use held_lease::Lease;
-pub use json::shard_map::{
+pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
+#[doc(inline)]
+pub use kv_api::json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedChange, PlannedMove,
 };
-pub use keys::{DeleteResult, Precondition, PutOptions, PutResult};
+#[doc(inline)]
+pub use kv_api::url::ServerUrl;
 pub use list::{Item, ListOptions, ListPage, Listing};
 pub use lock::Lock;
 pub use members::NewLeader;
 pub use pool::{ExchangeError, HttpRequest, HttpResponse};
 pub use revision::Revision;
 pub use shard_map::{InstalledMap, MapChange};
-pub use url::ServerUrl;
 pub use watch::{WatchOptions, Watcher};
 
 // What the signatures of this crate name, so that a program needs no other dependency for them.
@@ -155,21 +149,16 @@ pub use bytes::Bytes;
 #[doc(no_inline)]
 pub use hyper::http;
 #[doc(inline)]
-pub use kv_service::internal::merger::WatchPosition;
+pub use kv_api::key_range::KeyRange;
 #[doc(inline)]
-pub use kv_service::key_range::KeyRange;
-#[doc(inline)]
-pub use kv_service::request::{
+pub use kv_api::keys::{
     Event, EventId, Expiry, KEY_BYTES_MAX, LIST_ITEMS_MAX, LeaseInfo, ReadLevel, Record,
     TTL_MS_RANGE, VALUE_BYTES_MAX,
 };
+#[doc(inline)]
+pub use kv_api::watch::position::WatchPosition;
 #[doc(no_inline)]
 pub use {carp, kv_proto, serde_json};
-
-use pool::Pool;
-use privacy::Privacy;
-use route_cache::RouteCache;
-use tls::ClientTls;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -378,28 +367,21 @@ impl Client {
 pub mod internal {
     pub use crate::backup::backup_from;
     pub use crate::grpc::coalesced::Coalesced;
-    pub use crate::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
-    pub use crate::json::ttl::{PageWithTtls, WithTtl};
     pub use crate::keys::{delete_prefix, oldest_revision};
     pub use crate::leases::{leases_of_user, revoke_lease_in};
     pub use crate::list::{PageDetails, next_page_with_details, with_sizes, with_ttls};
     pub use crate::retry::set_waiting_for_room;
     pub use crate::revision::{format_position, is_part_from_old_node, parse_position};
-    pub use crate::shard_map::{
-        AdoptMapRequest, AttachRequest, MapAttached, MapTaken, MoveTagRequest, attach,
-        blocking_leases, level_of, plan_with_map, take_map,
-    };
+    pub use crate::shard_map::{attach, blocking_leases, level_of, plan_with_map, take_map};
     pub use crate::trust::Trust;
-    pub use crate::url::push_param;
     pub use crate::watch::{ShownTtl, more_follows, resume_id, ttl_of_last_event, watch_with_ttls};
 
     /// Ends the problem of a node that reaches no majority. `kv doctor` may know better.
     pub const RECOVERY_HINT: &str = "; if too many disks are lost for good, see kv recover";
 
-    /// The requests to `/history`, `/undo` and `/usage`, and their JSON bodies.
+    /// The requests to `/history`, `/undo` and `/usage`.
     pub mod history {
         pub use crate::history::*;
-        pub use crate::json::history::*;
     }
 
     /// The steps of a lock and of a lease, for `kv`, which also answers signals and guards a job.
@@ -415,14 +397,36 @@ pub mod internal {
         };
     }
 
-    /// The body of `/top`.
-    pub mod top {
-        pub use crate::json::top::*;
+    /// The requests to `/auth`.
+    pub mod rights {
+        pub use crate::rights::{change, path_of, quotas, quotas_target, read};
     }
 
-    /// The requests to `/auth`, and their JSON bodies.
-    pub mod rights {
-        pub use crate::json::rights::*;
-        pub use crate::rights::{change, path_of, quotas, quotas_target, read};
+    pub mod connect {
+        pub use crate::connect::*;
+    }
+
+    pub mod pem {
+        pub use crate::pem::*;
+    }
+
+    pub mod pool {
+        pub use crate::pool::*;
+    }
+
+    pub mod reloadable {
+        pub use crate::reloadable::*;
+    }
+
+    pub mod stream {
+        pub use crate::stream::*;
+    }
+
+    pub mod tls_errors {
+        pub use crate::tls_errors::*;
+    }
+
+    pub mod token {
+        pub use crate::token::*;
     }
 }

@@ -5,18 +5,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_api::headers::SEVERAL_CLUSTERS;
+use kv_api::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
+use kv_api::keys::{LIST_ITEMS_MAX, ReadLevel, Record};
+use kv_api::url::push_param;
 
 use crate::classify::RequestKind;
 use crate::error::Error;
-use crate::headers::SEVERAL_CLUSTERS;
-use crate::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use crate::keys::{parse_json, push_read_level};
 use crate::pool::HttpRequest;
 use crate::resumable::ResumableTask;
 use crate::revision::{Revision, format_position, resolve_whole_position};
-use crate::url::push_param;
 use crate::{Client, KeyRange, grpc};
-use kv_service::request::{LIST_ITEMS_MAX, ReadLevel, Record};
 
 /// Which keys to list, and how.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

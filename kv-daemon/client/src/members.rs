@@ -4,18 +4,18 @@
 
 use bytes::Bytes;
 use hyper::Method;
+use kv_api::json::members::{
+    AddMemberRequest, JoinRequest, Joining, TransferLeaderRequest, TransferredLeader,
+    UpdateMemberRequest,
+};
+use kv_api::url::node_path;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::Client;
 use crate::error::Error;
-use crate::json::members::{
-    AddMemberRequest, JoinRequest, Joining, TransferLeaderRequest, TransferredLeader,
-    UpdateMemberRequest,
-};
 use crate::keys::parse_json;
 use crate::pool::{HttpRequest, HttpResponse};
-use crate::url::node_path;
 
 /// The result of [`Client::transfer_leadership`].
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::path::Path;
 
-use kv_service::text::{self, is_blank};
+use kv_api::text::{self, is_blank};
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 

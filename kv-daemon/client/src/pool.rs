@@ -16,7 +16,8 @@ use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, EXPECT, HOST, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raft_core::transport::names;
+use kv_api::keys::VALUE_BYTES_MAX;
+use kv_api::url::ServerUrl;
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
@@ -29,8 +30,6 @@ use crate::privacy::Privacy;
 use crate::stream::Stream;
 use crate::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use crate::tls_errors::{NEEDS_TLS, PREFIX, Side, asks_for_tls};
-use crate::url::ServerUrl;
-use kv_service::request::VALUE_BYTES_MAX;
 
 /// A connection that was idle for this long is not used again. The server closes idle connections
 /// after 75 s, and the pool must stop using them well before that. Otherwise the pool might send a
@@ -203,7 +202,7 @@ impl Pool {
     pub fn new(tls: Option<Arc<ClientTls>>, token: Option<&str>) -> Pool {
         let authorization = token.map(|token| {
             // `$(cat file)` keeps a byte order mark and a carriage return.
-            let token = token.trim_matches(kv_service::text::is_blank);
+            let token = token.trim_matches(kv_api::text::is_blank);
             // A token with characters that a header cannot carry is invalid anyway. Send an empty
             // token instead, so that the server refuses the request.
             let value = HeaderValue::from_str(&format!("Bearer {token}"));
@@ -403,7 +402,8 @@ impl Pool {
         let is_suitable = |it: &IdleConnection| it.0.runtime == runtime && idle_after < Some(it.1);
         while let Some(at) = connections.iter().rposition(is_suitable) {
             let connection = connections.remove(at);
-            if is_usable(&connection) && !names::has_moved(server.authority(), connection.0.address)
+            if is_usable(&connection)
+                && !raft_kv_names::has_moved(server.authority(), connection.0.address)
             {
                 return Some(connection.0);
             }
@@ -509,8 +509,8 @@ async fn read_whole(response: Response<Incoming>) -> Result<HttpResponse, Exchan
 
 /// Why there is no connection to `server` by the deadline.
 pub(crate) fn no_connection_text(server: &ServerUrl) -> String {
-    match names::known(server.authority()) {
-        None => names::timeout_message(server.authority()),
+    match raft_kv_names::known(server.authority()) {
+        None => raft_kv_names::timeout_message(server.authority()),
         Some(Err(why)) => why,
         Some(Ok(_)) => "no connection in time".to_owned(),
     }

@@ -5,8 +5,9 @@
 //! - A client that has a secret, and uses TLS for any given server, opens plain connections only to given servers.
 //!   So no member list, shard map or redirect can make it expose that secret.
 
+use kv_api::url::ServerUrl;
+
 use crate::Settings;
-use crate::url::ServerUrl;
 
 const NO_DOWNGRADE: &str = "the token is not sent to an http:// URL that was not given, nor is a \
     password: start that node with --tls-cert, or give its URL too";

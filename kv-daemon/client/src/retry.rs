@@ -9,17 +9,17 @@ use carp::{Epoch, ShardMap, ShardMapError};
 use futures_util::{FutureExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
+use kv_api::headers::{EPOCH, IDEMPOTENCY_KEY, STORE_ID};
+use kv_api::url::{ServerUrl, push_param};
 
 use crate::budget::Admission;
 use crate::classify::{NextStep, RequestKind, classify, problem_from_response};
 use crate::detour::Detour;
 use crate::error::Error;
-use crate::headers::{EPOCH, IDEMPOTENCY_KEY, STORE_ID};
 use crate::health::Round;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::route_cache::{MapFetch, Route};
 use crate::upload::Upload;
-use crate::url::{ServerUrl, push_param};
 use crate::{Client, Exchange, tls_errors};
 
 /// Extra time for the server's answer to arrive. Each request carries a timeout, after which the
@@ -271,7 +271,7 @@ impl Client {
         if routes.has_store_id() && !self.settings().servers.contains(server) {
             request
                 .headers
-                .extend(routes.map_name().map(|it| (crate::headers::SHARD_MAP.clone(), it)));
+                .extend(routes.map_name().map(|it| (kv_api::headers::SHARD_MAP.clone(), it)));
         }
         self.exchange_with_timeout(server, &request).await.map_err(|error| match error {
             ExchangeError::NothingSent(why) => add_server_url(server, Error::Unavailable(why)),

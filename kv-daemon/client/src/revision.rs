@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use carp::{ClusterName, ShardMap};
-use kv_service::internal::merger::parse_id;
-use kv_service::store::command::routing_key;
+use kv_api::transaction::routing_key;
+use kv_api::watch::position::parse_id;
 
 use crate::{Error, KeyRange, Problem};
 
@@ -135,7 +135,7 @@ pub(super) fn only_owner<'a>(map: &'a ShardMap, range: &KeyRange) -> Option<&'a 
 
 /// What a node of 0.8.0 answers where one of 0.7.0 would answer for its own cluster.
 pub(super) fn several_clusters(title: String) -> Error {
-    let kind = crate::headers::SEVERAL_CLUSTERS.into();
+    let kind = kv_api::headers::SEVERAL_CLUSTERS.into();
     Error::InvalidRequest(Problem { status: 400, kind, title, detail: "".into() })
 }
 

@@ -2,16 +2,16 @@
 
 use carp::ClusterName;
 use hyper::Method;
+use kv_api::json::rights::{PrefixQuota, RightsChanged};
+use kv_api::url::{percent_encode, push_param};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::Client;
 use crate::classify::RequestKind;
 use crate::error::Error;
-use crate::json::rights::{PrefixQuota, RightsChanged};
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
-use crate::url::{percent_encode, push_param};
 
 /// The path of a user, a role or a token: `kind` is `users`, `roles` or `tokens`.
 pub fn path_of(kind: &str, name: &str) -> String {

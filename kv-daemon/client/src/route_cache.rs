@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member, Moved, Router, ShardMap};
 use hyper::header::HeaderValue;
-use kv_service::internal::sharding::{Sender, StoreId};
+use kv_api::store_id::{Sender, StoreId};
+use kv_api::url::ServerUrl;
 
 use crate::cluster_ids::Peers;
 use crate::error::Error;
 use crate::privacy::Privacy;
-use crate::url::ServerUrl;
 
 /// How long to wait before asking for the shard map again, after no server could send it.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -2,26 +2,27 @@
 //! clusters. A member of the map is a whole cluster. Any node of any member accepts these requests;
 //! the servers decide whether a change is possible.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use carp::{Change, ClusterName, Member, MemberState, ShardMap};
 use hyper::Method;
+use kv_api::json::blocking_leases::BlockingLeases;
+use kv_api::json::map_changes::{
+    AddClusterRequest, AdoptMapRequest, AttachRequest, ClusterWeight, LimitRequest, MapAttached,
+    MapChanged, MapTaken, MoveTagRequest, PlanRequest, UpdateClusterRequest,
+};
+use kv_api::json::shard_map::{MovesProgress, PlannedChange};
+use kv_api::json::status::ClusterStatus;
+use kv_api::url::{ServerUrl, map_member_path};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::classify::RequestKind;
 use crate::error::Error;
 use crate::history::target_of;
-use crate::json::blocking_leases::BlockingLeases;
-use crate::json::map_changes::{
-    AddClusterRequest, ClusterWeight, LimitRequest, MapChanged, PlanRequest, UpdateClusterRequest,
-};
-use crate::json::shard_map::{MovesProgress, PlannedChange};
-use crate::json::status::ClusterStatus;
 use crate::keys::parse_json;
 use crate::pool::HttpRequest;
-use crate::url::{ServerUrl, map_member_path};
 use crate::{Client, KeyRange};
 
 /// A change to the live shard map.
@@ -51,66 +52,6 @@ pub struct InstalledMap {
     pub epoch: u64,
     /// Whether the map has changed; false if the cluster was already using this map.
     pub changed: bool,
-}
-
-/// The body of `POST /carp/moves`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct MoveTagRequest {
-    /// The tag, with or without its braces, or any key that has it.
-    pub tag: String,
-    /// The cluster that gets its slot.
-    pub to: ClusterName,
-}
-
-/// The body of `POST /carp/adopt`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct AdoptMapRequest {
-    /// The cluster whose map is right.
-    pub from: ClusterName,
-    /// Whether slots may get another owner without their keys.
-    #[serde(default)]
-    pub accept_data_loss: bool,
-}
-
-/// The answer to a change by which a cluster takes the map of others.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MapTaken {
-    /// The resulting map.
-    #[serde(flatten)]
-    pub map: MapChanged,
-    /// How many keys the cluster drops, because others own their slots.
-    pub dropped_keys: Option<u64>,
-}
-
-/// The body of `POST /carp/attach`. If it names no cluster at all, the one that is asked is attached.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(default, deny_unknown_fields)]
-pub struct AttachRequest {
-    /// The URLs of the clusters that are to be the members with these names.
-    pub clusters: BTreeMap<ClusterName, Vec<String>>,
-    /// The members that are lost for good.
-    pub forget: Vec<ClusterName>,
-    /// Whether slots whose keys no cluster has may begin empty.
-    pub accept_data_loss: bool,
-    /// Whether the clusters become a store of their own, beside the one that they were restored from.
-    pub new_store: bool,
-}
-
-/// The answer to `POST /carp/attach`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct MapAttached {
-    /// The resulting map.
-    #[serde(flatten)]
-    pub map: MapChanged,
-    /// How many slots begin empty.
-    pub lost_slots: usize,
 }
 
 /// Sends the request to `server`, whose cluster has to be a member afterwards.

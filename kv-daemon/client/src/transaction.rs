@@ -1,7 +1,7 @@
 //! What [`Client::transaction`](crate::Client::transaction) takes and returns.
 //!
 //! ```no_run
-//! use kv_client::transaction::{
+//! use crate::transaction::{
 //!     Command, Compare, KeyOrRange, Operation, Predicate, Relation, TransactionResult,
 //! };
 //! use kv_client::{Client, Error};
@@ -22,12 +22,10 @@
 //! ```
 
 #[doc(inline)]
-pub use kv_service::request::{
-    ListQuery, ListResult, ListShape, OperationResult, TransactionResult,
-};
+pub use kv_api::keys::{ListQuery, ListResult, ListShape, OperationResult, TransactionResult};
 #[doc(inline)]
-pub use kv_service::store::command::{
+pub use kv_api::transaction::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
 };
 #[doc(inline)]
-pub use kv_service::store::query::{Query, SortBy};
+pub use kv_api::transaction::{Query, SortBy};

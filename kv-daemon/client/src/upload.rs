@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::header::CONTENT_LENGTH;
-use kv_service::upkeep::ANSWERS_KEPT_FOR;
+use kv_api::keys::ANSWERS_KEPT_FOR;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Secret;
+use kv_api::json::status::{ClusterStatus, HealthReport};
 use kv_client::http::Method;
-use kv_client::json::status::{ClusterStatus, HealthReport};
 use kv_client::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use kv_client::{Client, HttpRequest, HttpResponse, Settings, problem_from_response};
 

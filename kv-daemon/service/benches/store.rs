@@ -11,14 +11,15 @@ use std::sync::{Arc, LazyLock};
 use bytes::Bytes;
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{ListQuery, ListShape};
-use kv_service::store::command::{Command, Operation};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListShape};
+use kv_api::transaction::{Command, Operation};
+use kv_service::store::command::CommandEncoding;
 use kv_service::store::shared::SharedStore;
+use raft_core::internal::{FileOwner, SnapshotStore};
 use raft_core::membership::{Member, Membership};
 use raft_core::state_machine::{RestoreStep, StateMachine};
 use raft_core::storage::disk::FileDisk;
-use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 
 fn main() {

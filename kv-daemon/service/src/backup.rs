@@ -21,8 +21,7 @@
 //! Numbers are little-endian. Each CRC covers the block's offset, so a reader detects a missing or
 //! misplaced block as well as a damaged one. The last two blocks show that the file is complete.
 
-pub(crate) mod keys;
-#[doc(hidden)]
+pub mod keys;
 pub mod set;
 
 use std::fmt;
@@ -32,13 +31,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use carp::Ownership;
+use kv_api::failure::{Failure, Reason};
 use raft_core::state_machine::{RestoreStep, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::request::Failure;
-use crate::request::Reason;
 use crate::store::Store;
 use crate::store::files::Layout;
 use crate::store::level::LEVEL_MAX;
@@ -152,7 +150,6 @@ impl BackupEncoder {
     }
 
     /// Marks the file as a part of the set with this number.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_set(mut self, set: Option<u64>) -> BackupEncoder {
         if let NextPart::Info(block) = &mut self.next_part {
@@ -170,7 +167,6 @@ impl BackupEncoder {
 
     /// Like `next_piece`, which ends early at a damaged value. Reads values from their files, and can
     /// be called again after an error.
-    #[doc(hidden)]
     pub fn read_next_piece(&mut self) -> Result<Option<Bytes>, Reason> {
         let mut out = Vec::new();
         match &self.next_part {
@@ -207,7 +203,8 @@ impl BackupEncoder {
 }
 
 /// Like [`BackupEncoder::read_next_piece`], with the key of a damaged value.
-pub(crate) fn next_piece_or_failure(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Failure> {
+/// The next bytes of a backup. May wait for the disk, and can be called again after an error.
+pub fn next_backup_piece(encoder: &mut BackupEncoder) -> Result<Option<Bytes>, Failure> {
     encoder.read_next_piece().map_err(|_| Failure::damaged(encoder.snapshot.last_key()))
 }
 
@@ -247,7 +244,6 @@ pub fn restore(file: impl Read) -> Result<(BackupInfo, SharedStore), BackupError
 
 /// Like [`restore`], and also returns the number of the file's set. With a `layout`, the values go to
 /// the store's `ValueStore` if the backup's level allows it, and `after_piece` can write them to files.
-#[doc(hidden)]
 pub fn restore_into(
     store: &mut SharedStore,
     file: impl Read,
@@ -262,7 +258,6 @@ pub fn restore_into(
 }
 
 /// Reads only as much of a backup as it takes to know which slots its cluster served.
-#[doc(hidden)]
 pub fn read_ownership(file: impl Read) -> Result<Option<Arc<Ownership>>, BackupError> {
     let mut reader = BlockReader { file, offset: 0 };
     reader.read_info()?;
@@ -391,3 +386,13 @@ impl fmt::Display for BackupError {
 }
 
 impl std::error::Error for BackupError {}
+
+/// Whether a file begins like a backup, or like the manifest of a set.
+pub fn is_backup(head: &[u8]) -> bool {
+    head.starts_with(MAGIC) || head.starts_with(set::MANIFEST_START.as_bytes())
+}
+
+/// The level of the store in a verified backup.
+pub fn level_of_backup(info: &BackupInfo) -> u32 {
+    info.format - FORMAT_VERSION
+}

@@ -27,12 +27,14 @@ use std::mem;
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use bincode::error::DecodeError;
 use bytes::Bytes;
+use kv_api::failure::Failure;
+use kv_api::keys::{LIST_ITEMS_MAX, ListResult, OperationResult};
 use raft_core::state_machine::Malformed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::wire_request::WireRequest;
-use crate::request::{Answer, Failure, LIST_ITEMS_MAX, ListResult, OperationResult};
+use crate::request::Answer;
 use crate::rights::{Envelope, Principal};
 use crate::shard_messages::ShardAnswer;
 

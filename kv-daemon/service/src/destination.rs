@@ -9,10 +9,12 @@
 
 use bytes::Bytes;
 use carp::{ClusterName, Moved, Ownership, SlotState};
+use kv_api::failure::Reason;
+use kv_api::transaction::Command;
 
-use crate::request::{Reason, Request};
+use crate::request::Request;
 use crate::rights::spread::other_coordinator;
-use crate::store::command::Command;
+use crate::store::command::CommandRules;
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
 
 /// Where to serve a request.

@@ -1,5 +1,5 @@
-//! The key-value service without any IO. Its modules are internals of the server, and hidden from
-//! these docs. The crate `kv-client` re-exports and documents the types that programs need.
+//! The key-value service without any IO. It is no interface for users: any release may change it.
+//! What clients share with it is in `kv-api`.
 //!
 //! The server converts each client request to a `request::Request`, and a `call::Call` decides
 //! step by step how to serve it. A write is encoded as a `store::command::Command` and proposed
@@ -20,66 +20,43 @@
 //! - `lock` has the queue of a lock or an election.
 //! - A full store refuses writes that need more memory (`quota`).
 //! - `backup` defines the file format of backups, and `admin` the rules for operators' calls.
-//! - `text`, `units` and `etcd_flags` read what people write, and `version` names the build, for all
-//!   programs.
+//! - `etcd_flags` reads the settings of etcd, and `version` names the build, for both programs.
 //!
 //! The simulator runs this crate just as the server does. To stay deterministic, the crate uses no
 //! sockets, clocks, threads or hash maps; the time is passed in as `raft_core::types::Time`.
 
-#[doc(hidden)]
 pub mod admin;
-#[doc(hidden)]
 pub mod backup;
-#[doc(hidden)]
 pub mod call;
-#[doc(hidden)]
 pub mod codec;
 mod destination;
 
-#[doc(hidden)]
 pub mod etcd_flags;
-#[doc(hidden)]
 pub mod frame;
-#[doc(hidden)]
-pub mod internal;
+
 mod key;
-#[doc(hidden)]
-pub mod key_range;
+
 mod legacy_map;
-mod lock;
-#[doc(hidden)]
-pub mod params;
-#[doc(hidden)]
+pub mod lock;
+
 pub mod quota;
 mod reader;
 #[cfg(test)]
 #[path = "../../../raft-core/tests/wire/recording.rs"]
 mod recording;
-#[doc(hidden)]
 pub mod reference;
-#[doc(hidden)]
 pub mod request;
-#[doc(hidden)]
 pub mod retention;
-mod revision_times;
-mod rights;
+pub mod revision_times;
+pub mod rights;
 mod shard_messages;
-#[doc(hidden)]
 pub mod sharding;
-mod shared_limit;
-#[doc(hidden)]
+pub mod shared_limit;
 pub mod store;
-#[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
-pub mod units;
-#[doc(hidden)]
+
 pub mod upkeep;
-#[doc(hidden)]
 pub mod upload;
-#[doc(hidden)]
 pub mod version;
-#[doc(hidden)]
 pub mod watch;
 
 #[cfg(test)]

@@ -1,7 +1,4 @@
-//! The queue of a lock or an election. Each contender has a key that ends with its lease, and the
-//! oldest key wins. The others wait for the key just ahead of their own, so a release wakes only one.
-//!
-//! [`Place`] has the order of every queue. [`Contender`] is one call to etcd's `Lock` or `Campaign`. It
+//! A [`Contender`] for a [`Place`] in the queue of a lock or an election is one call to etcd's `Lock` or `Campaign`. It
 //! sends the requests that `etcdctl lock` and `elect` send themselves, so both can share a queue.
 
 use std::cmp::Reverse;
@@ -9,15 +6,18 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::key_range::KeyRange;
-use crate::request::{
-    Answer, Expiry, Failure, KEY_BYTES_MAX, LeaseAction, ListShape, OperationResult, Outcome,
-    ReadLevel, Reason, Record, Request, TransactionResult,
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{
+    Expiry, KEY_BYTES_MAX, ListShape, OperationResult, ReadLevel, Record, TransactionResult,
 };
-use crate::store::command::RecordField::{self, CreateRevision, ModRevision};
-use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
-use crate::store::query::{Query, SortBy};
+use kv_api::lock::{Place, Turn, delete_if, equals, put};
+use kv_api::transaction::RecordField::{self, CreateRevision, ModRevision};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, Query, Relation, SortBy,
+};
+
+use crate::request::{Answer, LeaseAction, Request};
 
 /// The time to live of the lease for a contender that names none.
 const DEFAULT_TTL_MS: u64 = 60_000;
@@ -29,67 +29,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const CHECKS_UNTIL_ALONE: u32 = 3;
 /// How often a contender that has given up tries to delete its key.
 pub const WITHDRAWAL_ATTEMPTS: u32 = 10;
-
-/// A place in a queue. A key that is deleted and created again has another place.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
-    /// The contender's key.
-    pub key: Bytes,
-    /// The revision at which it was created.
-    pub create_revision: u64,
-}
-
-/// Where a place is in its queue.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Turn {
-    /// It holds the lock.
-    First,
-    /// It has to wait until this place is gone, and then to look again.
-    Behind(Place),
-    /// Its key is gone.
-    Lost,
-}
-
-impl Place {
-    /// The place of a key that exists.
-    pub fn of(key: Bytes, record: &Record) -> Place {
-        Place { key, create_revision: record.create_revision }
-    }
-
-    /// Whether the place still exists, given the current record of its key.
-    pub fn is_kept_by(&self, record: &Record) -> bool {
-        record.create_revision == self.create_revision
-    }
-
-    /// `queue` is in any order, and may lack all but this place and the one just ahead.
-    pub fn turn(&self, queue: &[Place]) -> Turn {
-        if !queue.contains(self) {
-            return Turn::Lost;
-        }
-        let older = queue.iter().filter(|it| it.rank() < self.rank());
-        older.max_by_key(|it| it.rank()).cloned().map_or(Turn::First, Turn::Behind)
-    }
-
-    /// Sets the value of the key, if the place still exists. See [`proclaimed_at`].
-    pub fn proclaim(&self, value: Bytes, lease: u64) -> Command {
-        let then = put(&self.key, value, lease).collect();
-        Command { compares: vec![self.exists()], then, ..Command::default() }
-    }
-
-    /// Deletes the key, if the place still exists.
-    pub fn resign(&self) -> Command {
-        delete_if(vec![self.exists()], &self.key)
-    }
-
-    fn exists(&self) -> Compare {
-        equals(&self.key, CreateRevision, self.create_revision)
-    }
-
-    /// Keys that one transaction has created are ordered as a query for the newest orders them.
-    fn rank(&self) -> (u64, Reverse<&Bytes>) {
-        (self.create_revision, Reverse(&self.key))
-    }
-}
 
 /// The revision of a proclamation; `None` if its sender does not lead.
 pub fn proclaimed_at(result: Result<Answer, Failure>) -> Result<Option<u64>, LockError> {
@@ -465,19 +404,4 @@ fn transaction_result(result: Result<Answer, Failure>) -> Result<TransactionResu
         Answer::Transaction(result) => Ok(result),
         _ => Err(LockError::UnexpectedAnswer),
     }
-}
-
-fn put(key: &Bytes, value: Bytes, lease: u64) -> impl Iterator<Item = Operation> {
-    let attach = Operation::Expire { key: key.clone(), expiry: Expiry::WithLease { id: lease } };
-    [Operation::Put { key: key.clone(), value }].into_iter().chain((lease != 0).then_some(attach))
-}
-
-fn delete_if(compares: Vec<Compare>, key: &Bytes) -> Command {
-    let then = vec![Operation::Delete(KeyOrRange::One(key.clone()))];
-    Command { compares, then, ..Command::default() }
-}
-
-fn equals(key: &Bytes, field: RecordField, revision: u64) -> Compare {
-    let predicate = Predicate::Number(field, Relation::Equal, revision);
-    Compare { keys: KeyOrRange::One(key.clone()), predicate }
 }

@@ -11,8 +11,8 @@
 //! last request, which names the key. Its parts count against no quota (`staging`).
 
 mod claims;
-pub(crate) mod holds;
-pub(crate) mod report;
+pub mod holds;
+pub mod report;
 mod reserve;
 mod staging;
 
@@ -22,11 +22,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use easy_ext::ext;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 
-use crate::request::{Expiry, LeaseAction, Request};
+use crate::request::{LeaseAction, Request};
 use crate::rights::Principal;
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::command::{CommandEncoding, CommandRules};
 use crate::store::files::{FileCommand, Filed, Layout};
 use crate::store::prefix_usage::{Held, KEY_OVERHEAD_BYTES};
 use crate::store::shared::SharedStore;
@@ -100,7 +103,6 @@ impl Meter {
     }
 
     /// The quota in force.
-    #[doc(hidden)]
     pub fn limit(&self) -> u64 {
         Some(self.new_bytes_max.load(Ordering::Relaxed))
             .filter(|it| *it != 0)
@@ -108,7 +110,6 @@ impl Meter {
     }
 
     /// Changes the quota, for a default that follows the machine.
-    #[doc(hidden)]
     pub fn set_limit(&self, bytes: u64) {
         self.new_bytes_max.store(bytes, Ordering::Relaxed);
     }
@@ -150,7 +151,6 @@ impl Meter {
     }
 
     /// Whether a quota has no room for the last write that it refused, or less than 1 % left.
-    #[doc(hidden)]
     pub fn is_full(&self, store: &SharedStore) -> bool {
         let needed_bytes = self.refused_bytes.load(Ordering::Relaxed).max(self.limit() / 100);
         self.limit() <= self.measure(store) + needed_bytes
@@ -158,7 +158,6 @@ impl Meter {
     }
 
     /// Forgets the last refused write.
-    #[doc(hidden)]
     pub fn forget_refusal(&self) {
         self.refused_bytes.store(0, Ordering::Relaxed);
         self.disk().into_iter().for_each(Meter::forget_refusal);
@@ -313,7 +312,6 @@ impl Store {
     }
 
     /// Like `used_bytes`, without the contents of values in files.
-    #[doc(hidden)]
     pub fn memory_bytes(&self) -> u64 {
         self.used_bytes() - self.file_bytes() + CHUNK_OVERHEAD_BYTES * self.filed.chunk_count
     }
@@ -384,10 +382,11 @@ impl Store {
     }
 }
 
-impl Command {
+#[ext(CommandAdditions)]
+pub(crate) impl Command {
     /// Calls `visit` with each key that any branch may grow, and the length of its new value. `None`
     /// stands for a time to live.
-    pub(crate) fn visit_additions<'a>(&'a self, visit: &mut impl FnMut(&'a [u8], Option<usize>)) {
+    fn visit_additions<'a>(&'a self, visit: &mut impl FnMut(&'a [u8], Option<usize>)) {
         for operation in self.then.iter().chain(&self.otherwise) {
             match operation {
                 Operation::Put { key, value }

@@ -8,36 +8,36 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use raft_core::internal::prefetch_values;
+use easy_ext::ext;
+use kv_api::failure::Reason;
+use kv_api::keys::{Event, ListResult, OperationResult, Record, TransactionResult};
+use kv_api::transaction::{Command, Operation};
 use raft_core::values::{ValueId, ValueStore};
 
-use crate::request::Request;
-use crate::request::{
-    Answer, Event, ListResult, OperationResult, Reason, Record, TransactionResult,
-};
-use crate::store::command::{Command, Operation};
+use crate::request::{Answer, Request};
 
 pub(crate) const REFERENCE_BIT: u64 = 1 << 63;
 
-#[doc(hidden)]
-impl Record {
+/// What a record says about a value in a file.
+#[ext(Reference)]
+pub impl Record {
     /// Whether `value` is a reference, and `version` is marked.
-    pub fn is_reference(&self) -> bool {
+    fn is_reference(&self) -> bool {
         self.version & REFERENCE_BIT != 0
     }
 
     /// The version without the mark.
-    pub fn plain_version(&self) -> u64 {
+    fn plain_version(&self) -> u64 {
         self.version & !REFERENCE_BIT
     }
 
     /// The length of the value, wherever it is.
-    pub fn value_length(&self) -> usize {
+    fn value_length(&self) -> usize {
         if self.is_reference() { length_of(&self.value) } else { self.value.len() }
     }
 
     /// Takes the reference out, and leaves an ordinary record with an empty value.
-    pub fn take_reference(&mut self) -> Option<Bytes> {
+    fn take_reference(&mut self) -> Option<Bytes> {
         self.is_reference().then(|| {
             self.version &= !REFERENCE_BIT;
             std::mem::take(&mut self.value)
@@ -89,7 +89,6 @@ pub trait Records {
     fn for_each_record(&mut self, visit: &mut dyn FnMut(&mut Record));
 
     /// The first key that still has a reference, if the result has keys.
-    #[doc(hidden)]
     fn first_unloaded_key(&self) -> Option<Bytes> {
         None
     }
@@ -126,7 +125,7 @@ pub trait Records {
                 return;
             }
             if prefetched_count <= read_count {
-                prefetched_count = read_count + prefetch_values(values, &ids[read_count..]);
+                prefetched_count = read_count + values.prefetch(&ids[read_count..]);
             }
             read_count += ValueId::list(&record.value).len();
             match read_value(values, &record.value) {

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::SlotState;
-use raft_core::space::DiskReport;
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate};
+use raft_core::internal::DiskReport;
 use raft_core::types::Time;
 
-use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, encode_compact};
+use crate::store::command::{CommandEncoding, encode_compact};
 use crate::store::shared::SharedStore;
 use crate::store::{STEP_KEY_PREFIX, Store};
 use crate::upkeep::CHANGES_PER_COMPACTION_MAX;
@@ -64,7 +65,6 @@ impl Retention {
     }
 
     /// Changes the limit, for a default that follows the machine.
-    #[doc(hidden)]
     pub fn set_bytes_max(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max;
     }

@@ -32,9 +32,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::moves::{ExportState, MoveId};
+use kv_api::keys::LeaseInfo;
 use raft_core::types::{Index, Term, Time};
 
-use crate::request::LeaseInfo;
 use crate::store::Store;
 use crate::store::answers::encode_forget_answers;
 use crate::store::command::encode_compact;
@@ -43,9 +43,6 @@ use crate::store::files::{FileCommand, Layout};
 use crate::store::leases::LeaseCommand;
 use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
-
-/// The minimum time for which the answer to a write is saved, so that a retry gets the same answer.
-pub const ANSWERS_KEPT_FOR: Duration = Duration::from_secs(600);
 
 /// How long slots may be frozen (closed to writes) before their move is cancelled. If the
 /// destination fails in the last steps of a move, writes to the slots wait this long. A shorter
@@ -167,7 +164,6 @@ impl Upkeep {
 
     /// Like `due_commands`, for a driver that can load references. An upload may stall for half as
     /// long as answers are kept.
-    #[doc(hidden)]
     pub fn due_file_commands(
         &self,
         store: &SharedStore,
@@ -341,8 +337,9 @@ impl LeaderTimers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::Expiry;
-    use crate::store::command::{Command, Operation};
+    use crate::store::command::CommandEncoding;
+    use kv_api::keys::Expiry;
+    use kv_api::transaction::{Command, Operation};
 
     /// Each write gives the key a new lease. The timers of the old leases must not pile up.
     #[test]

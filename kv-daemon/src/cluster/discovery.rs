@@ -5,18 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Method, Request, StatusCode};
+use kv_api::json::members::{AddMemberRequest, UpdateMemberRequest};
+use kv_client::internal::connect::look_up;
+use kv_client::tls::ClientTls;
+use kv_service::rights::Principal;
+use raft_core::bootstrap::{Hello, Identity};
+use raft_core::cluster::Stake;
 use raft_core::internal::Deadlines;
 use tokio::time::timeout;
 
 use crate::cluster::transport::headers::{JSON_CONTENT_TYPE, problem_detail};
 use crate::cluster::transport::http1::{full_body, open, unexpected_status_message};
 use crate::connection::user_header;
-use kv_client::connect::look_up;
-use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
-use kv_client::tls::ClientTls;
-use kv_service::internal::rights::Principal;
-use raft_core::bootstrap::{Hello, Identity};
-use raft_core::cluster::Stake;
 
 /// The largest answer that is accepted. An answer to `/raft/hello` may list 64 members.
 const ANSWER_BYTES_MAX: usize = 128 << 10;

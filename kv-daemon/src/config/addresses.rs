@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use kv_service::text::{bare_address, is_blank};
+use kv_api::text::{bare_address, is_blank};
 
 use super::Flags;
 

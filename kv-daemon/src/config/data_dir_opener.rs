@@ -26,7 +26,7 @@ impl DataDirOpener {
         match std::fs::read(path) {
             Ok(secret) => Ok(DataDirOpener { secret: Some(secret.into()) }),
             Err(error) => {
-                let path = kv_service::text::without_secrets(&path.to_string_lossy());
+                let path = kv_api::text::without_secrets(&path.to_string_lossy());
                 Err(format!("--encryption-key-file {path}: {error}"))
             }
         }
@@ -69,7 +69,7 @@ impl DataDirOpener {
 /// What a key file of text may have been before an editor saved it again. Every byte of the file is
 /// part of the secret, even its line ends.
 fn other_forms(secret: &[u8]) -> Vec<String> {
-    let Ok(text) = kv_service::text::decode(secret) else { return Vec::new() };
+    let Ok(text) = kv_api::text::decode(secret) else { return Vec::new() };
     let lines: Vec<&str> = text.trim().lines().map(str::trim).collect();
     ["\n", "\r\n"].into_iter().flat_map(|end| [lines.join(end), lines.join(end) + end]).collect()
 }

@@ -1,8 +1,8 @@
 //! Notices a node that is started as if it were etcd: with its variables, or on its directory. A new
 //! node is refused if it would be empty or unprotected by mistake. One that has run before only warns.
 
+use kv_api::text::parse_bool;
 use kv_service::etcd_flags::flag_of_variable;
-use kv_service::text::parse_bool;
 
 use super::Config;
 

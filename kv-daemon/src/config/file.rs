@@ -10,8 +10,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Arg;
+use kv_api::text::parse_bool;
 use kv_service::etcd_flags::flag_of_variable;
-use kv_service::text::parse_bool;
 
 use self::formats::Setting;
 use crate::config::Flags;

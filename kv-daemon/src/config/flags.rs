@@ -4,9 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser, ValueEnum};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::units::{parse_duration, parse_size};
 use kv_service::retention::HISTORY_AGE;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
-use kv_service::units::{parse_duration, parse_size};
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::storage::Scrubber;
 
 use super::DEFAULT_PORT;

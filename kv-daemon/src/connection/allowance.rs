@@ -5,7 +5,7 @@
 use std::mem::discriminant;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
 use tokio::sync::Semaphore;
 
 use super::body::MemoryBudget;

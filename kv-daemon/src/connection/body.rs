@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, Stream, StreamExt};
-use kv_service::internal::SharedLimit;
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
+use kv_service::shared_limit::SharedLimit;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{self, Instant};
 use warp::http::HeaderMap;

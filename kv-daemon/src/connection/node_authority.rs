@@ -5,6 +5,10 @@
 
 use std::path::PathBuf;
 
+use kv_client::internal::Trust;
+use kv_client::internal::reloadable::Reloadable;
+use kv_client::internal::tls_errors::certificate_problem;
+use kv_client::tls::{CertificateFiles, ChainCheck, read_certificate_and_key};
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -13,10 +17,6 @@ use rustls::{CertificateError, Error, RootCertStore};
 
 use super::validity::Validity;
 use crate::config::security::SecurityConfig;
-use kv_client::internal::Trust;
-use kv_client::reloadable::Reloadable;
-use kv_client::tls::{CertificateFiles, ChainCheck, read_certificate_and_key};
-use kv_client::tls_errors::certificate_problem;
 
 #[derive(Debug)]
 pub struct NodeAuthority(pub Reloadable<Authorities>);

@@ -1,8 +1,8 @@
 //! Limits the number of clients, because each socket counts towards the limit on open files
 //! (`ulimit -n`). At that limit, this node could not open its next log file and would stop.
 
-use kv_client::pool::IDLE_CONNECTIONS_MAX;
-use kv_service::internal::SharedLimit;
+use kv_client::internal::pool::IDLE_CONNECTIONS_MAX;
+use kv_service::shared_limit::SharedLimit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::connection::accept::PENDING_CONNECTIONS_MAX;

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use hyper::HeaderMap;
-use kv_service::internal::SharedLimit;
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
+use kv_service::shared_limit::SharedLimit;
 
 use super::tls::Caller;
 

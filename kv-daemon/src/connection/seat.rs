@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderMap};
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::pool::{Pool, Share, lock};

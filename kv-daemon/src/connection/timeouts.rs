@@ -9,12 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use kv_client::internal::stream::Stream;
+use kv_proto::authority::AuthorityHeaderRewriter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::{Interval, interval};
 
 use crate::config::HttpLimits;
-use kv_client::stream::Stream;
-use kv_proto::authority::AuthorityHeaderRewriter;
 
 // The phases of a connection:
 

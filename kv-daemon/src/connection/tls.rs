@@ -12,6 +12,14 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use kv_client::internal::Trust;
+use kv_client::internal::reloadable::Reloadable;
+use kv_client::internal::stream::Stream;
+use kv_client::internal::tls_errors::{NEEDS_TLS, Side};
+use kv_client::tls::{
+    ALPN_HTTP, CertificateFiles, ChainCheck, ClientTls, TlsFiles, crypto_provider,
+    read_certificate_and_key,
+};
 use rustls::ServerConfig;
 use rustls::pki_types::UnixTime;
 use rustls::server::Acceptor;
@@ -24,14 +32,6 @@ use super::common_name::common_name;
 use super::node_authority::{Authorities, NodeAuthority};
 use super::origin::is_own_machine;
 use crate::config::security::{PeerCertificates, SecurityConfig};
-use kv_client::internal::Trust;
-use kv_client::reloadable::Reloadable;
-use kv_client::stream::Stream;
-use kv_client::tls::{
-    ALPN_HTTP, CertificateFiles, ChainCheck, ClientTls, TlsFiles, crypto_provider,
-    read_certificate_and_key,
-};
-use kv_client::tls_errors::{NEEDS_TLS, Side};
 
 /// The ALPN protocol of connections between nodes.
 pub const PEER_ALPN: &[u8] = b"raft-kv";

@@ -6,7 +6,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
 
 pub static USER: HeaderName = HeaderName::from_static("kv-user");
 

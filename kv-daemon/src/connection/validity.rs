@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use kv_client::pem::read_certificates;
+use kv_client::internal::pem::read_certificates;
 use x509_cert::certificate::{CertificateInner, Raw};
 use x509_cert::der::Decode;
 use x509_cert::time::Time;

@@ -1,13 +1,13 @@
 //! The header `KV-Cluster-Id`, with which a client says which cluster it means. After a restore,
 //! another cluster answers at the same address. Only a request with the header gets one back.
 
+use kv_api::headers::{
+    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
+};
+use kv_api::store_id::Sender;
 use warp::http::{HeaderMap, HeaderValue};
 
 use crate::node::KvNode;
-use kv_client::headers::{
-    ANY_CLUSTER, CLUSTER, CLUSTER_ID, SHARD_MAP, cluster_id_value, parse_cluster_id,
-};
-use kv_service::internal::sharding::Sender;
 
 /// Why a request is not for this node.
 pub enum IdMismatch {

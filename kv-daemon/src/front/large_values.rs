@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use kv_service::reference::{Records, first_chunk_in};
-use kv_service::request::{Reason, Record};
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::Record;
+use kv_service::reference::{Records, Reference, first_chunk_in};
 use kv_service::store::pins::PinGuard;
 use raft_core::node::random_bits;
 
@@ -18,7 +19,6 @@ use super::shared::cancelled;
 use crate::connection::body::SMALL_BODY_BYTES;
 use crate::node::value_reader::ValueReader;
 use crate::node::{KvNode, RunningRaft};
-use kv_service::request::Failure;
 
 /// No piece of a value is longer than this when it is encoded. Values up to this size are loaded.
 pub const PIECE_BYTES: usize = SMALL_BODY_BYTES as usize;

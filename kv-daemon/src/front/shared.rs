@@ -9,6 +9,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::ReadLevel;
+use kv_service::backup::next_backup_piece;
+use kv_service::sharding::scatter::several_clusters;
 use raft_core::types::Index;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -24,9 +28,6 @@ use crate::node::observe::etcd_calls::EtcdCallMetrics;
 use crate::node::rights::unix_time;
 use crate::spawn;
 use crate::telemetry::prometheus::MetricsWriter;
-use kv_service::internal::several_clusters;
-use kv_service::internal::{first_damaged_key, next_backup_piece};
-use kv_service::request::{Failure, ReadLevel, Reason};
 
 /// The maximum number of backups that are sent at a time. Each holds a read-only copy of the store,
 /// which keeps deleted values in memory until that backup is complete.
@@ -118,7 +119,7 @@ impl Shared {
         if raft.has_damaged_values() {
             let view = store.clone();
             let check = move || {
-                first_damaged_key(&view).map_or(Ok(()), |it| Err(Failure::damaged(Some(it))))
+                view.first_damaged_key().map_or(Ok(()), |it| Err(Failure::damaged(Some(it))))
             };
             raft.reader.for_sorting().run(check).await?;
         }

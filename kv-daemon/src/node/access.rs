@@ -8,15 +8,15 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use kv_client::headers::{CLUSTER, FORWARDED};
-use kv_client::internal::top::ClientLoad;
-use kv_client::token::Credentials;
+use kv_api::failure::Unready;
+use kv_api::headers::{CLUSTER, FORWARDED};
+use kv_api::json::top::ClientLoad;
+use kv_client::internal::token::Credentials;
 use kv_service::call::LEADER_WAIT_MAX;
-pub use kv_service::internal::rights::{Access, Denial, Exemption, Modes, Outsider, Role};
-use kv_service::internal::rights::{
-    Applicant, Entrance, EntryStep, Principal, Proof, Rights, ShownToken, Waits, with_rights,
-};
-use kv_service::internal::{Purpose, Unready};
+use kv_service::call::entrance::{Applicant, Entrance, EntryStep, ShownToken, Waits};
+use kv_service::call::readiness::Purpose;
+use kv_service::rights::{Principal, Proof, Rights};
+use kv_service::store::rights::with_rights;
 use sha2::{Digest, Sha256};
 
 use super::client::Client;
@@ -27,6 +27,11 @@ use crate::connection::pool::Users;
 use crate::connection::tls::Caller;
 use crate::connection::user_header;
 use crate::telemetry::load::Source;
+
+pub use kv_api::failure::Denial;
+pub use kv_api::json::rights::Modes;
+pub use kv_service::call::entrance::{Exemption, Outsider};
+pub use kv_service::rights::{Access, Role};
 
 /// What a request shows of its sender.
 #[derive(Clone, Copy)]

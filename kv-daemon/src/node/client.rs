@@ -4,11 +4,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kv_service::internal::rights::{Principal, describe_result, describe_write};
-use kv_service::request::{Answer, Failure, Request};
+use kv_api::failure::Failure;
+use kv_service::request::{Answer, Request};
+use kv_service::rights::{Envelope, Principal, describe_result, describe_write};
 
 use crate::telemetry::log_lines;
-use kv_service::internal::rights::Envelope;
 
 /// Only a client with an address gets into the audit log.
 #[derive(Clone, Debug)]

@@ -5,19 +5,20 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Epoch, Member};
 use futures_util::future::join_all;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::store_id::StoreId;
+use kv_service::call::ForwardResult;
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Principal;
+use kv_service::sharding::steps::{Absence, COORDINATOR_TIMEOUT, Finding, REPORT_TIMEOUT};
+use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
+use kv_service::store::store_id::StoreIdOf;
 use raft_core::state_machine::StateMachine;
 
 use crate::node::client::Client;
 use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RequestOrigin};
 use crate::sharding::remote::{RemoteAnswer, RemoteClusters};
-use kv_service::call::ForwardResult;
-use kv_service::internal::rights::Principal;
-use kv_service::internal::sharding::{
-    Absence, COORDINATOR_TIMEOUT, Finding, REPORT_TIMEOUT, StoreId,
-};
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
-use kv_service::sharding::{Report, ShardAnswer, ShardRequest};
-use kv_service::store::level::LEVEL_FLOOR;
 
 /// Sends a request to one node of another cluster. A program that serves below the floor has other rules for maps
 /// and moves, so its answers about those count as lost. The text then says why.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kv_service::internal::serving::Event;
+use kv_service::sharding::serving::Event;
 use raft_core::consensus::event::{RoleName, Status};
 use raft_core::membership::Membership;
 use raft_core::node::NodeEvent;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use carp::Ownership;
-use kv_service::internal::rights::has_own_quotas;
-use kv_service::internal::sharding::StoreId;
-use kv_service::internal::{can_stream, history_memory_bytes};
+use kv_api::failure::Reason;
+use kv_api::store_id::StoreId;
 use kv_service::quota::Meter;
-use kv_service::request::Reason;
 use kv_service::store::pins::Pins;
 use kv_service::store::reservations::Reservations;
+use kv_service::store::rights::has_own_quotas;
+use kv_service::store::store_id::StoreIdOf;
+use kv_service::upload::streamed::can_stream;
 use raft_core::consensus::event::ReadRefusal;
-use raft_core::internal::{Lag, Shortage, lag, shortage};
+use raft_core::internal::{Lag, Shortage};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Time};
@@ -46,7 +47,7 @@ impl RunningRaft {
     }
 
     pub fn lag(&self) -> Lag {
-        lag(&self.handle)
+        self.handle.lag()
     }
 
     pub fn now(&self) -> Time {
@@ -58,7 +59,7 @@ impl RunningRaft {
     }
 
     pub fn shortage(&self) -> Option<Shortage> {
-        shortage(&self.handle)
+        self.handle.shortage()
     }
 
     pub fn revision(&self) -> u64 {
@@ -82,7 +83,7 @@ impl RunningRaft {
     }
 
     pub fn has_history(&self) -> bool {
-        kv_service::internal::has_history(&self.store)
+        self.store.has_history()
     }
 
     pub fn has_own_quotas(&self) -> bool {
@@ -113,7 +114,7 @@ impl RunningRaft {
 
     /// What keys and values take of a quota, their overhead, and the leases.
     pub fn parts_of(&self, meter: &Meter) -> [u64; 3] {
-        kv_service::internal::owners::parts_of_quota(meter, &self.store.view())
+        kv_service::quota::report::parts_of_quota(meter, &self.store.view())
     }
 
     pub fn totals(&self) -> Result<Totals, Reason> {
@@ -128,7 +129,7 @@ impl RunningRaft {
     pub fn memory_use(&self) -> MemoryUse {
         MemoryUse {
             store: self.store.view().memory_bytes(),
-            history: history_memory_bytes(&self.store),
+            history: self.store.history_memory_bytes(),
             log: self.handle.log_bytes(),
             answers: self.store.answer_bytes(),
             slows_writes: self.handle.slows_writes(),

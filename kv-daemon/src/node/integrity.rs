@@ -3,9 +3,9 @@
 use std::sync::{MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use kv_service::call::readiness::Purpose;
 
 use super::KvNode;
-use kv_service::internal::Purpose;
 
 #[derive(Default)]
 pub struct Integrity {

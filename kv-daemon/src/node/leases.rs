@@ -7,9 +7,11 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kv_service::internal::rights::Principal;
-use kv_service::internal::sharding::key_in_lease_id;
-use kv_service::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Request};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::ReadLevel;
+use kv_service::request::{Answer, LeaseAction, Request};
+use kv_service::rights::Principal;
+use kv_service::sharding::lease_ids::key_in_lease_id;
 
 use super::client::Client;
 use super::clusters::{send_request, send_to_all};

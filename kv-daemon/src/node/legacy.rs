@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use kv_service::store::legacy::{MapState, is_command, is_snapshot};
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::creation_error;
 use raft_core::node::OpenedNode;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::disk::Disk;
@@ -55,7 +54,7 @@ pub fn record_origin(opened: &OpenedNode, disk: &dyn Disk) -> Result<bool, Stora
         return Ok(false);
     }
     let created = disk.create(ORIGIN_FILE).and_then(|_| disk.sync_dir(""));
-    created.map_err(|error| creation_error(disk, ORIGIN_FILE, error))?;
+    created.map_err(disk.error_mapper("create", ORIGIN_FILE))?;
     Ok(true)
 }
 

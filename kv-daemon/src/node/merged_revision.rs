@@ -1,10 +1,9 @@
 //! An answer that covers several clusters has no revision, but programs expect one. It gets a number that no
 //! store reaches, and a request that brings that number back is refused.
 
-use kv_service::internal::several_clusters;
-use kv_service::request::Reason;
-use kv_service::store::command::{Command, Operation, Predicate, RecordField};
-use kv_service::store::query::Query;
+use kv_api::failure::Reason;
+use kv_api::transaction::{Command, Operation, Predicate, Query, RecordField};
+use kv_service::sharding::scatter::several_clusters;
 
 use super::KvNode;
 

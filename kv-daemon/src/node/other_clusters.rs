@@ -4,10 +4,12 @@
 use std::sync::Once;
 use std::time::Instant;
 
+use kv_api::failure::{Failure, Reason};
+use kv_api::store_id::Sender;
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::internal::serving::State;
-use kv_service::internal::sharding::{Receiver, Sender, Verdict};
-use kv_service::request::{Failure, Reason, Request};
+use kv_service::request::Request;
+use kv_service::sharding::gate::{Receiver, SenderRules, Verdict};
+use kv_service::sharding::serving::State;
 
 use super::KvNode;
 

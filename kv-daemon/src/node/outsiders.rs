@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use carp::ShardMap;
 use hyper::header::{HOST, HeaderValue};
+use kv_api::text::tokens::mask_tokens;
 use kv_client::ServerUrl;
-use kv_service::internal::rights::mask_tokens;
-use kv_service::internal::sharding::MapFile;
+use kv_service::sharding::map_sync::MapFile;
 
 use super::access::{Outsider, Sender};
 use super::{KvNode, RunningRaft};

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use kv_service::internal::serving::Verdict;
-use kv_service::internal::{Purpose, Readiness, Unready};
-use kv_service::request::Reason;
-use kv_service::store::level::LEVEL_FLOOR;
+use kv_api::failure::{Reason, Unready};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::call::readiness::{Purpose, Readiness};
+use kv_service::sharding::serving::Verdict;
 use raft_core::node::NodeStatus;
 
 use super::{KvNode, RunningRaft};

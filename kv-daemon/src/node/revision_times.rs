@@ -3,7 +3,7 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_service::internal::history::{LeaderContact, RevisionTimes};
+use kv_service::revision_times::{LeaderContact, RevisionTimes};
 
 use super::apply_lag::known_commit_index;
 use super::rights::unix_time;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kv_api::failure::{Denial, Failure, Outcome, Reason};
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::internal::rights::{
-    Denial, Principal, Rights, Secret, conclude_poll, ends_poll, first_rights_for, must_ask_all,
-    poll, with_rights,
+use kv_service::rights::{
+    Principal, Rights, Secret, conclude_poll, ends_poll, first_rights_for, must_ask_all, poll,
 };
-use kv_service::internal::sharding::COORDINATOR_TIMEOUT;
-use kv_service::request::{Failure, Outcome, Reason};
+use kv_service::sharding::steps::COORDINATOR_TIMEOUT;
+use kv_service::store::rights::with_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;

@@ -4,8 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use raft_core::internal::shortage;
-
 use super::{KvNode, RunningRaft};
 use crate::config::memory;
 use crate::node::ticks::next_tick;
@@ -71,7 +69,7 @@ impl KvNode {
 impl RunningRaft {
     /// Why the node refuses writes, and what to do about it.
     pub fn write_refusal(&self) -> (String, &'static str) {
-        let (cause, advice) = match shortage(&self.handle) {
+        let (cause, advice) = match self.handle.shortage() {
             Some(shortage) => (shortage.to_string(), shortage.advice()),
             None => ("the disk is full".to_owned(), "delete keys, or free some space"),
         };

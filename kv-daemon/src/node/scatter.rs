@@ -10,18 +10,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 use futures_util::future::try_join_all;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery, ListResult, ReadLevel};
+use kv_api::transaction::routing_key;
 use kv_client::Revision;
 use kv_service::call::{ForwardResult, HOPS_MAX};
-use kv_service::internal::{
-    ListStep, Listing, PageRequest, Position, RangeDelete, SharedLimit, deleted_count_and_revision,
-    judge_page, list_at_owner, page_of_owner, pause_before_restart,
+use kv_service::request::{Answer, LeaseAction, Request};
+use kv_service::sharding::scatter::{
+    ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision, judge_page,
+    list_at_owner, page_of_owner, pause_before_restart,
 };
-use kv_service::key_range::KeyRange;
-use kv_service::request::{
-    Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListQuery, ListResult, Outcome, ReadLevel,
-    Reason, Request,
-};
-use kv_service::store::command::routing_key;
+use kv_service::shared_limit::SharedLimit;
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;

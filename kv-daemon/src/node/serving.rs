@@ -9,27 +9,30 @@ use std::time::{Duration, Instant};
 
 use carp::Ownership;
 use futures_util::FutureExt;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::ReadLevel;
+use kv_service::call::admission::Admission;
+use kv_service::call::kind::needs_upload;
+use kv_service::call::read::failure_of_loading;
+use kv_service::call::readiness::Readiness;
+use kv_service::call::relay::needs_current_store;
+use kv_service::call::rights::{probe_to_forward, request_to_forward, user_of, with_user};
 use kv_service::call::{
     Call, ForwardResult, HOPS_MAX, Input, Limits, LocalView, Phase, Step, is_cut_off,
 };
-use kv_service::internal::rights::{
-    Envelope, probe_to_forward, request_to_forward, user_of, with_user,
-};
-use kv_service::internal::{
-    Admission, Readiness, failure_of_loading, gets_changes, needs_current_store, needs_upload,
-    replace_copies,
-};
-use kv_service::reference::Records;
-use kv_service::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request};
+use kv_service::reference::{Records, Reference};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Envelope;
 use kv_service::store::files::Layout;
+use kv_service::store::files::copies::replace_copies;
+use kv_service::watch::registry::gets_changes;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 use tokio::runtime::Handle;
 
 use super::client::Client;
 use super::{KvNode, RECHECK_INTERVAL, RunningRaft};
-use crate::cluster::transport::LocalNode;
-use crate::cluster::transport::Service;
+use crate::cluster::transport::{LocalNode, Service};
 use crate::connection::batched_wake::with_batched_wake;
 use crate::connection::body::SMALL_BODY_BYTES;
 use crate::sharding::read_details::ReadDetails;

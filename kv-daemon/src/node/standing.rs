@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kv_service::request::Reason;
+use kv_api::failure::Reason;
 use raft_core::bootstrap::Hello;
 use raft_core::cluster::{Action, Driver, Input, RaftView, Standing};
 use raft_core::node::NodeStatus;

@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use futures_util::FutureExt;
-use kv_service::internal::serving::State;
+use kv_service::sharding::serving::State;
 use serde_json::{Value, json};
 
 use super::KvNode;

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::reloadable::Reloadable;
-use kv_client::token::{Credentials, advice_for_pattern, check_prefixes};
-use kv_service::internal::rights::{Access, Role, Secret};
-use kv_service::text::{self, json};
+use kv_api::text::{self, json};
+use kv_client::internal::reloadable::Reloadable;
+use kv_client::internal::token::{Credentials, advice_for_pattern, check_prefixes};
+use kv_service::rights::{Access, Role, Secret};
 use serde::Deserialize;
 
 use super::rights::digest_of;
@@ -104,8 +104,8 @@ mod tests {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
 
-    use kv_service::internal::rights::Modes;
-    use kv_service::key_range::KeyRange;
+    use kv_api::json::rights::Modes;
+    use kv_api::key_range::KeyRange;
 
     use super::*;
 

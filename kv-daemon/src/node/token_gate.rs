@@ -3,8 +3,8 @@
 
 use std::sync::atomic::Ordering;
 
-use kv_service::internal::TokenGate;
-use kv_service::internal::sharding::ClientAccess;
+use kv_service::admin::token_gate::TokenGate;
+use kv_service::sharding::steps::ClientAccess;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;

@@ -1,4 +1,4 @@
-//! Carries out the plan that takes revisions back. `kv_service::internal::history` has the rules.
+//! Carries out the plan that takes revisions back. `kv_service::store::undo` has the rules.
 
 #[cfg(test)]
 #[path = "../../tests/wire/undo.rs"]
@@ -8,15 +8,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_api::failure::{Denial, Failure, Outcome, Reason};
+use kv_api::json::history::{UndoAction, UndoItem, UndoReport, UndoScope};
+use kv_api::json::keys::KeyJson;
+use kv_api::keys::{OperationResult, Record};
 use kv_client::HttpRequest;
 use kv_client::http::Method;
-use kv_client::internal::history::{UndoAction, UndoItem, UndoReport};
-use kv_client::json::keys::KeyJson;
-use kv_service::internal::Changes;
-use kv_service::internal::history::{Obstacle, Reversal, UndoScope, UntouchedKeys, batch_request};
-use kv_service::internal::rights::{Denial, Principal};
-use kv_service::request::{Answer, Failure, OperationResult, Outcome, Reason, Record, Request};
+use kv_service::call::view::Changes;
+use kv_service::reference::Reference;
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Principal;
 use kv_service::store::files::Layout;
+use kv_service::store::undo::{Obstacle, Reversal, UntouchedKeys, batch_request};
 use kv_service::upload::StreamedPut;
 use raft_core::node::random_bits;
 use serde::{Deserialize, Serialize};
@@ -252,7 +255,7 @@ fn item_of(key: &[u8], action: UndoAction) -> UndoItem {
 
 #[cfg(test)]
 mod tests {
-    use kv_service::internal::history::DepartedKey;
+    use kv_service::store::undo::DepartedKey;
 
     use super::*;
 

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kv_service::internal::{Turns, Upload, UploadStep, pause_before_resending};
-use kv_service::request::{Failure, Request};
+use kv_api::failure::Failure;
+use kv_service::request::Request;
 use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
-use kv_service::upload::StreamedPut;
-use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, Proposal};
+use kv_service::upload::streamed::pause_before_resending;
+use kv_service::upload::turns::{Turns, Upload, UploadStep};
+use kv_service::upload::{CHUNKS_PER_ENTRY_MAX, Proposal, StreamedPut};
 use raft_core::node::random_bits;
 use raft_core::proposals::Outcome;
 use tokio::sync::Notify;

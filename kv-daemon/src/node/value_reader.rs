@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Reason};
 use kv_service::reference::{Records, first_chunk_in, read_chunk};
-use kv_service::request::Reason;
 use raft_core::values::{ValueId, ValueStore};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -14,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use crate::config::memory::{Shares, has_headroom};
 use crate::connection::body::{SMALL_BODY_BYTES, with_reservation};
 use crate::spawn;
-use kv_service::request::Failure;
 
 /// How many threads read at a time.
 const READERS_MAX: usize = 8;

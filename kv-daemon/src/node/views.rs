@@ -4,10 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::internal::rights::{Access, Modes, PrefixQuota, Principal, Role};
-use kv_service::internal::{Changes, LeasesOfOwner, View, Viewer, barrier, page_of};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, ListQuery, ListResult, ReadLevel, Reason, Request};
+use kv_api::failure::{Failure, Reason};
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListResult, ReadLevel};
+use kv_service::call::view::{Changes, LeasesOfOwner, View, Viewer, barrier};
+use kv_service::request::Request;
+use kv_service::rights::{Access, Principal, Role};
+use kv_service::sharding::scatter::page_of;
+use kv_service::store::prefix_usage::PrefixQuota;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{SlotLoad, Store};
 

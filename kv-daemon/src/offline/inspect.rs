@@ -4,11 +4,11 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
-use kv_client::json::{ItemJson, ValueEncoding};
-use kv_service::internal::Entry;
-use kv_service::internal::rights::mask_tokens;
+use kv_api::json::{ItemJson, ValueEncoding};
+use kv_api::keys::ListQuery;
+use kv_api::text::tokens::mask_tokens;
 use kv_service::reference::Records;
-use kv_service::request::ListQuery;
+use kv_service::store::entry::Entry;
 use kv_service::store::files::FileCommand;
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LogCommand, legacy};

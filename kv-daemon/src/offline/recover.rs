@@ -8,16 +8,14 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::node::rights::{random_secret, store_state};
 use futures_util::future::join_all;
 use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
-use kv_service::internal::DataOrigin;
-use kv_service::internal::rights::renew_rights;
+use kv_service::store::restored::DataOrigin;
+use kv_service::store::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::address::{is_loopback, split_address};
 use raft_core::bootstrap::{Hello, Identity, NodeState};
-use raft_core::internal::Deadlines;
-use raft_core::internal::{Merge, Survivors};
+use raft_core::internal::{Deadlines, Merge, Survivors};
 use raft_core::membership::Member;
 use raft_core::node::{
     LogSummary, NewClusterError, RecoverError, StoppedNode, create_recovered_node, random_bits,
@@ -31,6 +29,7 @@ use tokio::time::timeout;
 use crate::cluster::discovery;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::legacy;
+use crate::node::rights::{random_secret, store_state};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -246,7 +245,7 @@ async fn identify_node(address: &str) -> Result<Option<Hello>, String> {
     if let Ok(hello) = discovery::fetch_hello(address, None, Deadlines::default()).await {
         return Ok(Some(hello));
     }
-    let candidates = kv_client::connect::look_up(address).await.unwrap_or_default();
+    let candidates = kv_client::internal::connect::look_up(address).await.unwrap_or_default();
     match timeout(CONNECT_TIMEOUT, TcpStream::connect(&candidates[..])).await {
         Ok(Ok(_)) => Err(format!(
             "nothing was changed, because a program at {address}, the address of a member, does not \

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use kv_client::reloadable::Reloadable;
+use kv_client::internal::reloadable::Reloadable;
 use kv_client::tls::ClientTls;
+use kv_service::sharding::map_sync::MapFile;
 
 use super::exit::Exit;
 use crate::config::Config;
@@ -11,7 +12,6 @@ use crate::config::data_dir_opener::DataDirOpener;
 use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
 use crate::node::token_file::Tokens;
 use crate::sharding::initial_map;
-use kv_service::internal::sharding::MapFile;
 
 /// The contents of the files. The backup named by `--restore` may be large, and is read later.
 pub struct StartupFiles {

@@ -3,12 +3,13 @@
 use std::sync::{Arc, PoisonError};
 
 use futures_util::FutureExt;
-use kv_service::internal::serving::Event;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::sharding::serving::Event;
 use kv_service::store::legacy::MapState;
-use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::shared::SharedStore;
 use raft_core::internal::{begin_aside, begin_empty, call_state_in_passes, set_replaced_dir};
-use raft_core::node::{self as raft, Node, NodeEvent, NodeOptions, OpenedNode};
+use raft_core::node as raft;
+use raft_core::node::{Node, NodeEvent, NodeOptions, OpenedNode};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::{StorageOptions, trust};
 

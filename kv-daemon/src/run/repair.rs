@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode};
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
 use raft_core::cluster::Settings;
 use raft_core::internal::Witness;
 use raft_core::node::RepairPeers;

@@ -9,20 +9,22 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use carp::Ownership;
-use kv_service::backup::{BackupInfo, VerifiedBackup, read_ownership, restore_into, verify};
-use kv_service::internal::rights::{renew_rights, with_rights};
-use kv_service::internal::{DataOrigin, level_of_backup};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::backup::{
+    BackupInfo, VerifiedBackup, level_of_backup, read_ownership, restore_into, verify,
+};
 use kv_service::store::files::Layout;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, MEMBER_ID_LEVEL, encode_raise};
+use kv_service::store::level::{LEVEL_MAX, MEMBER_ID_LEVEL, encode_raise};
+use kv_service::store::restored::DataOrigin;
+use kv_service::store::rights::{renew_rights, with_rights};
 use kv_service::store::shared::SharedStore;
 use raft_core::bootstrap::{Formation, Identity, cluster_formed_by};
 use raft_core::internal::{form_from_backup, packs_for_backup};
 use raft_core::node::random_bits;
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::LevelMark;
-use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::packs::PACK_DIR;
+use raft_core::storage::{LevelMark, StorageOptions};
 use raft_core::types::{Index, LogPosition, Term};
 use twox_hash::XxHash64;
 

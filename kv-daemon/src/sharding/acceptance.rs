@@ -9,12 +9,12 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, ShardMap};
 use futures_util::future::join_all;
 use hyper::Method;
+use kv_api::headers::CLUSTER;
+use kv_api::json::problem::ProblemJson;
+use kv_client::internal::pool::HttpRequest;
+use kv_service::rights::Principal;
 
 use super::remote::RemoteClusters;
-use kv_client::headers::CLUSTER;
-use kv_client::json::problem::ProblemJson;
-use kv_client::pool::HttpRequest;
-use kv_service::internal::rights::Principal;
 
 /// Asks every cluster in the map except `own_cluster` whether it would accept the map. The error
 /// message names each cluster that refuses. A cluster that does not answer is skipped: that cluster

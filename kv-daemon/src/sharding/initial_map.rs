@@ -6,8 +6,8 @@ use std::path::Path;
 
 use carp::json::JSON_BYTES_MAX;
 use carp::{ClusterName, ShardMap, ShardMapError};
-use kv_client::json::shard_map::warnings_about;
-use kv_service::internal::sharding::MapFile;
+use kv_api::json::shard_map::warnings_about;
+use kv_service::sharding::map_sync::MapFile;
 
 /// Reads the file. The error is a human-readable reason.
 pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<MapFile, String> {
@@ -17,7 +17,7 @@ pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<MapFile, String> 
     if (JSON_BYTES_MAX as u64) < length {
         return Err(error_message(ShardMapError::TooLong { length: length as usize }.to_string()));
     }
-    let text = std::fs::File::open(path).and_then(kv_service::text::json::read);
+    let text = std::fs::File::open(path).and_then(kv_api::text::json::read);
     let text = text.map_err(|error| error_message(error.to_string()))?.into_bytes();
     let map =
         ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;

@@ -25,13 +25,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use carp::{ClusterName, Ownership, ShardMap};
-use raft_core::types::Time;
-use tokio::sync::watch;
-
 use kv_client::internal::delegate::Delegate;
 use kv_client::tls::ClientTls;
-use kv_service::internal::serving::Serving;
-use kv_service::internal::sharding::MapFile;
+use kv_service::sharding::map_sync::MapFile;
+use kv_service::sharding::serving::Serving;
+use raft_core::types::Time;
+use tokio::sync::watch;
 
 use self::remote::RemoteClusters;
 use self::serving::SharedServing;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
-use kv_client::pool::HttpResponse;
+use kv_client::internal::pool::HttpResponse;
 
 use super::remote::remove_checksum;
 

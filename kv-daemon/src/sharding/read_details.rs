@@ -3,8 +3,7 @@
 
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
-
-use kv_client::pool::HttpResponse;
+use kv_client::internal::pool::HttpResponse;
 
 static TTL: HeaderName = HeaderName::from_static("kv-ttl-ms");
 pub static LAST_CONTACT: HeaderName = HeaderName::from_static("kv-last-contact-ms");

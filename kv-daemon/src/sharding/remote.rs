@@ -18,31 +18,33 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use carp::internal::cluster_id_in;
 use carp::{ClusterName, Member};
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::response::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::headers::{CLUSTER, EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, STORE_ID, TIME_LEFT};
+use kv_api::json::problem::{ProblemJson, WriteOutcome};
+use kv_api::store_id::{Sender, StoreId};
+use kv_client::ServerUrl;
+use kv_client::internal::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
+use kv_client::tls::ClientTls;
+use kv_service::call::ForwardResult;
+use kv_service::codec::{EncodedMessage, decode_result, encode_request};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Principal;
+use kv_service::sharding::ShardRequest;
+use kv_service::sharding::steps::ClientAccess;
+use kv_service::store::shared::SharedStore;
+use kv_service::store::store_id::StoreIdOf;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use super::page_ttls;
 use super::read_details::ReadDetails;
 use crate::connection::user_header;
-use kv_client::ServerUrl;
-use kv_client::headers::{CLUSTER, EPOCH, FORWARDED, SERVED_BY, SHARD_MAP, STORE_ID, TIME_LEFT};
-use kv_client::json::problem::{ProblemJson, WriteOutcome};
-use kv_client::pool::{ExchangeError, HttpRequest, HttpResponse, Pool};
-use kv_client::tls::ClientTls;
-use kv_service::call::ForwardResult;
-use kv_service::codec::{EncodedMessage, decode_result, encode_request};
-use kv_service::internal::rights::Principal;
-use kv_service::internal::sharding::{ClientAccess, Sender, StoreId};
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
-use kv_service::sharding::ShardRequest;
-use kv_service::store::shared::SharedStore;
 
 /// The HTTP path that receives requests from other clusters.
 const ASK_PATH: &str = "/carp/ask";
@@ -260,7 +262,7 @@ impl RemoteClusters {
                     .insert(header, HeaderValue::from_str(text).expect("names are visible ASCII"));
             }
         }
-        let id = map.and_then(|it| cluster_id_in(it, cluster));
+        let id = map.and_then(|it| it.cluster_id(cluster));
         headers.extend(id.map(|it| (MEMBER_ID_HEADER.clone(), it.into())));
     }
 
@@ -547,8 +549,9 @@ async fn was_not_applied(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kv_api::failure::Outcome;
     use kv_service::codec::decode_request;
-    use kv_service::request::{Condition, Outcome};
+    use kv_service::request::Condition;
 
     fn reply(status: StatusCode, body: Bytes, is_from_node: bool) -> HttpResponse {
         let mut headers = HeaderMap::new();

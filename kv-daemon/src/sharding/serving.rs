@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use carp::{ClusterName, Epoch};
-use kv_service::internal::serving::{Event, Record, Serving, Verdict};
+use kv_service::sharding::serving::{Event, Record, Serving, Verdict};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;

@@ -3,7 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use carp::ClusterName;
-use kv_service::request::{Answer, TransactionResult};
+use kv_api::keys::TransactionResult;
+use kv_service::request::Answer;
 use kv_service::store::shared::SharedStore;
 
 /// Clones share the name. The first report counts.

@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_client::internal::top::{ClientLoad, TopReport};
-use kv_service::internal::rights::{Principal, describe_range, mask_tokens};
-use kv_service::key_range::KeyRange;
+use kv_api::json::top::{ClientLoad, TopReport};
+use kv_api::key_range::KeyRange;
+use kv_api::text::tokens::mask_tokens;
+use kv_service::rights::{Principal, describe_range};
 
 use self::window::{Account, LineLimit, PERIOD_SECONDS, Window};
 

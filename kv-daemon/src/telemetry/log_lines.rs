@@ -18,7 +18,7 @@ use std::{fmt, thread};
 
 use env_logger::fmt::ConfigurableFormat;
 use env_logger::{Builder, Target, TimestampPrecision};
-use kv_service::internal::rights::mask_tokens;
+use kv_api::text::tokens::mask_tokens;
 use serde::Serialize;
 
 use self::backlog::{Author, Backlog};

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Read;
 use std::process::Stdio;
 
-use kv_client::json::parse_item;
+use kv_api::json::parse_item;
 use kv_service::backup::{BackupEncoder, BackupInfo};
 use kv_service::store::Store;
 use raft_core::types::{Index, LogPosition, Term};

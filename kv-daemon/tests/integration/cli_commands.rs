@@ -4,13 +4,14 @@
 //! The `kv carp` commands manage the shard map, which assigns each slot (a group of keys) to a
 //! cluster. `kv-daemon/cli/src/exit.rs` defines the exit codes.
 
+use kv_api::json::status::Health;
+use serde_json::json;
+
 use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_address, error_answer, lasting_refusal,
 };
 use crate::support::kv::{KvOutput, kv, kv_command, kv_ok, kv_with_stdin, new_token};
 use crate::support::one_node::OneNode;
-use kv_client::json::status::Health;
-use serde_json::json;
 
 /// A single node, with a method that runs `kv` against it.
 struct CliNode {

@@ -5,18 +5,19 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
+use carp::{Change, ClusterName, Epoch, Member, Moved, ShardMap, Slot, SlotBits};
+use kv_api::headers::STORE_ID;
+use kv_api::key_range::KeyRange;
+use kv_client::internal::pool::HttpRequest;
+use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
+use serde_json::json;
+
 use crate::support::fake_server::{
     FakeServer, Reaction, answer, closed_address, error_answer, get_succeeded, lasting_refusal,
     put_succeeded,
 };
 use crate::support::http::Connection;
 use crate::support::{TIMEOUT, wait_until};
-use carp::{Change, ClusterName, Epoch, Member, Moved, ShardMap, Slot, SlotBits};
-use kv_client::headers::STORE_ID;
-use kv_client::pool::HttpRequest;
-use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
-use kv_service::key_range::KeyRange;
-use serde_json::json;
 
 /// A client for these servers.
 fn client(servers: &[String]) -> Client {

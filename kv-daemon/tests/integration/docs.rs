@@ -6,10 +6,12 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::keys;
+use kv_api::units::parse_duration;
 use kv_daemon::config::HttpLimits;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
-use kv_service::units::parse_duration;
+use kv_service::store::level::LEVEL_MAX;
 use kv_service::{call, request, retention, store, upkeep};
 use raft_core::membership::MEMBERS_MAX;
 
@@ -100,13 +102,13 @@ fn the_documented_limits_are_those_of_the_program() {
     let minutes = |duration: Duration| duration.as_secs() / 60;
     let page = read_page("limits.md").replace(',', "");
     for (line_start, text) in [
-        ("| a key |", format!("1 to {} bytes", request::KEY_BYTES_MAX)),
-        ("| a value |", format!("at most {} GiB", request::VALUE_BYTES_MAX >> 30)),
-        ("| an `Idem", format!("1 to {} bytes", request::IDEMPOTENCY_KEY_BYTES_MAX)),
-        ("| the answers", format!("| {} minutes", minutes(upkeep::ANSWERS_KEPT_FOR))),
+        ("| a key |", format!("1 to {} bytes", keys::KEY_BYTES_MAX)),
+        ("| a value |", format!("at most {} GiB", keys::VALUE_BYTES_MAX >> 30)),
+        ("| an `Idem", format!("1 to {} bytes", keys::IDEMPOTENCY_KEY_BYTES_MAX)),
+        ("| the answers", format!("| {} minutes", minutes(keys::ANSWERS_KEPT_FOR))),
         ("- Changes older", format!("({} minutes)", minutes(retention::HISTORY_AGE))),
         ("- Changes older", format!("both {} MiB", retention::SMALL_HISTORY_BYTES >> 20)),
-        ("| a page of a list |", format!("at most {};", request::LIST_ITEMS_MAX)),
+        ("| a page of a list |", format!("at most {};", keys::LIST_ITEMS_MAX)),
         ("| a page of a list |", format!("reach {} MiB", store::LIST_BYTES_MAX >> 20)),
         ("| a transaction |", format!("| {} MiB", TRANSACTION_BYTES_MAX >> 20)),
         ("| headers |", format!("| {} KiB", http.header_bytes_max >> 10)),

@@ -1,13 +1,12 @@
 //! TLS handshakes that must fail, and what both sides then say.
 
-use std::fs;
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 use carp::{Member, ShardMap, SlotBits};
-use kv_client::pool::Pool;
+use kv_client::internal::pool::Pool;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{ExchangeError, HttpRequest, ServerUrl};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};

@@ -27,12 +27,12 @@ fn the_document_has_every_parameter_and_header_that_the_handlers_name() {
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let sources =
-        ["src/front/http", "client/src/headers.rs"].map(|it| sources_in(&root.join(it))).concat();
+        ["src/front/http", "api/src/headers.rs"].map(|it| sources_in(&root.join(it))).concat();
     for function in ["take", "take_flag", "take_text", "take_number", "HeaderName::from_static"] {
         let calls = Vec::from_iter(sources.split(&format!("{function}(\"")).skip(1));
         assert!(!calls.is_empty(), "{function} is not called");
         for (name, _) in calls.iter().filter_map(|it| it.split_once('"')) {
-            assert!(names.contains(name), "add `{name}` to its operation in `kv_client::api`");
+            assert!(names.contains(name), "add `{name}` to its operation in `kv_api::openapi`");
         }
     }
 }
@@ -42,7 +42,7 @@ fn the_document_has_exactly_the_error_types_of_the_sources() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let read = |path| String::from_iter(sources_in(&root.join(path)).split_whitespace());
     let (http, refusals) = (read("src/front/http"), read("service/src/admin/refusal.rs"));
-    let all = ["src", "client/src/headers.rs"].map(read).concat();
+    let all = ["src", "api/src/headers.rs"].map(read).concat();
 
     // A type follows its status or class, as a literal or as a constant.
     let lists = [(&all, "Problem::new("), (&http, "(StatusCode::"), (&refusals, "(")];

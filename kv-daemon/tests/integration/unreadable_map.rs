@@ -1,8 +1,8 @@
 //! A client that cannot read the shard map fails, instead of reporting one cluster as the whole.
 
 use carp::{Member, ShardMap};
+use kv_api::key_range::KeyRange;
 use kv_client::{Client, Error, Settings, WatchOptions};
-use kv_service::key_range::KeyRange;
 use serde_json::json;
 
 use crate::support::fake_server::{FakeServer, Reaction, answer, get_succeeded, put_succeeded};

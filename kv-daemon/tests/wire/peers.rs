@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 use hyper::HeaderMap;
-use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
-use kv_service::internal::TokenGate;
-use kv_service::internal::rights::{Principal, Proof};
+use kv_api::json::members::{AddMemberRequest, UpdateMemberRequest};
+use kv_service::admin::token_gate::TokenGate;
+use kv_service::rights::{Principal, Proof};
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::headers::{FRAMES_CONTENT_TYPE, KV_ADDRESS, UPGRADE_PROTOCOL};
-use super::headers::{PeerHeaders, insert_peer_headers};
+use super::headers::{
+    FRAMES_CONTENT_TYPE, KV_ADDRESS, PeerHeaders, UPGRADE_PROTOCOL, insert_peer_headers,
+};
 use super::levels::{NodeLevels, PrepareLevel, Program};
 use crate::connection::user_header;
 use crate::recording::{check, variants};

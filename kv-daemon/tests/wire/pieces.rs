@@ -1,10 +1,10 @@
 //! The pieces in which slots move.
 
+use kv_api::keys::{OperationResult, TransactionResult};
 use serde_json::json;
 
 use super::*;
 use crate::recording::check;
-use crate::request::{OperationResult, TransactionResult};
 use crate::shard_messages::Position;
 
 #[test]

@@ -7,30 +7,37 @@ use bytes::BytesMut;
 use carp::moves::{CancelReason, ExportState, Import, MoveId};
 use carp::slots::SlotBits;
 use carp::{ClusterName, Epoch, Member, Moved, ShardMap, Slot};
+use kv_api::failure::{Denial, Failure, Outcome, OverQuota, Reason, Unready};
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{
+    Expiry, LeaseInfo, ListQuery, ListResult, ListShape, OperationResult, ReadLevel, Record,
+    TransactionResult,
+};
+use kv_api::store_id::{Sender, StoreId};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, Query, RecordField, Relation, SortBy,
+};
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 use serde_json::json;
 
 use super::*;
-
 use crate::frame;
 use crate::key::Key;
-use crate::key_range::KeyRange;
 use crate::recording::{check, variants};
 use crate::request::*;
-use crate::rights::{self, Access, Change, Denial, Modes, Principal, Proof, Role};
-use crate::rights::{Rights, RightsCommand, Token, TokenId};
+use crate::rights::{
+    self, Access, Change, Principal, Proof, Rights, RightsCommand, Role, Token, TokenId,
+};
 use crate::shard_messages::*;
-use crate::sharding::gate::Sender;
 use crate::store::answers::fingerprint;
-use crate::store::command::{Command, Compare, KeyOrRange, Operation};
-use crate::store::command::{Predicate, RecordField, Relation};
+use crate::store::command::CommandEncoding;
+use crate::store::command::CommandRules;
 use crate::store::files::{FileCommand, Finish, Layout};
 use crate::store::fingerprint::Fingerprint;
 use crate::store::lineage::Claim;
 use crate::store::map_order::{self, MapOrder, Promise};
-use crate::store::query::{Query, SortBy};
-use crate::store::store_id::StoreId;
 
 /// Checks the requests that `wrap` makes of the samples.
 #[track_caller]
@@ -423,7 +430,7 @@ fn maps_and_their_senders_keep_their_text() {
     check("map", maps, encode, decode);
 
     let mut with_id = map.clone();
-    carp::internal::set_cluster_id(&mut with_id, &name("a"), 0xc1);
+    with_id.set_cluster_id(&name("a"), 0xc1);
     let orders = variants!(MapOrder:
         "candidate" => Take(map.into(), None, map_order::Role::Candidate),
         "newcomer" => Take(with_id.into(), store_id, map_order::Role::Newcomer),
@@ -462,17 +469,15 @@ fn transactions_keep_their_bytes() {
     let when_key = |predicate| when(KeyOrRange::One(key()), predicate);
     let keys = variants!(KeyOrRange: "one" => One(key()), "range" => Range(range()),);
     check_commands("compare", keys.clone(), |it| when(it, Predicate::EXISTS));
-    let predicates = variants!(Predicate:
-        "number" => Number(RecordField::Version, Relation::Equal, 300),
-        "value" => Value(Relation::Equal, "v".into()),
-        "among" => RevisionAmong(vec![7, 300]),
-        "not-among" => RevisionNotAmong(vec![7, 300]),
-        "unchanged-since" => UnchangedSince(7),
-        "has-none" => HasNoTtl,
-    );
-    let [number, value, among, not_among, unchanged, has_no_ttl] = predicates;
-    check_commands("predicate", [number, value, among, not_among, unchanged], when_key);
-    check_commands("ttl", [has_no_ttl], when_key);
+    let predicates = [
+        ("number", Predicate::Number(RecordField::Version, Relation::Equal, 300)),
+        ("value", Predicate::Value(Relation::Equal, "v".into())),
+        ("among", Predicate::RevisionAmong(vec![7, 300])),
+        ("not-among", Predicate::RevisionNotAmong(vec![7, 300])),
+        ("unchanged-since", Predicate::UnchangedSince(7)),
+    ];
+    check_commands("predicate", predicates, when_key);
+    check_commands("ttl", [("has-none", Predicate::HasNoTtl)], when_key);
     let fields = variants!(RecordField:
         "version" => Version,
         "create-revision" => CreateRevision,

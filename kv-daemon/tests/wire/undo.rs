@@ -1,6 +1,6 @@
 //! What an undo asks the cluster to which keys have moved.
 
-use kv_service::internal::history::DepartedKey;
+use kv_service::store::undo::DepartedKey;
 use serde_json::json;
 
 use super::*;

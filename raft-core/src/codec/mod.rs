@@ -33,8 +33,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::frame::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
-#[doc(hidden)]
-pub use self::frame_buffer::FrameBuffer;
+pub(crate) use self::frame_buffer::FrameBuffer;
 use crate::legacy;
 use crate::membership::Membership;
 use crate::state_machine::Malformed;

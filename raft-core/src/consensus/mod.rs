@@ -13,7 +13,7 @@
 //! - `loss_timer`: when a message counts as lost and is sent again
 //! - `delivery`: when a leader whose appends do not arrive steps down
 //! - `quorum`: what a majority of the voters has reached or decided
-//! - `reads`, `transfer` (of leadership), `snapshot`, `membership_change` and [`invariants`]
+//! - `reads`, `transfer` (of leadership), `snapshot`, `membership_change` and `invariants`
 //!
 //! Comments refer to Ongaro's Raft thesis by section, and to the numbered pitfalls in
 //! `docs/raft.md`.
@@ -23,17 +23,14 @@ mod candidate;
 mod delivery;
 pub mod event;
 mod follower;
-#[doc(hidden)]
-pub mod invariants;
+pub(crate) mod invariants;
 mod leader;
 mod log;
 mod loss_timer;
 mod membership_change;
 mod outbox;
-#[doc(hidden)]
-pub mod progress;
-#[doc(hidden)]
-pub mod quorum;
+pub(crate) mod progress;
+pub(crate) mod quorum;
 mod raft;
 pub(crate) mod random;
 mod reads;

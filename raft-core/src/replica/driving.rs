@@ -15,7 +15,7 @@ use super::state_job::{StateJob, StateReport, Task};
 use crate::consensus::event::{ProposalRefusal, ReadRefusal};
 use crate::integrity::{Acknowledged, Findings};
 use crate::proposals::Outcome;
-use crate::space::DiskUsage;
+use crate::space::{DiskUsage, SpaceGauge};
 use crate::state_machine::StateMachine;
 use crate::types::{LogPosition, ProposalId, ReadId, Term, Time};
 
@@ -137,6 +137,12 @@ impl<S: StateMachine> Replica<S> {
     /// Limits the memory of the log. Proposals may then wait before they are appended.
     pub fn limit_log(&mut self, bytes_max: u64) {
         self.log_limit = LogLimit::new(Some(bytes_max));
+    }
+
+    /// Makes the replica keep within its disk. `gauge` comes from its log writer.
+    pub fn watch_space(&mut self, gauge: SpaceGauge) {
+        self.space.watch(&self.cx, gauge);
+        self.read_gauge();
     }
 
     /// Makes the replica heal what a scrubber reports here.

@@ -48,8 +48,7 @@ impl Setup {
         replica.log_limit = LogLimit::new(self.log_bytes_max);
         let log_writer = LogWriter::new(storage);
         if self.watches_space {
-            replica.space.watch(&replica.cx, log_writer.space_gauge().clone());
-            replica.read_gauge();
+            replica.watch_space(log_writer.space_gauge().clone());
         }
         Ok((replica, log_writer))
     }

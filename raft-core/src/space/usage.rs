@@ -119,6 +119,11 @@ impl DiskReport {
 }
 
 impl DiskUsage {
+    /// Whether the log in memory admits only commands that free space, because snapshots fail.
+    pub fn is_log_full(&self) -> bool {
+        self.demand.log_priority_min.is_some()
+    }
+
     /// The node's own files and the free space together.
     pub fn capacity_bytes(&self) -> u64 {
         self.capacity_bytes

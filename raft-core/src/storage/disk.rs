@@ -173,7 +173,8 @@ impl dyn Disk + '_ {
 
     /// Returns a function for `map_err` that turns an I/O error into a [`StorageError`], which also
     /// names the failed operation (such as `open` or `write`) and the file or folder.
-    pub(crate) fn error_mapper(
+    #[doc(hidden)]
+    pub fn error_mapper(
         &self,
         op: &'static str,
         path: &str,

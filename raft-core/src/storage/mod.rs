@@ -28,8 +28,7 @@ pub mod disk;
 pub mod encrypted;
 pub mod error;
 pub(crate) mod first_file;
-#[doc(hidden)]
-pub mod format;
+pub(crate) mod format;
 pub(crate) mod founding;
 mod level_mark;
 pub mod meta;
@@ -46,8 +45,7 @@ mod scrub;
 mod segment;
 mod shortage;
 pub mod simulated_disk;
-#[doc(hidden)]
-pub mod snapshot;
+pub(crate) mod snapshot;
 mod space;
 #[doc(hidden)]
 pub mod trust;

@@ -43,8 +43,7 @@
 
 pub mod conformance;
 mod in_memory;
-#[doc(hidden)]
-pub mod names;
+
 pub mod stream;
 mod tcp;
 

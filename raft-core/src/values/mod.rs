@@ -6,8 +6,8 @@
 //! replaces a damaged one with the copy of a peer.
 //!
 //! ```
-//! use raft_core::prelude::*;
-//! use raft_core::values::{ValueId, ValueStore};
+//! use crate::prelude::*;
+//! use crate::values::{ValueId, ValueStore};
 //!
 //! struct Album {
 //!     values: ValueStore,
@@ -82,8 +82,7 @@ pub use self::id::ValueId;
 #[doc(hidden)]
 pub use self::message::ValueMessage;
 pub(crate) use self::message::batch;
-#[doc(hidden)]
-pub use self::pin::ValuePin;
+pub(crate) use self::pin::ValuePin;
 use self::table::{Entry, Place, Table};
 use crate::yielding::yield_if_due;
 
@@ -252,17 +251,23 @@ impl ValueStore {
     }
 
     /// Sets where to look for a value that no peer has: in the directory that this node replaces.
-    #[doc(hidden)]
-    pub fn set_last_resort(&self, read: impl Fn(ValueId) -> Option<Bytes> + Send + Sync + 'static) {
+    pub(crate) fn set_last_resort(
+        &self,
+        read: impl Fn(ValueId) -> Option<Bytes> + Send + Sync + 'static,
+    ) {
         self.sources().last_resort = Some(Arc::new(read));
     }
 
-    /// Lets segments of the log become packs, which older programs cannot read.
-    pub(crate) fn allow_links(&self) {
+    /// Lets segments of the log become packs. Call it once the level rules out that an older program opens
+    /// the directory.
+    #[doc(hidden)]
+    pub fn allow_links(&self) {
         self.0.may_link.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn may_link(&self) -> bool {
+    /// Whether [`ValueStore::allow_links`] was called.
+    #[doc(hidden)]
+    pub fn may_link(&self) -> bool {
         self.0.may_link.load(Ordering::Relaxed)
     }
 
@@ -459,3 +464,26 @@ impl fmt::Display for UnreadableValue {
 }
 
 impl std::error::Error for UnreadableValue {}
+
+#[doc(hidden)]
+impl ValueStore {
+    /// How many bytes of a reference's values are in memory, because they wait for a pack.
+    pub fn unpacked_bytes(&self, reference: &[u8]) -> u64 {
+        let table = self.table();
+        let unpacked = ValueId::list(reference).filter(|id| table.unpacked.contains_key(id));
+        unpacked.map(|id| id.length() as u64).sum()
+    }
+
+    /// Tells the store which values a command may add, so that the log can replace a damaged one.
+    pub fn set_values_of_command(
+        &self,
+        values_of: impl Fn(&Bytes) -> Vec<Bytes> + Send + Sync + 'static,
+    ) {
+        self.sources().values_of_command = Some(Arc::new(values_of));
+    }
+
+    /// Whether a value is known to be damaged or missing. Reads no file.
+    pub fn is_wanted(&self, id: ValueId) -> bool {
+        self.table().wanted.contains(&id)
+    }
+}

@@ -12,7 +12,8 @@ const GAP_BYTES_MAX: u64 = 4096;
 
 impl ValueStore {
     /// Asks the disk for the first of these values, without waiting for it. Returns for how many.
-    pub(crate) fn prefetch(&self, ids: &[ValueId]) -> usize {
+    #[doc(hidden)]
+    pub fn prefetch(&self, ids: &[ValueId]) -> usize {
         let mut bytes = 0;
         let fitting = ids.iter().take(VALUES_PER_LOCK).take_while(|id| {
             bytes += id.length();

@@ -2,11 +2,10 @@
 //! encryption. A read error is damage at its place, and the scrubber compares files with what the node
 //! knows of them. `value_files/damaged_packs.rs` has the same for packs.
 
-use raft_core::internal::set_unreadable_pages;
+use raft_core::internal::format::{PAGE, SECTOR};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::EncryptedDisk;
 use raft_core::storage::error::StorageError;
-use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::meta::{DataDir, KEY_FILE, META_FILE, Meta};
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::storage::{Founding, Scrubber, Storage};
@@ -45,7 +44,7 @@ impl Damage {
 
     pub fn apply(self, disk: &SimulatedDisk, path: &str) {
         match self {
-            Damage::UnreadablePage(page) => set_unreadable_pages(disk, path, [page]),
+            Damage::UnreadablePage(page) => disk.set_unreadable_pages(path, [page]),
             Damage::FlippedByte(offset) => disk.flip_bit(path, 8 * offset + 3),
             Damage::ZeroedSector(offset) => {
                 let rest = disk.contents(path).unwrap().len() - offset as usize;
@@ -113,10 +112,10 @@ fn an_unreadable_page_of_the_log_is_reported_at_its_place_and_repaired_like_wron
         for path in segments(&intact) {
             for page in 0..(stored::contents(&intact, &path).len() / PAGE) as u64 {
                 let (stored_page, disk) = (page + u64::from(is_encrypted), intact.durable_image());
-                set_unreadable_pages(&disk, &path, [stored_page]);
+                disk.set_unreadable_pages(&path, [stored_page]);
                 assert_eq!(offset_of(open_storage(&disk).err().unwrap()), page * PAGE as u64);
                 let result =
-                    is_repaired(&intact, |it| set_unreadable_pages(it, &path, [stored_page]));
+                    is_repaired(&intact, |it| it.set_unreadable_pages(&path, [stored_page]));
                 let garble =
                     |it: &SimulatedDisk| it.overwrite(&path, stored_page * PAGE as u64, &[9; PAGE]);
                 assert_eq!(result, is_repaired(&intact, garble), "page {page} of {path}");
@@ -152,7 +151,7 @@ fn a_copied_directory_survives_damage_to_head_pages_once_it_was_opened() {
 fn an_unreadable_identity_is_reported_as_damage_at_its_start() {
     in_both_encodings(|_| {
         let disk = sample_disk();
-        set_unreadable_pages(&disk, META_FILE, [0]);
+        disk.set_unreadable_pages(META_FILE, [0]);
         assert_eq!(offset_of(Meta::load(&*open_node_disk(&disk).unwrap()).unwrap_err()), 0);
     });
 }
@@ -207,7 +206,7 @@ fn a_running_log_is_written_although_its_first_pages_have_become_unreadable() {
     in_both_encodings(|_| {
         let disk = log_with_unused_segment();
         let (mut storage, _) = open_storage(&disk).unwrap();
-        segments(&disk).iter().for_each(|path| set_unreadable_pages(&disk, path, [0]));
+        segments(&disk).iter().for_each(|path| disk.set_unreadable_pages(path, [0]));
         for index in 14..24 {
             storage.write(&[append_write(index, 3, index, index, 30)]).unwrap();
         }
@@ -235,7 +234,7 @@ fn an_unreadable_fence_still_fences() {
         let disk = SimulatedDisk::default();
         let files = open_node_disk(&disk).unwrap();
         Founding::Fenced(ClusterId(5)).store(&*files).unwrap();
-        set_unreadable_pages(&disk, "ALONE", [0]);
+        disk.set_unreadable_pages("ALONE", [0]);
         assert!(matches!(Founding::load(&*files), Ok(Founding::Fenced(_))));
     });
 }
@@ -256,7 +255,7 @@ fn node_with_snapshot(byte: u8) -> (SimulatedDisk, Storage, String) {
 fn the_pieces_before_an_unreadable_page_of_a_snapshot_are_read() {
     in_both_encodings(|is_encrypted| {
         let (disk, storage, path) = node_with_snapshot(1);
-        set_unreadable_pages(&disk, &path, [4 + u64::from(is_encrypted)]);
+        disk.set_unreadable_pages(&path, [4 + u64::from(is_encrypted)]);
         let mut reader = storage.snapshots().reader(at(13, 2)).unwrap();
         (0..6).for_each(|_| assert_eq!(reader.next_piece().unwrap().unwrap(), [1; 2000][..]));
         (0..2)
@@ -272,7 +271,7 @@ fn a_received_snapshot_with_an_unreadable_header_is_refused_and_the_log_goes_on(
         let (meta, data) = leader_snapshot(at(5, 1));
         let snapshots = vec![SnapshotWrite::Chunk { meta: meta.clone(), offset: 0, data }];
         storage.write(&[Write { snapshots, ..empty_write(1) }]).unwrap();
-        set_unreadable_pages(&disk, "snap/received.tmp", [u64::from(is_encrypted)]);
+        disk.set_unreadable_pages("snap/received.tmp", [u64::from(is_encrypted)]);
         let install = Write { snapshots: vec![SnapshotWrite::Install(meta)], ..empty_write(2) };
         assert_eq!(storage.write(&[install]).unwrap().mismatched_snapshots, [at(5, 1)]);
     });
@@ -313,7 +312,7 @@ fn the_scrubber_finds_a_segment_that_is_replaced_by_another_valid_one() {
 #[test]
 fn the_scrubber_writes_meta_again_if_it_is_unreadable_missing_or_replaced() {
     let damages: [fn(&SimulatedDisk); 3] = [
-        |disk| set_unreadable_pages(disk, META_FILE, [0]),
+        |disk| disk.set_unreadable_pages(META_FILE, [0]),
         |disk| Meta { cluster: None, ..meta() }.store(&*open_node_disk(disk).unwrap()).unwrap(),
         |disk| disk.remove(META_FILE).unwrap(),
     ];

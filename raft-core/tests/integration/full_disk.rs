@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::config::Config;
-use raft_core::internal::Setup;
-use raft_core::log_writer::{LogWriter, SnapshotFileReader};
+use raft_core::internal::{LogWriter, SnapshotFileReader};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::{Body, Message};
 use raft_core::node::form;
@@ -102,15 +101,12 @@ impl Node {
         }
         let (storage, recovered) = Storage::open(Arc::clone(dir.disk()), dir.meta(), options)?;
         let config = Config { snapshot_bytes, ..Config::new(NodeId(1)) };
+        let mut replica = Replica::new(config, recovered, Values(0), 10, Time(0));
         let reader = SnapshotFileReader::new(storage.snapshots().clone());
-        let setup = Setup {
-            config,
-            waiting_max: 10,
-            defers_state_calls: false,
-            log_bytes_max: None,
-            watches_space,
-        };
-        let (replica, writer) = setup.assemble((storage, recovered), Values(0), Time(0))?;
+        let writer = LogWriter::new(storage);
+        if watches_space {
+            replica.watch_space(writer.space_gauge().clone());
+        }
         let mut node =
             Node { replica, writer, reader, remover: FileRemover::default(), now: Time(0) };
         node.idle();

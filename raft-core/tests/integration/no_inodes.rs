@@ -1,13 +1,12 @@
 //! A start on a disk that refuses new files cannot copy the last segment, and repairs it in place.
 
-use raft_core::internal::take_inodes;
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 
 use crate::wal_support::{Run, Step, append_write, formed_disk, open_storage};
 
 /// Opens the log without inodes, and appends an entry.
 fn start_and_write(disk: &SimulatedDisk) -> Option<usize> {
-    take_inodes(disk, true, true);
+    disk.take_inodes(true, true);
     let (mut storage, recovered) = open_storage(disk).ok()?;
     let index = recovered.entries.len() as u64 + 1;
     storage.write(&[append_write(1, 1, index, index, 10)]).ok()?;
@@ -23,7 +22,7 @@ fn what_a_start_without_inodes_has_seen_survives_a_power_loss() {
     storage.write(&[append_write(1, 1, 2, 2, 1500)]).expect_err("the disk failed");
     drop(storage);
 
-    take_inodes(&disk, true, true);
+    disk.take_inodes(true, true);
     let (_, after_restart) = open_storage(&disk).unwrap();
     assert_eq!(after_restart.entries.len(), 2);
     assert_eq!(open_storage(&disk.durable_image()).unwrap().1, after_restart);

@@ -3,13 +3,13 @@
 use raft_core::cluster::Settings;
 use raft_core::config::Config;
 use raft_core::consensus::event::Status;
-use raft_core::integrity::Notice;
+use raft_core::internal::Notice;
+use raft_core::internal::format::{PAGE, SECTOR};
 use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::message::Message;
 use raft_core::repair::{self, Repair, Source};
 use raft_core::replica::{Input, Replica};
 use raft_core::storage::error::StorageError;
-use raft_core::storage::format::{PAGE, SECTOR};
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::{Crash, SimulatedDisk};
 use raft_core::types::{Index, NodeId, Payload, Term, Time};

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft_core::internal::{FileOwner, PAGE_BYTES, ReceiveError, SnapshotStore};
 use raft_core::membership::{Member, Membership};
 use raft_core::state_machine::PIECE_BYTES_MAX;
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
-use raft_core::storage::snapshot::{FileOwner, PAGE_BYTES, ReceiveError, SnapshotStore};
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use raft_core::write::SnapshotMeta;
 

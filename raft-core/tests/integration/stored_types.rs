@@ -252,7 +252,7 @@ fn an_unreadable_record_of_the_types_is_written_again() {
         Node::open_member_on(disk.start_process(), options, program::<Original, ()>(), transport)
     };
     drop(open().unwrap());
-    raft_core::internal::set_unreadable_pages(&disk, "TYPES", [0]);
+    disk.set_unreadable_pages("TYPES", [0]);
     drop(open().unwrap());
     disk.start_process().open("TYPES").unwrap().read_at(0, &mut [0]).unwrap();
 }

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
 use raft_core::config::Config;
-use raft_core::internal::Setup;
-use raft_core::log_writer::{LogWriter, SnapshotFileReader};
+use raft_core::internal::{LogWriter, Setup, SnapshotFileReader};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::{

@@ -6,12 +6,12 @@ use crate::wal_support::{
     CLUSTER, NODE, append_write, at, empty_write, first_entry, formed_disk, leader_snapshot,
     open_storage, voted_in_term,
 };
-use raft_core::storage::format::{
+use raft_core::internal::FileOwner;
+use raft_core::internal::format::{
     BATCH_HEADER_BYTES, BatchHeader, FORMAT_VERSION, HeaderError, Mismatch, PAGE, Record,
     RecordKind, SECTOR, SegmentChecksum, SegmentHeader, encode_batch, read_batch_header,
     read_records,
 };
-use raft_core::storage::snapshot::FileOwner;
 use raft_core::types::Index;
 use raft_core::write::{SnapshotWrite, Write};
 

@@ -15,12 +15,12 @@ use crate::wal_support::{
     CLUSTER, DiskModel, NODE, Run, Step, all_files, append_write, at, empty_write, formed_disk,
     formed_model, leader_snapshot, meta, open_storage, options,
 };
-use raft_core::storage::disk::Disk;
-use raft_core::storage::error::StorageError;
-use raft_core::storage::format::{
+use raft_core::internal::format::{
     BatchHeader, PAGE, SECTOR, SegmentChecksum, SegmentHeader, encode_batch, is_zero,
     read_batch_header, read_records,
 };
+use raft_core::storage::disk::Disk;
+use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::Meta;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::storage::{FileRemover, Storage, WAL_DIR};

@@ -1,7 +1,7 @@
 //! How an application keeps within a quota and small disks, in the runs that have them.
 
 use bytes::Bytes;
-use raft_core::space::DiskReport;
+use raft_core::internal::DiskReport;
 use raft_core::types::Time;
 
 use super::App;

@@ -6,8 +6,7 @@
 pub(crate) mod comparison;
 pub(crate) mod database;
 pub(crate) mod floor;
-#[doc(hidden)]
-pub mod limits;
+pub(crate) mod limits;
 pub mod observed;
 pub mod simple;
 pub mod task;

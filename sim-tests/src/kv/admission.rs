@@ -1,10 +1,12 @@
 //! Runs the daemon's rules for admitting a write, and checks their decisions. While faults strike, some
 //! calls find their node short of memory.
 
+use kv_api::failure::Reason;
+use kv_service::call::admission::Admission;
+use kv_service::call::readiness::Readiness;
 use kv_service::call::{Call, Input, LocalView, Step};
-use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
-use kv_service::request::{Reason, Request};
+use kv_service::request::Request;
 use kv_service::store::command::Reply;
 use kv_service::store::shared::SharedStore;
 use raft_core::proposals::Outcome;

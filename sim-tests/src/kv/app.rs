@@ -7,15 +7,19 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{
+    Expiry, ListQuery, ListResult, ListShape, OperationResult, ReadLevel, Record, TransactionResult,
+};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+};
 use kv_service::codec;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{
-    Answer, Condition, Expiry, Failure, LeaseAction, ListQuery, ListResult, ListShape,
-    OperationResult, Outcome, ReadLevel, Reason, Record, Request, RevisionMatch, TransactionResult,
-};
-use kv_service::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, Reply,
-};
+use kv_service::reference::Reference;
+use kv_service::request::{Answer, Condition, LeaseAction, Request, RevisionMatch};
+use kv_service::rights::Envelope;
+use kv_service::store::command::{CommandRules, Reply};
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::ownership::WrongCluster;
 use kv_service::store::shared::SharedStore;
@@ -39,7 +43,6 @@ use crate::app::task::Task;
 use crate::app::uploads::Uploader;
 use crate::app::{AnswerKind, App, OpId};
 use crate::plan::{ClientOp, Cluster, MapChange, MoveRole, MoveStep, OpKind, Plan, ValueSettings};
-use kv_service::internal::rights::Envelope;
 
 /// The key-value service. This type has no values; it only implements [`App`].
 #[derive(Clone, Copy, Debug)]

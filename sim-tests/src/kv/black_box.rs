@@ -13,8 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kv_service::request::{self, Answer, Condition, Record, Request, RevisionMatch};
-use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_api::keys::{self, Record};
+use kv_api::transaction::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_service::request::{self, Answer, Condition, Request, RevisionMatch};
+use kv_service::store::command;
 
 use super::Inconsistency;
 use super::history::{History, Operation, revision_of};
@@ -184,7 +186,7 @@ fn all_keys(history: &History) -> Vec<Bytes> {
             }
         }
         for operation in then.iter().chain(&otherwise) {
-            use command::Operation::{Delete, Get, Put};
+            use transaction::Operation::{Delete, Get, Put};
             if let Put { key, .. } | Get(key) | Delete(KeyOrRange::One(key)) = operation {
                 add(key);
             }
@@ -231,39 +233,41 @@ impl Action {
 
     fn of_transaction(command: &Command, all_keys: &[Bytes]) -> Option<Action> {
         let id = |key: &Bytes| key_id(all_keys, key);
-        let compare = |compare: &command::Compare| {
+        let compare = |compare: &transaction::Compare| {
             let KeyOrRange::One(key) = &compare.keys else { return None };
             let test = match &compare.predicate {
-                command::Predicate::Number(RecordField::Version, Relation::Greater, 0) => {
+                transaction::Predicate::Number(RecordField::Version, Relation::Greater, 0) => {
                     Predicate::Exists
                 }
-                command::Predicate::Number(RecordField::Version, Relation::Equal, 0) => {
+                transaction::Predicate::Number(RecordField::Version, Relation::Equal, 0) => {
                     Predicate::Absent
                 }
-                command::Predicate::Number(RecordField::ModRevision, Relation::Equal, revision) => {
-                    Predicate::RevisionAmong(vec![*revision])
-                }
+                transaction::Predicate::Number(
+                    RecordField::ModRevision,
+                    Relation::Equal,
+                    revision,
+                ) => Predicate::RevisionAmong(vec![*revision]),
                 _ => return None,
             };
             Some((id(key), test))
         };
-        let to_step = |operation: &command::Operation| match operation {
-            command::Operation::Put { key, value } => {
+        let to_step = |operation: &transaction::Operation| match operation {
+            transaction::Operation::Put { key, value } => {
                 Some(TransactionStep::Put { key: id(key), value: value.clone() })
             }
-            command::Operation::Delete(KeyOrRange::One(key)) => {
+            transaction::Operation::Delete(KeyOrRange::One(key)) => {
                 Some(TransactionStep::Delete(vec![id(key)]))
             }
-            command::Operation::Delete(KeyOrRange::Range(range)) => {
+            transaction::Operation::Delete(KeyOrRange::Range(range)) => {
                 let keys = (0..all_keys.len()).filter(|key| range.contains(&all_keys[*key]));
                 Some(TransactionStep::Delete(keys.collect()))
             }
-            command::Operation::Get(key) => Some(TransactionStep::Get(id(key))),
-            command::Operation::List(_)
-            | command::Operation::Expire { .. }
-            | command::Operation::Query(_)
-            | command::Operation::PutKeepingExpiry { .. }
-            | command::Operation::Transaction(_) => None,
+            transaction::Operation::Get(key) => Some(TransactionStep::Get(id(key))),
+            transaction::Operation::List(_)
+            | transaction::Operation::Expire { .. }
+            | transaction::Operation::Query(_)
+            | transaction::Operation::PutKeepingExpiry { .. }
+            | transaction::Operation::Transaction(_) => None,
         };
         Some(Action::Write {
             compares: command.compares.iter().map(compare).collect::<Option<_>>()?,
@@ -457,24 +461,23 @@ impl Group<'_> {
 /// match `steps`.
 fn model_results(
     steps: &[TransactionStep],
-    results: &[request::OperationResult],
+    results: &[keys::OperationResult],
     observed_values: &ObservedValues<'_>,
 ) -> Option<Vec<OperationResult>> {
-    let convert =
-        |(step, result): (&TransactionStep, &request::OperationResult)| match (step, result) {
-            (TransactionStep::Put { .. }, request::OperationResult::Put { created, version }) => {
-                Some(OperationResult::Put { created: *created, version: *version })
-            }
-            (TransactionStep::Delete(_), request::OperationResult::Deleted { deleted }) => {
-                Some(OperationResult::Deleted(*deleted))
-            }
-            (TransactionStep::Get(key), request::OperationResult::Got(record)) => {
-                let record =
-                    record.as_ref().map(|record| observed_values.model_record(*key, record));
-                Some(OperationResult::Got(record))
-            }
-            _ => None,
-        };
+    let convert = |(step, result): (&TransactionStep, &keys::OperationResult)| match (step, result)
+    {
+        (TransactionStep::Put { .. }, keys::OperationResult::Put { created, version }) => {
+            Some(OperationResult::Put { created: *created, version: *version })
+        }
+        (TransactionStep::Delete(_), keys::OperationResult::Deleted { deleted }) => {
+            Some(OperationResult::Deleted(*deleted))
+        }
+        (TransactionStep::Get(key), keys::OperationResult::Got(record)) => {
+            let record = record.as_ref().map(|record| observed_values.model_record(*key, record));
+            Some(OperationResult::Got(record))
+        }
+        _ => None,
+    };
     let has_all_results = steps.len() == results.len();
     has_all_results.then(|| steps.iter().zip(results).map(convert).collect())?
 }
@@ -516,7 +519,7 @@ impl<'a> ObservedValues<'a> {
                     for (step, result) in steps.iter().zip(&result.operations) {
                         if let (
                             TransactionStep::Get(key),
-                            request::OperationResult::Got(Some(record)),
+                            keys::OperationResult::Got(Some(record)),
                         ) = (step, result)
                         {
                             observed_values.add(*key, record, end.sequence_number);

@@ -5,14 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::ReadLevel;
+use kv_service::call::read::failure_of_loading;
+use kv_service::call::rights::{request_to_forward, with_user};
+use kv_service::call::view::barrier;
 use kv_service::call::{self, ForwardResult, Limits, LocalView, Phase, Step};
-use kv_service::internal::rights::{Principal, request_to_forward, with_user};
-use kv_service::internal::{barrier, can_stream, failure_of_loading, pause_before_resending};
 use kv_service::quota::Meter;
 use kv_service::reference::Records;
-use kv_service::request::{Failure, ReadLevel, Reason, Request};
+use kv_service::request::Request;
+use kv_service::rights::{Envelope, Principal};
+use kv_service::store::files::CommandValues;
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::StreamedPut;
+use kv_service::upload::streamed::{can_stream, pause_before_resending};
 use raft_core::membership::Membership;
 use raft_core::types::{NodeId, Time};
 
@@ -20,7 +26,6 @@ use super::admission::NodeConditions;
 use super::app::{Kv, KvResult};
 use crate::app::{Call, CallInput, CallStep, NodeView};
 use crate::rng::Rng;
-use kv_service::internal::rights::Envelope;
 
 /// With this much time left, a part is sent again.
 const RESEND_TIME: Duration = Duration::from_millis(100);

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::internal::Comparison;
-use kv_service::store::command::{Command, Operation};
+use kv_api::transaction::{Command, Operation};
+use kv_service::store::command::CommandEncoding;
+use kv_service::store::comparison::Comparison;
 use kv_service::store::fingerprint::{Compare, Fingerprint, Fingerprinter};
 use kv_service::store::shared::SharedStore;
 use raft_core::membership::Membership;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ShardMap;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::admin::rise::{self, Answer, Answers};
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, decode_raise};
+use kv_service::store::level::{LEVEL_MAX, decode_raise};
 use kv_service::store::ownership::SetMap;
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use kv_service::request::{Answer, Condition, Failure, Outcome, ReadLevel, Request};
+use kv_api::failure::{Failure, Outcome};
+use kv_api::keys::ReadLevel;
+use kv_service::request::{Answer, Condition, Request};
 use raft_core::types::{Index, Term, Time};
 
 use super::moves::MoveEvent;

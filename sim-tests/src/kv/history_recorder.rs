@@ -2,7 +2,7 @@
 //! service, and runs the checkers on it when the run ends.
 
 use bytes::Bytes;
-use kv_service::request::Outcome;
+use kv_api::failure::Outcome;
 use raft_core::types::{LogPosition, Time};
 
 use super::app::Kv;

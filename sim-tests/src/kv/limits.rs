@@ -3,20 +3,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::ListQuery;
 use kv_service::quota::Meter;
-use kv_service::request::{Failure, ListQuery, Outcome, Reason, Request};
+use kv_service::reference::Reference;
+use kv_service::request::Request;
 use kv_service::retention::{Retention, concerns_leader};
+use kv_service::rights::Envelope;
+use kv_service::sharding::importer::Input;
 use kv_service::store::LogCommand;
 use kv_service::store::moves::MoveCommand;
 use kv_service::store::shared::SharedStore;
-use raft_core::space::DiskReport;
+use raft_core::internal::DiskReport;
 use raft_core::types::Time;
 
 use super::app::{ALL_KEYS, Kv, KvResult};
 use crate::app::limits::Limiter;
 use crate::plan::{BULK_VALUE_BYTES_MIN, Plan};
-use kv_service::internal::rights::Envelope;
-use kv_service::sharding::importer::Input;
 
 /// More than small disks have room for.
 const HISTORY_BYTES_MAX: u64 = 1 << 20;

@@ -3,13 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use kv_service::internal::history::{Obstacle, UndoPlan, UndoScope, summarize};
-use kv_service::internal::size_of_range;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{EventId, ListShape};
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListShape};
+use kv_api::transaction::{Command, Query};
+use kv_service::reference::Reference;
 use kv_service::store::Store;
-use kv_service::store::command::{Command, Reply};
-use kv_service::store::query::Query;
+use kv_service::store::command::{CommandEncoding, Reply};
+use kv_service::store::folders::size_of_range;
+use kv_service::store::revisions::summarize;
+use kv_service::store::undo::{Obstacle, UndoPlan};
 
 use crate::rng::Rng;
 

@@ -6,12 +6,12 @@
 use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Expiry, ListQuery, ListShape};
-use kv_service::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, ListQuery, ListShape};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, Query, RecordField, Relation, SortBy,
 };
-use kv_service::store::query::{Query, SortBy};
+use kv_service::store::command::CommandRules;
 
 use crate::rng::Rng;
 

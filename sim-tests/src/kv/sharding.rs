@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use carp::moves::{ExportState, Import};
 use carp::{ClusterName, Member, Ownership, ShardMap, SlotBits, SlotState};
-use kv_service::request::{ListQuery, ListShape};
-use kv_service::store::command::routing_key;
+use kv_api::keys::{ListQuery, ListShape};
+use kv_api::transaction::routing_key;
 use kv_service::store::moves::Cursor;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_api::transaction::{Command, Operation, Predicate, Relation, SortBy};
 use kv_service::store::LogCommand;
-use kv_service::store::command::{Command, Operation, Predicate, Relation, Reply};
+use kv_service::store::command::{CommandEncoding, Reply};
 use kv_service::store::files::{FileCommand, Finish};
 use kv_service::store::ownership::WrongCluster;
-use kv_service::store::query::SortBy;
 use raft_core::types::Index;
 use twox_hash::XxHash64;
 

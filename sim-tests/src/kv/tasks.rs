@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use carp::internal::set_cluster_id;
 use carp::{Change, Epoch, Pace, PlanError, ShardMap};
 use kv_service::request::{Answer, Request};
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
@@ -112,7 +111,7 @@ impl Task<Kv> for GossipTask {
         };
         // No slot moves to a cluster that was added without its id. The drill `stores` has the rules that give it one.
         if !ownership.is_member() {
-            set_cluster_id(&mut map, ownership.cluster(), cluster_id_of(&ownership));
+            map.set_cluster_id(ownership.cluster(), cluster_id_of(&ownership));
         }
         let (cluster, map_json) = (ownership.cluster().clone(), map.to_json().into());
         TaskStep::Propose(SetMap { cluster, map_json }.encode())

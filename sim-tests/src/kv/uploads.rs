@@ -4,10 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kv_service::internal::{self, Entry, Turns, needs_upload};
+use kv_service::call::kind::needs_upload;
+use kv_service::store::entry::Entry;
 use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::shared::SharedStore;
 use kv_service::upkeep::Upkeep;
+use kv_service::upload::turns;
+use kv_service::upload::turns::Turns;
 use kv_service::upload::{ENTRIES_IN_FLIGHT, Proposal};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::Outcome;
@@ -33,7 +36,7 @@ type Waker = Rc<Cell<bool>>;
 struct KvUpload {
     uploader: KvUploader,
     /// `None` if the command cannot be prepared.
-    upload: Option<internal::Upload<Waker>>,
+    upload: Option<turns::Upload<Waker>>,
     waker: Waker,
     is_staging: bool,
 }
@@ -46,7 +49,7 @@ impl KvUploader {
         let entry_limits = plan.machines().map(|it| plan.settings_of(it).entry_bytes_max);
         let entry_bytes_max = entry_limits.min().unwrap_or_default() as usize;
         let layout = Layout { threshold_bytes, chunk_bytes };
-        internal::expect_layout(store, layout);
+        layout.explain_log_to(store.values());
         KvUploader {
             store: store.clone(),
             layout,
@@ -73,7 +76,7 @@ impl Uploader<Kv> for KvUploader {
             return None;
         }
         let (proposal, waker) = (Proposal::new(command, &self.store.view(), id), Waker::default());
-        let upload = proposal.ok().map(|it| internal::Upload::new(it, Rc::clone(&waker)));
+        let upload = proposal.ok().map(|it| turns::Upload::new(it, Rc::clone(&waker)));
         Some(Box::new(KvUpload { uploader: self.clone(), upload, waker, is_staging: false }))
     }
 
@@ -114,18 +117,17 @@ impl Upload<Kv> for KvUpload {
             wake(next);
             end
         });
-        match end
-            .map_or_else(|| upload.step((now, deadline), turns, store), internal::UploadStep::End)
+        match end.map_or_else(|| upload.step((now, deadline), turns, store), turns::UploadStep::End)
         {
-            internal::UploadStep::Propose(entry) => {
+            turns::UploadStep::Propose(entry) => {
                 self.is_staging =
                     matches!(Entry::decode(&entry), Ok(Entry::File(FileCommand::Stage { .. })));
                 staging_count.set(staging_count.get() + usize::from(self.is_staging));
                 assert!(staging_count.get() <= ENTRIES_IN_FLIGHT, "an upload is out of turn");
                 UploadStep::Propose(entry)
             }
-            internal::UploadStep::Wait => UploadStep::Wait,
-            internal::UploadStep::End(outcome) => {
+            turns::UploadStep::Wait => UploadStep::Wait,
+            turns::UploadStep::End(outcome) => {
                 let (cleanup, next) = upload.close(turns);
                 wake(next);
                 UploadStep::End(outcome, cleanup)

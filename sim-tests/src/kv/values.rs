@@ -5,8 +5,10 @@
 //! reads that are allowed to be stale. The order of operations is not checked here.
 
 use bytes::Bytes;
-use kv_service::request::{Answer, ListResult, ListShape, OperationResult, Request};
-use kv_service::store::command::{self, Command};
+use kv_api::keys::{ListResult, ListShape, OperationResult};
+use kv_api::transaction::{self, Command};
+use kv_service::request::{Answer, Request};
+use kv_service::store::command;
 use twox_hash::XxHash64;
 
 use super::Inconsistency;
@@ -62,9 +64,9 @@ fn written_values(write: &Operation) -> Vec<(Bytes, Bytes)> {
                 Some((Answer::Transaction(it), _)) => with_nested(branch(&command, it.succeeded)),
                 _ => all_operations(&command).collect(),
             };
-            let key_and_value = |operation: &command::Operation| match operation {
-                command::Operation::Put { key, value }
-                | command::Operation::PutKeepingExpiry { key, value: Some(value) } => {
+            let key_and_value = |operation: &transaction::Operation| match operation {
+                transaction::Operation::Put { key, value }
+                | transaction::Operation::PutKeepingExpiry { key, value: Some(value) } => {
                     Some((key.clone(), value.clone()))
                 }
                 _ => None,
@@ -75,7 +77,7 @@ fn written_values(write: &Operation) -> Vec<(Bytes, Bytes)> {
     }
 }
 
-fn branch(command: &Command, succeeded: bool) -> &[command::Operation] {
+fn branch(command: &Command, succeeded: bool) -> &[transaction::Operation] {
     if succeeded { &command.then } else { &command.otherwise }
 }
 
@@ -101,10 +103,10 @@ fn returned_values(operation: &Operation) -> Vec<(Bytes, Bytes)> {
                 let Some(operation) = pending.pop() else { break };
                 match (operation, result) {
                     (
-                        command::Operation::Transaction(inner),
+                        transaction::Operation::Transaction(inner),
                         OperationResult::Transaction { succeeded, .. },
                     ) => pending.extend(branch(inner, *succeeded).iter().rev()),
-                    (command::Operation::Get(key), OperationResult::Got(Some(record))) => {
+                    (transaction::Operation::Get(key), OperationResult::Got(Some(record))) => {
                         values.push((key.clone(), record.value.clone()));
                     }
                     (_, OperationResult::Listed(page)) => values.extend(listed_values(page)),

@@ -20,24 +20,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Wake;
 use std::time::Duration;
 
-use kv_service::internal::rights::Principal;
-use kv_service::internal::{
-    Batching, Subscription, Viewer, WatchDispatcher, WatchEnd, WatchOptions, WatchRegistration,
-    WatchStep, Watches as Registry, gets_changes,
-};
-use kv_service::key_range::KeyRange;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+use kv_service::call::view::Viewer;
 use kv_service::reference::Records;
-use kv_service::request::{Event, EventId};
+use kv_service::rights::Principal;
 use kv_service::store::Compacted;
-use kv_service::store::command::routing_key;
 use kv_service::store::shared::SharedStore;
+use kv_service::watch::batching::Batching;
+use kv_service::watch::registry::{
+    WatchDispatcher, WatchRegistration, Watches as Registry, gets_changes,
+};
+use kv_service::watch::subscription::{Subscription, WatchEnd, WatchOptions, WatchStep};
 use kv_service::watch::{Interruption, Watch};
 use raft_core::types::Time;
 
-use super::Inconsistency;
 use super::app::Kv;
-use super::old_reads;
 use super::sharding::cluster_of;
+use super::{Inconsistency, old_reads};
 use crate::observers::View;
 use crate::plan::{Cluster, Machine, Plan};
 use crate::rng::Rng;

@@ -21,12 +21,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use kv_service::request::{
-    Answer, Condition, Event, LeaseAction, OperationResult, Request, RevisionMatch,
-    TransactionResult,
-};
+use kv_api::keys::{Event, OperationResult, TransactionResult};
+use kv_api::transaction::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_service::request::{Answer, Condition, LeaseAction, Request, RevisionMatch};
 use kv_service::retention::is_revision_step;
-use kv_service::store::command::{self, Command, KeyOrRange, RecordField, Relation};
+use kv_service::store::command::{self, CommandEncoding};
 use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::{LeaseCommand, LogCommand};
@@ -462,22 +461,22 @@ fn content_of_transaction(command: &Command) -> WriteContent {
     let one_key_content = || {
         let [operation] = &command.then[..] else { return None };
         let (key, value) = match operation {
-            command::Operation::Put { key, value } => (key, Some(value.clone())),
-            command::Operation::Delete(KeyOrRange::One(key)) => (key, None),
+            transaction::Operation::Put { key, value } => (key, Some(value.clone())),
+            transaction::Operation::Delete(KeyOrRange::One(key)) => (key, None),
             _ => return None,
         };
-        let to_key_condition = |compare: &command::Compare| match &compare.predicate {
+        let to_key_condition = |compare: &transaction::Compare| match &compare.predicate {
             _ if compare.keys != KeyOrRange::One(key.clone()) => None,
-            command::Predicate::Number(RecordField::Version, Relation::Greater, 0) => {
+            transaction::Predicate::Number(RecordField::Version, Relation::Greater, 0) => {
                 Some(KeyCondition::Exists)
             }
-            command::Predicate::Number(RecordField::Version, Relation::Equal, 0) => {
+            transaction::Predicate::Number(RecordField::Version, Relation::Equal, 0) => {
                 Some(KeyCondition::Absent)
             }
-            command::Predicate::RevisionAmong(revisions) => {
+            transaction::Predicate::RevisionAmong(revisions) => {
                 Some(KeyCondition::RevisionAmong(revisions.clone()))
             }
-            command::Predicate::RevisionNotAmong(revisions) => {
+            transaction::Predicate::RevisionNotAmong(revisions) => {
                 Some(KeyCondition::RevisionNotAmong(revisions.clone()))
             }
             _ => None,
@@ -485,8 +484,9 @@ fn content_of_transaction(command: &Command) -> WriteContent {
         let conditions: Vec<KeyCondition> =
             command.compares.iter().map(to_key_condition).collect::<Option<_>>()?;
         // A conditional put or delete reads the key in `otherwise`, to report the key's revision.
-        let expected_otherwise =
-            Vec::from_iter((!conditions.is_empty()).then(|| command::Operation::Get(key.clone())));
+        let expected_otherwise = Vec::from_iter(
+            (!conditions.is_empty()).then(|| transaction::Operation::Get(key.clone())),
+        );
         (command.otherwise == expected_otherwise)
             .then(|| WriteContent::OneKey(key.clone(), value, conditions))
     };

@@ -9,12 +9,10 @@
 pub(crate) mod html;
 pub(crate) mod mark_detector;
 pub mod marks;
-#[doc(hidden)]
-pub mod report;
+pub(crate) mod report;
 pub mod summary;
 pub(crate) mod trace;
-#[doc(hidden)]
-pub mod transcript;
+pub(crate) mod transcript;
 
 use raft_core::replica::Replica;
 use raft_core::storage::StorageStats;

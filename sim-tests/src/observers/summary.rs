@@ -8,8 +8,8 @@ use crate::rules::Violation;
 /// How one run ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunSummary {
-    /// A hash of all events, all network frames and the final states. Runs of the same plan (the
-    /// script of faults and requests) always give the same hash.
+    /// A hash of all events, all network frames and the final states. Runs of the same plan always
+    /// give the same hash.
     pub hash: u128,
     /// The first rule that was broken; the run ended there.
     pub failure: Option<Violation>,

@@ -19,25 +19,24 @@ use raft_core::bootstrap::BootstrapDecision;
 use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
-use raft_core::internal::persist_decision_with_state;
-use raft_core::internal::{StateJob, next_valid_piece};
-use raft_core::log_writer::{LogWriter, SnapshotFileReader};
+use raft_core::internal::{
+    LogWriter, SnapshotFileReader, SnapshotStore, SnapshotWriter, StateJob, ValueJob,
+    persist_decision_with_state,
+};
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::{OpenError, persist_decision};
 use raft_core::repair::{Repair, Step};
 use raft_core::replica::{Input, PieceRequest, Replica, Work};
-use raft_core::state_machine::{SnapshotSource, StateMachine};
+use raft_core::state_machine::{SnapshotSource, StateMachine, next_valid_piece};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, Meta};
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::{SnapshotStore, SnapshotWriter};
 use raft_core::storage::{
     FileRemover, Founding, LevelMark, RemovalJob, ReserveJob, Scrubber, SegmentJob, StorageOptions,
     StorageStats,
 };
 use raft_core::types::{ClusterId, LogPosition, NodeId, ProposalId, ReadId, Term, Time};
-use raft_core::value_job::ValueJob;
 use raft_core::values::{ValueStats, ValueStore};
 use raft_core::write::{SnapshotMeta, Write};
 use twox_hash::XxHash64;

@@ -33,7 +33,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use raft_core::internal::{enable_copy_on_write, enable_direct_io};
 use raft_core::membership::{LearnerGoal, Member, Membership};
 use raft_core::node::form;
 use raft_core::state_machine::StateMachine;
@@ -194,10 +193,10 @@ impl<A: App> World<A> {
             let disk = MachineDisk::new(rng_stream("disk", number.into()).bits(), plan.encrypted);
             disk.set_latency(plan.disk);
             if rng_stream("direct", number.into()).below(4) != 0 {
-                enable_direct_io(&disk);
+                disk.enable_direct_io();
             }
             if plan.space.copies_on_write {
-                enable_copy_on_write(&disk);
+                disk.enable_copy_on_write();
             }
             plan.space.disk_bytes.get(usize::from(number)).inspect(|bytes| disk.resize(**bytes));
             let drift_ppm = plan.drift_ppm.get(usize::from(number)).copied().unwrap_or(0);

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
-use raft_core::internal::BatchResult;
+use raft_core::internal::{BatchResult, DiskReport};
 use raft_core::level::LevelReport;
-use raft_core::space::DiskReport;
 use raft_core::types::{NodeId, Time};
 
 use super::call::CallId;

@@ -1,7 +1,7 @@
 //! Forges segments (files of the write-ahead log) whose contents are wrong, but whose checksums are
 //! valid. A segment consists of a header page and batches of records; see `docs/disk-format.md`.
 
-use raft_core::storage::format::{
+use raft_core::internal::format::{
     BATCH_HEADER_BYTES, PAGE, RECORD_HEADER_BYTES, RecordKind, SegmentChecksum, count_zero_sectors,
     read_batch_header, round_up_to_page, round_up_to_sector,
 };

@@ -7,7 +7,7 @@
 //! one of these has an impossible answer. No other client writes their values, so no order of the
 //! other calls can explain that answer.
 
-use sim_tests::kv::linearizability::Call;
+use sim_tests::internal::kv::linearizability::Call;
 use sim_tests::rng::Rng;
 
 use self::Planted::{Answered, Falsified, Unknown};

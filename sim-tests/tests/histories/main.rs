@@ -11,7 +11,7 @@ mod generated;
 mod recorded;
 mod register;
 
-use sim_tests::kv::linearizability::{Verdict, search};
+use sim_tests::internal::kv::linearizability::{Verdict, search};
 
 use crate::generated::{ANOMALIES, Twins};
 use crate::register::Register;

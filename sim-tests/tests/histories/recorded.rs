@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use sim_tests::kv::linearizability::{Call, Model, SearchResult, Verdict, search};
+use sim_tests::internal::kv::linearizability::{Call, Model, SearchResult, Verdict, search};
 
 use crate::STEPS_MAX;
 use crate::register::{Register, RegisterOp};

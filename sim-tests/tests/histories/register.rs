@@ -1,6 +1,6 @@
 //! The model of a register that holds one number and supports compare-and-swap.
 
-use sim_tests::kv::linearizability::Model;
+use sim_tests::internal::kv::linearizability::Model;
 
 /// Its state is `None` until the first write.
 pub struct Register;

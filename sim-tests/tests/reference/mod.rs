@@ -4,9 +4,8 @@
 #[path = "../../../kv-daemon/service/src/tests/strategies.rs"]
 mod strategies;
 
-use kv_service as service;
 use kv_service::store::Store;
-use kv_service::store::command::{Abort, Reply};
+use kv_service::store::command::{Abort, CommandEncoding, Reply};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use proptest::prelude::*;

@@ -3,16 +3,17 @@
 //! end, so the histories are linearizable by construction.
 
 use bytes::Bytes;
+use kv_api::failure::Outcome;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListShape, ReadLevel};
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate};
 use kv_service::call::answer_of;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{
-    Answer, Condition, ListQuery, ListShape, Outcome, ReadLevel, Request, RevisionMatch,
-};
+use kv_service::request::{Answer, Condition, Request, RevisionMatch};
 use kv_service::store::Store;
-use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate};
+use kv_service::store::command::{CommandEncoding, CommandRules};
 use raft_core::types::{Index, Term, Time};
 use sim_tests::app::OpId;
-use sim_tests::kv::history::{Ending, History, revision_of};
+use sim_tests::internal::kv::history::{Ending, History, revision_of};
 use sim_tests::rng;
 
 /// Wraps the simulator's random generator, so that it takes and returns `usize`.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use encoding_rs::Encoding;
+use kv_api::units::{parse_duration, parse_size};
 use kv_client::ServerUrl;
-use kv_service::units::{parse_duration, parse_size};
 
 /// `kv backup`.
 #[derive(Debug, Parser)]

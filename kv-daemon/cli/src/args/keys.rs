@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use kv_api::params::parse_lease_id;
+use kv_api::units::parse_duration;
 use kv_client::Expiry;
-use kv_service::internal::parse_lease_id;
-use kv_service::units::parse_duration;
 
 use super::At;
 

@@ -119,6 +119,6 @@ fn parse_positive(text: &str) -> Result<f64, String> {
 }
 
 fn parse_value_size(text: &str) -> Result<u32, String> {
-    let bytes = Some(kv_service::units::parse_size(text)?).filter(|bytes| *bytes <= 64 << 20);
+    let bytes = Some(kv_api::units::parse_size(text)?).filter(|bytes| *bytes <= 64 << 20);
     bytes.map(|bytes| bytes as u32).ok_or_else(|| "a value has at most 64MiB".to_owned())
 }

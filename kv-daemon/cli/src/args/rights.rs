@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use kv_service::internal::rights::check_name;
-use kv_service::units::{parse_duration, parse_size};
+use kv_api::units::{parse_duration, parse_size};
+use kv_service::rights::check_name;
 
 /// `kv auth`.
 #[derive(Debug, Subcommand)]

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use kv_api::units::{parse_duration, parse_size};
 use kv_client::ServerUrl;
-use kv_service::units::{parse_duration, parse_size};
 
 use super::DistributionArgs;
 

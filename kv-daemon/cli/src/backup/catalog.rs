@@ -7,8 +7,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use kv_service::backup::BackupInfo;
-use kv_service::internal::{is_backup, read_backup_info};
+use kv_service::backup::keys::read_backup_info;
+use kv_service::backup::{BackupInfo, is_backup};
 use serde_json::json;
 
 use super::files::{self, Part};

@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 
 use futures_util::future::{join_all, select_ok};
-use kv_client::json::status::NodeConfig;
+use kv_api::json::status::NodeConfig;
 use kv_client::{Error, ServerUrl};
 use serde::Deserialize;
 

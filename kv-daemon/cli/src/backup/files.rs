@@ -11,9 +11,9 @@ use std::time::Duration;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
+use kv_api::text;
 use kv_service::backup::set::check_slots;
 use kv_service::backup::{self, VerifiedBackup, read_ownership};
-use kv_service::text;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 

@@ -10,7 +10,7 @@ use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
 use futures_util::future::{join_all, try_join_all};
 use hyper::Method;
-use kv_client::json::status::AppendedEntry;
+use kv_api::json::status::AppendedEntry;
 use kv_client::{BackupStream, Error, HttpRequest, problem_from_response};
 use kv_service::backup::read_ownership;
 use kv_service::backup::set::{check_pause, check_slots};

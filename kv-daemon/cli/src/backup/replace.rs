@@ -6,8 +6,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use kv_service::backup::BackupInfo;
-use kv_service::internal::{is_backup, read_backup_info};
+use kv_service::backup::keys::read_backup_info;
+use kv_service::backup::{BackupInfo, is_backup};
 
 use super::files::{self, Backup, Download};
 use crate::exit::CliError;

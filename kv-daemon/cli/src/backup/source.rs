@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
-use kv_client::headers::{CLUSTER, OWN_PART, STORE_ID};
+use kv_api::headers::{CLUSTER, OWN_PART, STORE_ID};
+use kv_api::json::status::ClusterStatus;
 use kv_client::internal::backup_from;
-use kv_client::json::status::ClusterStatus;
 use kv_client::{BackupStream, Client, Error, HttpRequest, ServerUrl, problem_from_response};
 
 use super::encryption::{Objection, require_plain};

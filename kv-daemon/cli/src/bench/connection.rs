@@ -9,8 +9,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 
-use kv_client::json::problem::ProblemJson;
-use kv_client::stream::Stream;
+use kv_api::json::problem::ProblemJson;
+use kv_client::internal::stream::Stream;
 use kv_client::{Client, ServerUrl};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -182,7 +182,7 @@ impl Head {
 }
 
 fn authorization_header(token: Option<&str>) -> String {
-    let token = token.map(|it| it.trim_matches(kv_service::text::is_blank));
+    let token = token.map(|it| it.trim_matches(kv_api::text::is_blank));
     token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default()
 }
 

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use kv_client::pool::HttpRequest;
-use kv_service::request::ReadLevel;
+use kv_api::keys::ReadLevel;
+use kv_client::internal::pool::HttpRequest;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 use tokio::sync::watch;

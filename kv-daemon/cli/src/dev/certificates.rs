@@ -83,7 +83,7 @@ fn load_or_create_ca(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
     let key_path = dir.join(format!("{file_stem}-key.pem"));
     if key_path.exists() {
-        let der = kv_client::pem::read_key(&key_path).map_err(CliError::other)?;
+        let der = kv_client::internal::pem::read_key(&key_path).map_err(CliError::other)?;
         let key = KeyPair::try_from(&der).map_err(|error| CliError::file(&key_path, error))?;
         return Ok(Issuer::new(params, key));
     }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use kv_client::ServerUrl;
-use kv_client::pool::HttpRequest;
+use kv_client::internal::pool::HttpRequest;
 use serde_json::json;
 
 use super::layout::{Layout, SHARD_MAP_FILE};

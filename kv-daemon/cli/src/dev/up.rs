@@ -7,14 +7,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use kv_client::ServerUrl;
-use kv_client::pool::HttpRequest;
+use kv_client::internal::pool::HttpRequest;
 
 use super::layout::{Layout, SHARD_MAP_FILE};
-use super::private_files;
 use super::process::Process;
 use super::state::State;
-use super::status;
 use super::supervise::{Log, POLL_INTERVAL, StartedNode, start_node, stop_nodes};
+use super::{private_files, status};
 use crate::args::UpArgs;
 use crate::exit::{CliError, FAILURE};
 use crate::interrupt::{self, StopSignals};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressBarIter};
 use jiff::Timestamp;
 use kv_service::backup::BackupInfo;
-use kv_service::internal::{BackupKey, BackupKeys};
+use kv_service::backup::keys::{BackupKey, BackupKeys};
 
 use super::marks::Mark;
 use crate::backup::files::{self, Part};

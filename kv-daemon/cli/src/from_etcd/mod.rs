@@ -10,8 +10,8 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use kv_api::text;
 use kv_service::etcd_flags::flag_of_variable;
-use kv_service::text;
 
 use crate::exit::CliError;
 use crate::output;

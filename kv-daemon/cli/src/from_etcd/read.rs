@@ -1,8 +1,8 @@
 //! Finds etcd's settings in its YAML file, the manifest of a pod, an env file, or a command line, also
 //! in a unit of systemd.
 
+use kv_api::text::{env, is_blank};
 use kv_service::etcd_flags::{flag_name, is_flag};
-use kv_service::text::{env, is_blank};
 use yaml_rust2::scanner::{Scanner, Token, TokenType};
 use yaml_rust2::{Yaml, YamlLoader};
 

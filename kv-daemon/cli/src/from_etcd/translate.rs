@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use kv_service::text::is_blank;
-use kv_service::units::parse_duration;
+use kv_api::text::is_blank;
+use kv_api::units::parse_duration;
 
 use super::{INCLUDES, Settings, VOLUME};
 

@@ -1,8 +1,8 @@
 //! Recognizes the format of a file from its first lines, and from its name where they leave it open.
 
+use kv_api::text::{self, env};
 use kv_proto::snapshot::is_snapshot;
-use kv_service::internal::is_backup;
-use kv_service::text::{self, env};
+use kv_service::backup::is_backup;
 
 use super::remarks::Remarks;
 use super::{json, lines, table};

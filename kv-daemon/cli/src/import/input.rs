@@ -7,16 +7,16 @@ use std::path::Path;
 
 use bytes::Bytes;
 use encoding_rs::UTF_8;
+use kv_api::text::{self, at_line, env, is_blank};
 use kv_client::{Expiry, KEY_BYTES_MAX, Record};
-use kv_service::text::{self, at_line, env, is_blank};
 
 use super::encoded::Base64Values;
-use super::lines::LINE_BYTES_MAX;
+use super::lines::{self, LINE_BYTES_MAX};
 use super::marked::CUT_SHORT;
 use super::present::Put;
 use super::remarks::Remarks;
 use super::source::Source;
-use super::{detect, json, lines, properties, table, tree};
+use super::{detect, json, properties, table, tree};
 use crate::args::{ImportArgs, ImportFormat};
 use crate::export::marks::{Mark, PREFIX_FIELD};
 

@@ -2,10 +2,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use kv_api::text::at_line;
+use kv_api::text::json::{self, Fields};
+use kv_api::units::parse_duration;
 use kv_client::TTL_MS_RANGE;
-use kv_service::text::at_line;
-use kv_service::text::json::{self, Fields};
-use kv_service::units::parse_duration;
 use serde_json::value::RawValue;
 
 use super::CUT_EXPORT;

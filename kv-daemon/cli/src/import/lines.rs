@@ -2,9 +2,9 @@
 
 use std::io::BufRead;
 
+use kv_api::text::json::{Fields, strict};
+use kv_api::text::{self, at_line, env};
 use kv_client::VALUE_BYTES_MAX;
-use kv_service::text::json::{Fields, strict};
-use kv_service::text::{self, at_line, env};
 
 use super::input::Entry;
 use super::remarks::Remarks;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_client::{Client, Error, Expiry, ReadLevel};
-use kv_service::internal::room::Size;
+use kv_service::call::room::Size;
 
 use crate::args::ExpiryArgs;
 use crate::expiring::ENDED;

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::json::insert_bytes;
 use kv_client::Expiry;
-use kv_client::json::insert_bytes;
 use serde_json::{Map, Value};
 
 use super::present::{Present, Put};

@@ -1,7 +1,7 @@
 //! Reads a properties file by the rules of `java.util.Properties`: `#` begins a comment only at the start of
 //! a line, quotes are ordinary characters, and a backslash escapes a character or continues the line.
 
-use kv_service::text::at_line;
+use kv_api::text::at_line;
 
 use super::input::Entry;
 

@@ -1,6 +1,6 @@
 //! Reads CSV and TSV as spreadsheets save them.
 
-use kv_service::text::{BOM, at_line, is_blank, line_at};
+use kv_api::text::{BOM, at_line, is_blank, line_at};
 
 use super::CUT_EXPORT;
 use super::input::Entry;

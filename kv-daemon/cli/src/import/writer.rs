@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use carp::ShardMap;
+use kv_api::transaction::is_permanent;
 use kv_client::internal::set_waiting_for_room;
 use kv_client::transaction::{Command, Compare, Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
-use kv_service::internal::is_permanent;
-use kv_service::internal::room::{Effect, Size};
+use kv_service::call::room::{Effect, Size};
 
 use super::present::{self, Changes, Present, Put, Spared};
 use super::preview::{Change, Preview};

@@ -3,7 +3,7 @@
 //! The client does that by itself for one range of one cluster. Several clusters, or several ranges, need a
 //! position.
 
-use kv_client::headers::SEVERAL_CLUSTERS;
+use kv_api::headers::SEVERAL_CLUSTERS;
 use kv_client::internal::history::{self, clusters_of, current_position};
 use kv_client::internal::{PageDetails, next_page_with_details};
 use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, ReadLevel, Revision};

@@ -7,17 +7,17 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use kv_api::json::status::ClusterStatus;
+use kv_api::transaction::is_permanent;
 use kv_client::internal::{
     PageDetails, next_page_with_details, oldest_revision, set_waiting_for_room, with_ttls,
 };
-use kv_client::json::status::ClusterStatus;
 use kv_client::transaction::{Command, Compare, Operation, OperationResult, TransactionResult};
 use kv_client::{
     Client, Error, Event, EventId, Item, KeyRange, ListOptions, Listing, Protocol, Record,
     Settings, WatchOptions,
 };
-use kv_service::internal::is_permanent;
-use kv_service::internal::room::{Effect, Size};
+use kv_service::call::room::{Effect, Size};
 use serde_json::Value;
 
 use super::{RETRY_PAUSE, Stop};

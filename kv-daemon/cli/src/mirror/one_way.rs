@@ -10,8 +10,8 @@ use carp::ShardMap;
 use kv_client::internal::{level_of, with_sizes};
 use kv_client::transaction::{Operation, OperationResult, RecordField, Relation};
 use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing, Record};
-use kv_service::internal::EXPIRY_EVENT_LEVEL;
-use kv_service::internal::room::{Effect, Size};
+use kv_service::call::room::{Effect, Size};
+use kv_service::store::level::EXPIRY_EVENT_LEVEL;
 
 use super::admission::{Admitted, record_of_source};
 use super::cluster::{Cluster, Listed, Remote, copy_if, read};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kv_client::transaction::{Command, ListQuery, Operation, TransactionResult};
 use kv_client::{Event, EventId, Expiry, KeyRange, Record};
 use kv_service::store::Store;
-use kv_service::store::command::Reply;
+use kv_service::store::command::{CommandEncoding, CommandRules, Reply};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use proptest::collection::vec;

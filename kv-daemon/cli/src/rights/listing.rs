@@ -1,6 +1,7 @@
 //! The pages of `kv list`. A client that asks for all keys, but may read only some, gets those.
 
-use kv_client::internal::rights::{AuthStatus, read};
+use kv_api::json::rights::AuthStatus;
+use kv_client::internal::rights::read;
 use kv_client::internal::{PageDetails, with_sizes, with_ttls};
 use kv_client::{Error, KeyRange, ListOptions, ListPage, Listing, Revision};
 

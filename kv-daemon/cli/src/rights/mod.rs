@@ -7,7 +7,8 @@ pub mod role;
 pub mod user;
 
 use hyper::Method;
-use kv_client::internal::rights::{self, AuthStatus, Keys, RightsChanged};
+use kv_api::json::rights::{AuthStatus, Keys, RightsChanged};
+use kv_client::internal::rights;
 use kv_client::{Error, KeyRange};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use carp::ClusterName;
 use hyper::Method;
+use kv_api::json::rights::{PrefixQuota, Role};
 use kv_client::internal::history::{clusters_of, usage};
-use kv_client::internal::rights::{self, PrefixQuota, Role, quotas_target};
+use kv_client::internal::rights::{self, quotas_target};
 use kv_client::{Error, KeyRange};
 
 use super::report;

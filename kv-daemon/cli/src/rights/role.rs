@@ -3,10 +3,10 @@
 use std::ffi::OsStr;
 
 use hyper::Method;
+use kv_api::json::rights::{Grant, Modes, Role, RoleUpdate};
 use kv_client::KeyRange;
-use kv_client::internal::rights::{Grant, Role, RoleUpdate, path_of};
-use kv_client::token::{advice_for_pattern, check_prefixes};
-use kv_service::internal::rights::Modes;
+use kv_client::internal::rights::path_of;
+use kv_client::internal::token::{advice_for_pattern, check_prefixes};
 use serde::Serialize;
 use serde_json::json;
 

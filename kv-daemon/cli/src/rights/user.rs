@@ -5,8 +5,10 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use hyper::Method;
-use kv_client::internal::rights::{User, path_of};
-use kv_service::internal::rights::{TOKEN_PREFIX, TokenId, mask_tokens};
+use kv_api::json::rights::User;
+use kv_api::text::tokens::{TOKEN_PREFIX, mask_tokens};
+use kv_client::internal::rights::path_of;
+use kv_service::rights::TokenId;
 use serde_json::json;
 
 use super::{change, read, report};

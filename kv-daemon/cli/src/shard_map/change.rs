@@ -5,11 +5,12 @@
 //! `limit` act at once.
 
 use carp::{Member, MemberState, ShardMap};
+use kv_api::json::rights::AuthStatus;
+use kv_api::json::shard_map::PlannedChange;
+use kv_api::units::format_size;
 use kv_client::internal::plan_with_map;
-use kv_client::internal::rights::{AuthStatus, read};
-use kv_client::json::shard_map::PlannedChange;
+use kv_client::internal::rights::read;
 use kv_client::{Error, InstalledMap, MapChange};
-use kv_service::units::format_size;
 use serde_json::json;
 
 use super::moves::{self, Goal};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use carp::{ClusterName, Member, ShardMap};
-use kv_client::json::shard_map::PlannedChange;
+use kv_api::json::shard_map::PlannedChange;
 
 use crate::svg::{Anchor, MEMBER_COLOR_COUNT, Svg, WIDTH, with_commas};
 

@@ -7,7 +7,7 @@
 
 use carp::ShardMap;
 use futures_util::future::join_all;
-use kv_client::pool::HttpRequest;
+use kv_client::internal::pool::HttpRequest;
 use serde_json::json;
 
 use crate::exit::{CliError, UNHEALTHY};

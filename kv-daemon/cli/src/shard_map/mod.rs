@@ -21,8 +21,8 @@ pub use new::pretty_json;
 use std::path::Path;
 
 use carp::{Change, ClusterName, Member, PlanError, ShardMap};
+use kv_api::json::shard_map::warnings_about;
 use kv_client::ServerUrl;
-use kv_client::json::shard_map::warnings_about;
 
 use crate::args::{CarpCommand, ChangeCommand};
 use crate::distribution::distribution;
@@ -83,7 +83,7 @@ async fn load_map(session: &Session, file: Option<&Path>) -> Result<ShardMap, Cl
 /// in `current_map`.
 pub fn read_map_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap, CliError> {
     let file = if path.as_os_str() == "-" { Path::new("/dev/stdin") } else { path };
-    let text = std::fs::File::open(file).and_then(kv_service::text::json::read);
+    let text = std::fs::File::open(file).and_then(kv_api::text::json::read);
     let text = text.map_err(|error| CliError::file(path, error))?.into_bytes();
     let map = match current_map {
         Some(current_map) => current_map.update_from_json(&text),

@@ -7,9 +7,9 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use carp::ClusterName;
+use kv_api::json::shard_map::{ClusterProgress, ClusterReport, MovesProgress};
+use kv_api::units::format_size;
 use kv_client::Error;
-use kv_client::json::shard_map::{ClusterProgress, ClusterReport, MovesProgress};
-use kv_service::units::format_size;
 
 use super::preview;
 use super::progress::ProgressMeter;

@@ -3,7 +3,7 @@
 //! file. The command never changes the shard map of the running clusters, but `--out` writes the
 //! changed map to a file.
 
-use kv_client::json::shard_map::PlannedChange;
+use kv_api::json::shard_map::PlannedChange;
 
 use super::charts;
 use super::preview::Preview;

@@ -4,8 +4,9 @@
 use std::io::Write as _;
 
 use carp::ShardMap;
-use kv_client::internal::{BlockingLease, MovingKeys, blocking_leases};
-use kv_client::json::shard_map::{PlannedChange, PlannedMove};
+use kv_api::json::blocking_leases::{BlockingLease, MovingKeys};
+use kv_api::json::shard_map::{PlannedChange, PlannedMove};
+use kv_client::internal::blocking_leases;
 
 use crate::args::Format;
 use crate::exit::CliError;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use carp::ClusterName;
-use kv_client::json::shard_map::MovesProgress;
+use kv_api::json::shard_map::MovesProgress;
 
 use crate::output::format_bytes;
 

@@ -2,7 +2,7 @@
 //! The command asks one node of each cluster.
 
 use futures_util::future::join_all;
-use kv_client::json::map_reports::ClusterStats;
+use kv_api::json::map_reports::ClusterStats;
 use serde_json::json;
 
 use crate::args::StatsArgs;

@@ -1,7 +1,8 @@
 //! The commands that give clusters another map without a move. They ask only the first server, since
 //! others may belong to other clusters.
 
-use kv_client::internal::{AdoptMapRequest, AttachRequest, take_map};
+use kv_api::json::map_changes::{AdoptMapRequest, AttachRequest};
+use kv_client::internal::take_map;
 
 use crate::args::{AttachArgs, MemberSpec};
 use crate::exit::CliError;

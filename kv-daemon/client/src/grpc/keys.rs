@@ -4,17 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use tokio::time::{Instant, sleep, timeout_at};
-
-use super::{Channel, StreamingCall};
-use crate::classify::RequestKind;
-use crate::headers::{CLUSTER_ID, cluster_id_value};
-use crate::health::Round;
-use crate::pool::no_connection_text;
-use crate::{
-    Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
-    PutResult, ServerUrl, tls_errors,
-};
+use kv_api::headers::{CLUSTER_ID, cluster_id_value};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, ReadLevel, Record};
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::encoding::Message;
 use kv_proto::range_request::SortOrder;
@@ -26,8 +18,16 @@ use kv_proto::{
     LeaseGrantResponse, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
     TxnRequest, TxnResponse,
 };
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Expiry, ReadLevel, Record};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Channel, StreamingCall};
+use crate::classify::RequestKind;
+use crate::health::Round;
+use crate::pool::no_connection_text;
+use crate::{
+    Client, DeleteResult, Error, Item, ListOptions, ListPage, Precondition, Problem, PutOptions,
+    PutResult, ServerUrl, tls_errors,
+};
 
 /// After all servers have failed, the client pauses for this long before it tries them again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,15 +9,15 @@ use h2::client::{Builder, ResponseFuture, SendRequest};
 use h2::{Ping, RecvStream, SendStream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
+use kv_api::keys::VALUE_BYTES_MAX;
+use kv_api::params::percent_decode;
+use kv_proto::encoding::{Encoding, Message, take_frame};
+use kv_proto::status::{Code, Status};
 
 use self::coalesced::Coalesced;
 use crate::pool::ConnectionTask;
 use crate::tls_errors::Side;
 use crate::{Client, ServerUrl};
-use kv_proto::encoding::{Encoding, Message, take_frame};
-use kv_proto::status::{Code, Status};
-use kv_service::params::percent_decode;
-use kv_service::request::VALUE_BYTES_MAX;
 
 /// The content type of requests and responses.
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 //! order of their creation. Other keys below the prefix do not count. [`Place`] has the rules.
 
 use bytes::Bytes;
-use kv_service::internal::lock::{Place, Turn};
+use kv_api::lock::{Place, Turn};
 
 use crate::held_lease::{KEY_DELETED, lost, revoke};
 use crate::transaction::{Command, Operation, OperationResult};

@@ -8,10 +8,14 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
-use kv_service::internal::merger::{
-    BadStart, Members, Merger, PartId, ShardNotice, format_id, parse_id,
-};
-use kv_service::store::command::routing_key;
+use kv_api::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, OWN_PART, REVISION, SERVED_BY};
+use kv_api::json::parse_event;
+use kv_api::json::ttl::parse_ttl;
+use kv_api::transaction::routing_key;
+use kv_api::url::{ServerUrl, push_param};
+use kv_api::watch::merger::{BadStart, Merger, PartId};
+use kv_api::watch::notice::{Members, ShardNotice};
+use kv_api::watch::position::{format_id, parse_id};
 
 use super::delegate::EventMemory;
 use super::messages::{Message, MessageReader};
@@ -20,14 +24,10 @@ use crate::Client;
 use crate::classify::problem_from_response;
 use crate::error::Error;
 use crate::failover::PROBE_TIMEOUT;
-use crate::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, OWN_PART, REVISION, SERVED_BY};
 use crate::health::Round;
-use crate::json::parse_event;
-use crate::json::ttl::parse_ttl;
 use crate::pool::{ExchangeError, HttpRequest, HttpResponse};
 use crate::retry::{backoff, random_u64, unreadable_map_error};
 use crate::route_cache::Servers;
-use crate::url::{ServerUrl, push_param};
 
 /// A connection is considered broken if nothing arrives on it for this long. A healthy server sends
 /// an event or a keep-alive message at least every 15 seconds. Probes find a server that hangs as

@@ -24,12 +24,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hyper::HeaderMap;
-use kv_service::internal::merger::{
-    BadStart, Change, Members, Merger, PartId, Start, WatchPosition, format_id, only_cluster,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId};
-use kv_service::store::command::routing_key;
+use kv_api::headers::{CLUSTER, position_after_event};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+use kv_api::watch::merger::{BadStart, Change, Merger, PartId, Start};
+use kv_api::watch::notice::Members;
+use kv_api::watch::position::{WatchPosition, format_id, only_cluster};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -39,7 +40,6 @@ use self::shared::{Shared, State};
 use crate::Client;
 use crate::error::{Error, Problem};
 use crate::failover::PROBE_TIMEOUT;
-use crate::headers::{CLUSTER, position_after_event};
 use crate::resumable::{ResumableTask, ResumableTimeout};
 use crate::route_cache::Servers;
 

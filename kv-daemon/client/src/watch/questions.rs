@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use kv_service::internal::merger::PartId;
+use kv_api::headers::OWN_PART;
+use kv_api::json::history::HistoryPage;
+use kv_api::url::{ServerUrl, push_param};
+use kv_api::watch::merger::PartId;
 
 use super::WatchContext;
 use crate::classify::problem_from_response;
 use crate::error::Error;
-use crate::headers::OWN_PART;
 use crate::health::Round;
-use crate::json::history::HistoryPage;
 use crate::keys::parse_json;
 use crate::pool::{ExchangeError, HttpRequest};
 use crate::retry::{backoff, random_u64};
-use crate::url::{ServerUrl, push_param};
 
 /// While no event waits, a watch asks this seldom, however often slots move.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);

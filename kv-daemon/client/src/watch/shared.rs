@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use kv_service::internal::merger::{Merger, PartId};
+use kv_api::watch::merger::{Merger, PartId};
 use tokio::sync::Notify;
 
 use super::ShownTtl;

@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, MemberState, Pace, ShardMap, ShardMapError};
+use kv_api::failure::{Failure, Outcome, Reason};
 
 use super::{AdminError, Refusal, to_sentence};
-use crate::request::{Failure, Outcome, Reason};
 use crate::sharding::Report;
 use crate::sharding::fork::adopted_map;
 

@@ -12,15 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::internal::{cluster_id_in, set_cluster_id, without_ids};
 use carp::{ClusterName, Epoch, Member, MemberState, ShardMap};
+use kv_api::failure::{Denial, Failure, Outcome, Reason, Unready};
+use kv_api::store_id::StoreId;
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::map_change::{MapChange, check_scheme, judge_removal, map_refused_failure};
-use crate::request::Unready;
-use crate::request::{Failure, Outcome, Reason};
-use crate::rights::{Denial, Principal};
+use crate::rights::Principal;
 use crate::sharding::Report;
 use crate::sharding::fork::{Fork, adopted_map, count_dropped_keys};
 use crate::sharding::gate::{check_access, check_new_map, check_quotas, check_rights};
@@ -30,7 +29,6 @@ use crate::store::Store;
 use crate::store::level::MEMBER_ID_LEVEL;
 use crate::store::map_order::{MapOrder, Role};
 use crate::store::order_check::{HAS_HISTORY, excludes};
-use crate::store::store_id::StoreId;
 
 /// The pause before a cluster is asked for a report again.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -138,7 +136,7 @@ impl MapChanger {
     ) -> MapChanger {
         let is_first = store.ownership().is_none();
         if is_first {
-            set_cluster_id(&mut map, &requester.cluster, requester.cluster_id);
+            map.set_cluster_id(&requester.cluster, requester.cluster_id);
         }
         MapChanger {
             change,
@@ -207,7 +205,7 @@ impl MapChanger {
         let mut next = ShardMap::clone(&next);
         for Member { id, .. } in &joining {
             let cluster_id = self.attempt.findings[id].cluster_id;
-            cluster_id.inspect(|it| set_cluster_id(&mut next, id, *it));
+            cluster_id.inspect(|it| next.set_cluster_id(id, *it));
         }
         // A cluster that has never answered may still run a program that drops pins.
         if !store.carries_users() && current.pinned_slots().len() < next.pinned_slots().len() {
@@ -274,7 +272,7 @@ impl MapChanger {
     fn check_urls(&self, next: &ShardMap) -> Result<(), String> {
         let loses_all_urls = |old: &&Member| {
             let is_kept = |new: &Member| new.urls.iter().any(|it| old.urls.contains(it));
-            cluster_id_in(next, &old.id).is_none()
+            next.cluster_id(&old.id).is_none()
                 && next.member(&old.id).is_some_and(|it| !it.urls.is_empty() && !is_kept(it))
         };
         match self.current.members().iter().find(loses_all_urls) {
@@ -420,7 +418,7 @@ impl MapChanger {
         let has_map = finding.with_map().is_some_and(|report| {
             let is_ours = finding.store_id.is_some() && finding.store_id == store.store_id;
             is_ours && self.current.epoch() <= report.epoch
-                || report.shard_map() == Some(without_ids(next.clone()))
+                || report.shard_map() == Some(next.clone().without_ids())
         });
         if !has_map && !self.admitted.contains(&member.id) {
             let current = Arc::clone(&self.current);

@@ -1,5 +1,6 @@
 //! Finds the member that an operator means, and explains why the members cannot be changed.
 
+use kv_api::failure::{Outcome, Reason};
 use raft_core::bootstrap::PeerSpec;
 use raft_core::cluster::ChangeError;
 use raft_core::consensus::event::MembershipRefusal;
@@ -8,7 +9,6 @@ use raft_core::replica::MembershipFailure;
 use raft_core::types::NodeId;
 
 use super::{AdminError, Refusal, to_sentence};
-use crate::request::{Outcome, Reason};
 
 /// What to check if a program seems too old for a level.
 pub const FLAG_ADVICE: &str = "do not use --max-level";
@@ -119,12 +119,19 @@ pub fn node_id_hex(id: NodeId) -> String {
     format!("{:016x}", id.0)
 }
 
+/// Whether a member is on its way to a vote. That lasts until the joint membership which adds it has ended.
+pub fn awaits_vote(committed: &Membership, id: NodeId) -> bool {
+    let is_incoming =
+        committed.is_joint() && committed.is_voter(id) && !committed.outgoing().contains(&id);
+    is_incoming || will_become_voter(committed, id)
+}
+
 #[cfg(test)]
 mod tests {
     use raft_core::membership::{LearnerGoal, Member, Membership};
     use raft_core::types::NodeId;
 
-    use crate::internal::awaits_vote;
+    use super::awaits_vote;
 
     #[test]
     fn only_a_new_voter_awaits_the_end_of_a_joint_membership() {

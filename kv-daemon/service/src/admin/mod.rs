@@ -2,11 +2,11 @@
 
 pub mod join;
 pub mod map_change;
-pub(crate) mod map_changer;
+pub mod map_changer;
 pub mod members;
 mod refusal;
 pub mod rise;
-pub(crate) mod roster;
-pub(crate) mod token_gate;
+pub mod roster;
+pub mod token_gate;
 
 pub use self::refusal::{AdminError, Class, LeaderProblem, Refusal, to_sentence};

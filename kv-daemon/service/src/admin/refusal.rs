@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Outcome, Reason};
 use raft_core::consensus::event::{ProposalRefusal, TransferFailure};
 use raft_core::proposals;
-
-use crate::request::{Failure, Outcome, Reason};
 
 /// The error of an administrative call.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,18 +6,18 @@
 //! 2. It [stands for election](may_stand) only once no member runs an older release, which would still serve.
 //! 3. The leader applies its whole log by the old rules, and then [raises the level](next_rise) behind it.
 //!
-//! Until then, [`Readiness`](crate::internal::Readiness) refuses all requests, and
+//! Until then, [`Readiness`](crate::call::readiness::Readiness) refuses all requests, and
 //! [`Upkeep`](crate::upkeep::Upkeep) rests.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use raft_core::level::{LevelReport, UpgradeStep, next_step};
 use raft_core::membership::Membership;
 use raft_core::types::NodeId;
 
 use crate::store::Store;
-use crate::store::level::LEVEL_FLOOR;
 
 /// What a node says about its program and its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

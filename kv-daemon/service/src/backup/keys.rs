@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::Ownership;
+use kv_api::keys::Record;
 
 use super::{BackupError, BackupInfo, BlockReader};
-use crate::request::Record;
 use crate::store::leases::Leases;
 use crate::store::level::LEVEL_MAX;
 use crate::store::snapshot::{Preamble, RECORD_HEAD_BYTES, SnapshotDecoder, read_record_head};

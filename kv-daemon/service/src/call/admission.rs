@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use carp::ShardMap;
+use kv_api::failure::{Failure, Outcome, Reason, Unready};
 use raft_core::proposals;
 use raft_core::types::Time;
 
@@ -16,12 +17,11 @@ use super::{
 };
 use crate::quota::holds::HeldRoom;
 use crate::quota::{Meter, Reservation, Shortage, needs_more_memory};
-use crate::request::Failure;
-use crate::request::Unready;
-use crate::request::{LeaseAction, Outcome, Reason, Request};
+use crate::request::{LeaseAction, Request};
 use crate::rights::Principal;
 use crate::sharding::verdict::State;
 use crate::store::Store;
+use crate::store::command::CommandRules;
 use crate::store::map_order::MapOrder;
 use crate::store::order_check::check_order;
 use crate::store::shared::SharedStore;

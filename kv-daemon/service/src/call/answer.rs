@@ -1,13 +1,16 @@
 //! Encodes the command of a write, and converts the store's reply to an answer.
 
 use bytes::Bytes;
+use kv_api::failure::Reason;
+use kv_api::keys::{OperationResult, TransactionResult};
+use kv_api::transaction::Command;
 
 use super::Call;
-use crate::request::{Answer, LeaseAction, OperationResult, Reason, Request, TransactionResult};
+use crate::request::{Answer, LeaseAction, Request};
 use crate::shard_messages::{ShardAnswer, ShardRequest};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{Command, Reply, encode_compact};
+use crate::store::command::{CommandEncoding, CommandRules, Reply, encode_compact};
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
 

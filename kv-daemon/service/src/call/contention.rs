@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, Operation};
 use raft_core::types::Time;
 
 use super::Call;
-use crate::key_range::KeyRange;
 use crate::request::Request;
-use crate::store::command::{Command, Operation};
+use crate::store::command::CommandRules;
 
 /// A call is refused after this many entries without effect. A claim does not stop an upload that
 /// has begun, and may run out.

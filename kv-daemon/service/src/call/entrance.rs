@@ -8,12 +8,13 @@
 
 use std::fmt;
 
+use kv_api::failure::{Denial, Unready};
+use kv_api::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
+
 use super::readiness::{Purpose, Readiness};
 use crate::admin::token_gate::TokenGate;
-use crate::request::Unready;
-use crate::rights::{Access, Denial, Principal, Proof, Rights, Role, Secret};
+use crate::rights::{Access, Principal, Proof, Rights, Role, Secret};
 use crate::store::shared::SharedStore;
-use crate::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
 
 /// A route of a node.
 #[derive(Clone, Debug)]

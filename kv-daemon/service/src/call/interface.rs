@@ -4,18 +4,19 @@
 
 use bytes::Bytes;
 use carp::{ClusterName, Ownership};
+use kv_api::failure::Failure;
 use raft_core::consensus::event::ReadRefusal;
 use raft_core::proposals;
 use raft_core::types::{Index, NodeId, Term, Time};
 
-use crate::request::{Answer, Failure};
+use crate::request::Answer;
 use crate::store::command::Reply;
 
 /// The limits that each node sets for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The largest value that the node accepts, in bytes. Default: 64 MiB. A value is never allowed
-    /// to exceed [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX), even if this is set higher.
+    /// to exceed [`VALUE_BYTES_MAX`](kv_api::keys::VALUE_BYTES_MAX), even if this is set higher.
     pub value_bytes_max: u64,
 }
 

@@ -1,9 +1,13 @@
 //! What kind of request a call has, and whether it is well formed.
 
+use kv_api::failure::Reason;
+use kv_api::keys::VALUE_BYTES_MAX;
+
 use super::Call;
 use super::readiness::Purpose;
-use crate::request::{Reason, Request, VALUE_BYTES_MAX};
-use crate::store::files::Layout;
+use crate::request::Request;
+use crate::store::command::CommandRules;
+use crate::store::files::{Layout, OrdersValues};
 use crate::upload::{self, Proposal};
 
 impl Call {

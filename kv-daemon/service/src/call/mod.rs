@@ -42,49 +42,51 @@
 //!     '-- no leader is known -----------> WaitToRetry
 //! ```
 
-pub(crate) mod admission;
+pub mod admission;
 mod answer;
 pub(crate) mod contention;
-pub(crate) mod entrance;
+pub mod entrance;
 mod interface;
-pub(crate) mod kind;
+pub mod kind;
 mod moved_leases;
 pub(crate) mod own_writes;
 mod prefix_quota;
-pub(crate) mod read;
-pub(crate) mod readiness;
+pub mod read;
+pub mod readiness;
 mod rehearsal;
-pub(crate) mod relay;
-pub(crate) mod rights;
-pub(crate) mod room;
-pub(crate) mod view;
+pub mod relay;
+pub mod rights;
+pub mod room;
+pub mod view;
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
 use carp::ClusterName;
+use kv_api::failure::{Denial, Failure, Outcome, Reason, Unready};
+use kv_api::keys::{ReadLevel, TransactionResult};
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::proposals::{self, UnknownOutcomeCause};
 use raft_core::types::{Index, NodeId, Term, Time};
 
-pub use self::answer::answer_of;
 use self::answer::is_answer_to;
 use self::contention::{Claim, UNPREPARED_MAX};
-pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
 use self::moved_leases::{Validity, key_of_departed_lease};
-pub use self::relay::is_cut_off;
 use crate::destination::{Arrival, Destination, destination};
 use crate::quota::Reservation;
 use crate::quota::holds::HeldRoom;
-use crate::reference::Records;
-use crate::request::Unready;
-use crate::request::{Answer, Failure, Outcome, ReadLevel, Reason, Request, TransactionResult};
-use crate::rights::{Denial, Principal};
+use crate::reference::{Records, Reference};
+use crate::request::{Answer, Request};
+use crate::rights::Principal;
 use crate::shard_messages::ShardRequest;
 use crate::store::answers::{is_void, retry_after_move};
 use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
+
+pub use self::answer::answer_of;
+pub use self::interface::{ForwardResult, Input, Limits, LocalView, Phase, Step};
+pub use self::relay::is_cut_off;
 
 /// The maximum number of times that a request is forwarded between nodes. While the leader changes,
 /// two nodes may each take the other for the leader, and send a request back and forth. This limit
@@ -228,7 +230,6 @@ impl Call {
 
     /// Whether [`Call::read`] may wait for the disk; for a write, whether its command needs a
     /// [`Proposal`](crate::upload::Proposal) whatever its size.
-    #[doc(hidden)]
     pub fn reads_files(&self) -> bool {
         self.orders_values
             || matches!(&self.request, Request::Shard(it) if matches!(**it, ShardRequest::Piece { .. }))

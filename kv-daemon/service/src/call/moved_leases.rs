@@ -7,11 +7,12 @@
 use std::mem;
 
 use bytes::Bytes;
+use kv_api::failure::{Failure, Outcome, Reason};
 use raft_core::proposals::Outcome::Applied;
 use raft_core::types::{Term, Time};
 
 use super::{Call, Input, Intent, LocalView, Preparation, Step};
-use crate::request::{Failure, LeaseAction, Outcome, Reason, Request};
+use crate::request::{LeaseAction, Request};
 use crate::store::Store;
 use crate::store::command::Reply;
 use crate::store::shared::SharedStore;

@@ -11,13 +11,14 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_api::keys::ReadLevel;
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
 use super::admission::POLL_INTERVAL;
 use super::{Call, LocalView, Preparation, key_of_departed_lease};
 use crate::destination::is_served_here;
-use crate::request::{Answer, ReadLevel, Request};
+use crate::request::{Answer, Request};
 use crate::store::Store;
 use crate::store::shared::SharedStore;
 

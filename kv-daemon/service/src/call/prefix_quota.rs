@@ -11,16 +11,17 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use kv_api::failure::Denial;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use raft_core::types::Time;
 
 use super::Call;
 use super::admission::{Admission, Checked};
-use crate::quota::Shortage;
 use crate::quota::holds::HeldRoom;
-use crate::request::{Expiry, LeaseAction, Request};
-use crate::rights::Denial;
+use crate::quota::{CommandAdditions, Shortage};
+use crate::request::{LeaseAction, Request};
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::prefix_usage::{KEY_OVERHEAD_BYTES, PrefixUsage, charge};
 
 /// The range deletes of a branch make room for its puts with at most this many keys.

@@ -1,10 +1,12 @@
 //! Reads the answer to a call from the store of its node.
 
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::{LIST_ITEMS_MAX, ListResult};
 use raft_core::types::Time;
 
 use super::moved_leases::key_of_departed_lease;
 use super::{Call, answer_of};
-use crate::request::{Answer, Failure, LIST_ITEMS_MAX, LeaseAction, ListResult, Reason, Request};
+use crate::request::{Answer, LeaseAction, Request};
 use crate::store::command::Reply;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};

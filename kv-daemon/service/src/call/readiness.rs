@@ -3,9 +3,9 @@
 //!
 //! A missing leader or a full disk is no matter of knowledge: a request finds those out by trying.
 
+use kv_api::failure::{Reason, Unready};
+
 use crate::admin::token_gate::TokenGate;
-use crate::request::Reason;
-use crate::request::Unready;
 use crate::sharding::verdict::Verdict;
 use crate::store::Store;
 use crate::store::shared::SharedStore;

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_api::failure::{Denial, Reason};
 
 use super::room::{Effect, Limit, Size, order};
 use crate::quota::report::parts_of_quota;
 use crate::quota::{Meter, written_bytes_max};
-use crate::request::Reason;
-use crate::rights::{Access, Denial, Principal};
+use crate::reference::Reference;
+use crate::rights::{Access, Principal};
 use crate::store::Store;
 use crate::store::prefix_usage::charge;
 use crate::store::undo::{

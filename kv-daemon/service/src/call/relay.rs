@@ -7,15 +7,18 @@
 
 use std::time::Duration;
 
+use kv_api::failure::Reason;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListShape, ReadLevel};
+use kv_api::transaction::{Command, Operation, routing_key};
 use raft_core::membership::Membership;
 use raft_core::types::{NodeId, Time};
 
 use super::{
     Call, ForwardResult, HOPS_MAX, Intent, LEADER_WAIT_MAX, LocalView, Phase, Stage, Step,
 };
-use crate::key_range::KeyRange;
-use crate::request::{LeaseAction, ListQuery, ListShape, ReadLevel, Reason, Request};
-use crate::store::command::{Command, Operation, routing_key};
+use crate::request::{LeaseAction, Request};
+use crate::store::command::CommandRules;
 
 /// How long a node has not heard from a leader when it begins to probe. Most elections end sooner.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(1);

@@ -6,10 +6,12 @@
 //!   not have applied a grant yet. So it refuses only after a barrier.
 //! - The shard map of a client passes a barrier on each node. A node that lags might forward it without its user.
 
+use kv_api::failure::Denial;
+
 use super::Call;
 use super::admission::{Admission, Checked, Halt};
 use crate::request::{LeaseAction, Request};
-use crate::rights::{Access, Denial, Envelope, Principal, RightsCommand};
+use crate::rights::{Access, Envelope, Principal, RightsCommand};
 use crate::store::Store;
 use crate::store::level::LOCKOUT_LEVEL;
 use crate::store::shared::SharedStore;

@@ -7,23 +7,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::Ownership;
+use kv_api::failure::{Denial, Failure, Reason};
+use kv_api::json::history::UndoScope;
+use kv_api::json::keys::FolderPage;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListQuery, ListResult, ReadLevel, Record};
+use kv_api::transaction::Query;
 
 use super::prefix_quota::check_ahead;
 use super::readiness::{Purpose, Readiness};
-use crate::key_range::KeyRange;
 use crate::quota::Meter;
-use crate::request::Failure;
-use crate::request::{EventId, ListQuery, ListResult, ReadLevel, Reason, Record, Request};
-use crate::rights::{Access, Denial, Modes, Principal, Role};
+use crate::request::Request;
+use crate::rights::{Access, Principal, Role};
 use crate::store::Store;
-use crate::store::folders::{FolderPage, size_of_range};
+use crate::store::folders::size_of_range;
 use crate::store::owners::{Owner, leases_of};
 use crate::store::pins::{Pinned, Pins};
 use crate::store::prefix_usage::PrefixQuota;
-use crate::store::query::Query;
 use crate::store::revisions::{Summary, summarize};
 use crate::store::shared::SharedStore;
-use crate::store::undo::{UndoPlan, UndoScope};
+use crate::store::undo::UndoPlan;
 
 /// A user at a node.
 #[derive(Clone, Debug, Default)]

@@ -1,6 +1,6 @@
 //! The reasons that the last release has no variant for, and how they are sent.
 
-use crate::request::{DAMAGED_VALUE, Reason, SEVERAL_CLUSTERS};
+use kv_api::failure::{DAMAGED_VALUE, Reason, SEVERAL_CLUSTERS};
 
 /// The denial follows as JSON.
 const DENIED: &str = "rights: ";

@@ -2,14 +2,16 @@
 
 use bytes::Bytes;
 use carp::ClusterName;
+use kv_api::keys::{ListQuery, ReadLevel};
+use kv_api::transaction::Command;
 use raft_core::state_machine::Malformed;
 use serde::{Deserialize, Serialize};
 
 use super::malformed;
-use crate::request::{Condition, LeaseAction, ListQuery, ReadLevel, Request};
+use crate::request::{Condition, LeaseAction, Request};
 use crate::rights::RightsCommand;
 use crate::shard_messages::ShardRequest;
-use crate::store::command::Command;
+use crate::store::command::{CommandEncoding, CommandRules};
 use crate::store::files::FileCommand;
 
 /// The idempotency key of a renewal without keys. No header can hold this byte.

@@ -9,13 +9,15 @@
 //! All of this follows from the store. Nothing is claimed against a user to whom all quotas belong, nor
 //! without rights and two teams, nor if the quotas leave too little room, or others have taken it.
 
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+
 use super::reserve::QUOTA_PER_RESERVE;
 use super::{KEY_OVERHEAD_BYTES, Meter, Shortage};
-use crate::key_range::KeyRange;
+use crate::quota::CommandAdditions;
 use crate::request::Request;
 use crate::rights::Principal;
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
 use crate::store::owners::Owner;
 use crate::store::shared::SharedStore;
 

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use kv_api::key_range::KeyRange;
+
 use super::{KEY_OVERHEAD_BYTES, Meter, Reservation, Shortage};
-use crate::key_range::KeyRange;
 use crate::rights::Principal;
 use crate::shared_limit::SharedLimit;
 use crate::store::Store;

@@ -3,14 +3,17 @@
 use std::ops::BitOr;
 
 use bytes::Bytes;
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::LeaseInfo;
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::{Denial, Secret};
-use crate::key_range::KeyRange;
-use crate::request::{Condition, LeaseAction, LeaseInfo, Request};
+use super::Secret;
+use crate::request::{Condition, LeaseAction, Request};
 use crate::store::codec;
-use crate::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField};
 use crate::store::level::{LEASE_QUESTION_LEVEL, LEVEL_MAX};
 
 /// What a client may do at all. Each includes those before it. A user of the store is an `Admin` with the role
@@ -24,15 +27,6 @@ pub enum Role {
     Write,
     /// Change the rights, the members and the shard map, and back up the whole store.
     Admin,
-}
-
-/// What is done to keys, or may be.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Modes {
-    /// Includes comparisons.
-    pub read: bool,
-    /// Does not include `read`.
-    pub write: bool,
 }
 
 /// Ranges in order, of which no two touch.
@@ -56,29 +50,6 @@ pub struct Access {
     /// For a user: a hash of its name and of the keys that it may write.
     #[serde(skip)]
     pub(crate) stamp: u64,
-}
-
-#[expect(missing_docs, reason = "the names say it")]
-impl Modes {
-    pub const READ: Modes = Modes { read: true, write: false };
-    pub const WRITE: Modes = Modes { read: false, write: true };
-    pub const BOTH: Modes = Modes { read: true, write: true };
-
-    pub fn words(self) -> &'static str {
-        match (self.read, self.write) {
-            (true, true) => "read and write",
-            (true, false) => "read",
-            (false, _) => "write",
-        }
-    }
-}
-
-impl BitOr for Modes {
-    type Output = Modes;
-
-    fn bitor(self, other: Modes) -> Modes {
-        Modes { read: self.read || other.read, write: self.write || other.write }
-    }
 }
 
 impl KeySet {

@@ -1,9 +1,12 @@
 //! What the audit log says about a request. It names keys, but no values and no secrets.
 
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::OperationResult;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+
 use super::{RightsCommand, describe_range};
-use crate::key_range::KeyRange;
-use crate::request::{Answer, Failure, LeaseAction, OperationResult, Outcome, Reason, Request};
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::request::{Answer, LeaseAction, Request};
 
 /// A line names this many operations of a transaction.
 const OPERATIONS_MAX: usize = 8;

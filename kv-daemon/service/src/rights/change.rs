@@ -4,13 +4,13 @@ use std::collections::btree_map::Entry;
 use std::fmt;
 
 use bytes::Bytes;
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Denial, Modes, Principal, Proof, ROOT, Rights, Secret, Token, TokenId, User, describe_range,
-};
-use crate::key_range::KeyRange;
-use crate::request::KEY_BYTES_MAX;
+use super::{Principal, Proof, ROOT, Rights, Secret, Token, TokenId, User, describe_range};
 use crate::store::codec;
 
 const NAME_BYTES_MAX: usize = 128;

@@ -2,10 +2,10 @@
 //! which it ends, the signature in hex, and the user's name in hex, with dots between them. The signature
 //! covers the hash of the password, so a new password ends all logins.
 
+use kv_api::text::tokens::LOGIN_PREFIX;
 use twox_hash::XxHash64;
 
 use super::{Proof, Rights, Secret, User};
-use crate::text::tokens::LOGIN_PREFIX;
 
 /// Not all clients log in again when their token is refused, so it lasts long.
 const LOGIN_SECONDS: u64 = 24 * 3600;

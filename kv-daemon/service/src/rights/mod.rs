@@ -22,9 +22,12 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
 use serde::{Deserialize, Serialize};
 
-pub use self::access::{Access, KeySet, Modes, Role, describe_range};
+pub use self::access::{Access, KeySet, Role, describe_range};
 pub use self::audit::{describe_result, describe_write};
 pub use self::change::{Change, check_name};
 pub(crate) use self::principal::GUARD_TAG;
@@ -33,8 +36,6 @@ pub use self::spread::{
     Announcement, PollTimer, RightsCommand, conclude_poll, ends_poll, first_rights_for,
     must_ask_all, poll,
 };
-use crate::key_range::KeyRange;
-pub use crate::request::{Denial, OverQuota};
 
 /// From this level on, the store has rights, and requests and commands can say who has sent them.
 pub const RIGHTS_LEVEL: u32 = 7;

@@ -5,9 +5,11 @@
 //! are the prefix and the limit, in 8 bytes. So rights have one format at all levels.
 
 use bytes::Bytes;
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::keys::KEY_BYTES_MAX;
 
-use super::{Change, Denial, Modes, RIGHTS_LEVEL, Rights, RightsCommand, check_name};
-use crate::request::KEY_BYTES_MAX;
+use super::{Change, RIGHTS_LEVEL, Rights, RightsCommand, check_name};
 
 /// From this level on, a log can hold changes of the quotas for prefixes.
 const QUOTAS_LEVEL: u32 = 9;

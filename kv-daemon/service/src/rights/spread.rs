@@ -13,13 +13,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
+use kv_api::failure::{Denial, Failure};
+use kv_api::keys::{OperationResult, Record, TransactionResult};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Time;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::{Change, Denial, Rights};
-use crate::request::{Answer, Failure, OperationResult, Record, Request, TransactionResult};
+use super::{Change, Rights};
+use crate::request::{Answer, Request};
 use crate::store::codec;
 use crate::store::rights::awaits_rights;
 use crate::store::shared::SharedStore;
@@ -118,15 +120,6 @@ impl RightsCommand {
             return Err(Denial::needs_certificates());
         }
         Ok(RightsCommand::Change(changes).into_request())
-    }
-}
-
-impl Denial {
-    /// For whatever would give a store with rights a peer without a certificate.
-    pub fn needs_certificates() -> Denial {
-        let why = "With rights on, nodes must authenticate each other: restart all of them with \
-                   --peer-cert, --peer-key and --peer-ca, which kv dev certs makes.";
-        Denial::NotPossible(why.to_owned())
     }
 }
 

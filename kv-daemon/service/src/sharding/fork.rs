@@ -1,7 +1,7 @@
 //! Two shard maps of one store, of which neither follows from the other. Different files of `--carp` lead to that.
 //! The next map of either would win, and drop keys, so an operator has to choose.
 
-use carp::internal::{count_as_one_change, overrule};
+use carp::internal::count_as_one_change;
 use carp::{ClusterName, ShardMap, ShardMapError};
 
 use super::Report;
@@ -85,7 +85,7 @@ pub(crate) fn adopted_map(
     for report in reports.iter().filter(|it| it.shard_map().as_ref() == Some(&chosen)) {
         map.record_gained_slots(&report.cluster, &report.gained_slots);
     }
-    if overrule(&mut map, ours) && !accepts_data_loss {
+    if map.overrule(ours) && !accepts_data_loss {
         return Err(format!(
             "the map of {from} gives slots to other owners, and their present ones would drop the keys. Save \
              each cluster with GET /backup?cluster=NAME, and add --accept-data-loss"

@@ -2,27 +2,21 @@
 //! got both. So a request says which store it comes from, and a map must not take slots away unless it
 //! is known to come from this store.
 
-use carp::internal::term_of;
 use carp::{ClusterName, Epoch, MapRefused, Ownership, ShardMap, Slot};
+use easy_ext::ext;
+use kv_api::failure::Failure;
+use kv_api::store_id::{Sender, StoreId};
 
 use super::steps::{ClientAccess, Finding};
 use crate::admin::map_change::map_refused_failure;
-use crate::request::{Failure, Request};
+use crate::request::Request;
 use crate::shard_messages::ShardRequest;
 use crate::store::Store;
 use crate::store::map_order::{MapOrder, Role};
-pub use crate::store::rights::REVISION_BUMP;
 use crate::store::shared::SharedStore;
-use crate::store::store_id::StoreId;
+use crate::store::store_id::StoreIdOf;
 
-/// What a client or a cluster says about the map from which it has the address.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Sender<'a> {
-    /// `None` if the receiver is not in that map.
-    pub map_name: Option<&'a str>,
-    /// `None` from a store that has no id yet.
-    pub store_id: Option<StoreId>,
-}
+pub use crate::store::rights::REVISION_BUMP;
 
 /// What a node knows of its own cluster when another one asks.
 #[derive(Clone, Copy, Debug)]
@@ -46,21 +40,11 @@ pub enum Verdict {
     Refuse(Failure),
 }
 
-impl<'a> Sender<'a> {
-    /// Reads `NAME`, `NAME@ID` or `@ID`.
-    pub fn parse(text: &'a str) -> Sender<'a> {
-        let (name, id) = text.split_once('@').unwrap_or((text, ""));
-        Sender { map_name: Some(name).filter(|it| !it.is_empty()), store_id: StoreId::parse(id) }
-    }
-
-    /// What [`Sender::parse`] reads.
-    pub fn text(self) -> String {
-        let id = self.store_id.map(|id| format!("@{id}"));
-        format!("{}{}", self.map_name.unwrap_or(""), id.unwrap_or_default())
-    }
-
+/// What a cluster makes of a sender.
+#[ext(SenderRules)]
+pub impl Sender<'_> {
     /// Refuses a sender of another store. The error names both stores.
-    pub fn check(self, store: &SharedStore) -> Result<(), String> {
+    fn check(self, store: &SharedStore) -> Result<(), String> {
         let Some(ownership) = store.ownership() else { return Ok(()) };
         let ours = ownership.shard_map().name();
         if let Some(theirs) = self.map_name.filter(|it| *it != ours) {
@@ -78,7 +62,7 @@ impl<'a> Sender<'a> {
 
     /// Refuses a client that names a store and asks for keys, while this node knows of no store.
     /// A node that is still reading its files would pass [`Sender::check`], and answer once it has read them.
-    pub fn check_client(self, store: Option<&SharedStore>) -> Result<(), String> {
+    fn check_client(self, store: Option<&SharedStore>) -> Result<(), String> {
         match self.store_id.filter(|_| store.and_then(StoreId::of).is_none()) {
             Some(theirs) => Err(format!(
                 "A request is meant for the store {theirs}, but this node knows of none yet."
@@ -89,12 +73,12 @@ impl<'a> Sender<'a> {
 
     /// Whether the verdict needs a store that has applied everything committed. A node that is still
     /// reading its log has no map either.
-    pub fn needs_barrier(request: &Request, store: &SharedStore) -> bool {
+    fn needs_barrier(request: &Request, store: &SharedStore) -> bool {
         matches!(request, Request::SetMap { .. }) || store.ownership().is_none()
     }
 
     /// Judges the request of another cluster.
-    pub fn judge(self, request: &Request, store: &SharedStore, receiver: Receiver<'_>) -> Verdict {
+    fn judge(self, request: &Request, store: &SharedStore, receiver: Receiver<'_>) -> Verdict {
         if self.check(store).is_err() {
             return Verdict::Misdirected;
         }
@@ -145,7 +129,7 @@ pub(crate) fn check_new_map(
             return Err(format!("it is that of the store {theirs}, and this is the store {ours}"));
         }
         (Some(_), Some(_)) => true,
-        _ => term_of(map) != Epoch(0) && term_of(map) == store.place.promised,
+        _ => map.term() != Epoch(0) && map.term() == store.place.promised,
     };
     let Some(old) = store.ownership().filter(|_| !is_trusted) else { return Ok(()) };
     let Ok(Some(new)) = store.check_map(old.cluster(), map.clone()) else { return Ok(()) };

@@ -20,8 +20,9 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::internal::{cluster_id_in, term_of};
 use carp::{ClusterName, Epoch, MapRefused, Member, Ownership, ShardMap, ShardMapError};
+use kv_api::failure::{Failure, Reason};
+use kv_api::store_id::StoreId;
 use raft_core::types::Time;
 
 use super::Report;
@@ -30,13 +31,11 @@ use super::gate::{check_access, check_new_map, check_quotas, check_rights, lost_
 use super::membership::ousting_map;
 use super::serving::Verdict;
 use super::steps::{ANNOUNCE_TIMEOUT, Absence, ClientAccess, Finding, Input, REPORT_TIMEOUT, Step};
-use crate::request::{Failure, Reason};
 use crate::rights::Principal;
 use crate::store::Store;
 use crate::store::level::MEMBER_ID_LEVEL;
 use crate::store::map_order::{MapOrder, Role};
 use crate::store::order_check::{HAS_HISTORY, unfinished_attach};
-use crate::store::store_id::StoreId;
 
 /// How long the coordinator records no moves after an operator's change has lost the race for an epoch.
 const YIELD_TIME: Duration = Duration::from_secs(2);
@@ -286,7 +285,7 @@ impl MapSync {
             // A store gets its id only after every member has had the map.
             Some((in_use, Some(_)))
                 if owns_slots(&in_use, &cluster)
-                    || cluster_id_in(&in_use, &cluster).is_some_and(|it| it != self.cluster_id) =>
+                    || in_use.cluster_id(&cluster).is_some_and(|it| it != self.cluster_id) =>
             {
                 return self.complain_of(&file, lost_data(&cluster));
             }
@@ -410,7 +409,7 @@ impl MapSync {
                 })
         };
         map.coordinator().id == *own.cluster()
-            && map.members().iter().any(|it| cluster_id_in(map, &it.id).is_none())
+            && map.members().iter().any(|it| map.cluster_id(&it.id).is_none())
             && MEMBER_ID_LEVEL <= store.level()
             && !lacks_id(store)
             && own.other_clusters().all(is_ready)
@@ -418,7 +417,7 @@ impl MapSync {
 
     /// Ends a `kv carp add` that was interrupted. A map that has only the name may mean another cluster.
     fn is_added_by(&self, own: &Ownership, map: &ShardMap, found: &[(&Member, &Finding)]) -> bool {
-        let lists_us = |map: &ShardMap| cluster_id_in(map, own.cluster()) == Some(self.cluster_id);
+        let lists_us = |map: &ShardMap| map.cluster_id(own.cluster()) == Some(self.cluster_id);
         let knows_us = |other: &Member| {
             let reports = found.iter().filter(|(asked, _)| asked.id == other.id);
             reports.filter_map(|(_, it)| it.with_map()?.shard_map()).any(|it| lists_us(&it))
@@ -482,7 +481,7 @@ impl MapSync {
         let epoch = ownership.shard_map().epoch();
         let may_record = may_make_map
             && self.contested.is_none_or(|(it, at)| it != epoch || at + YIELD_TIME <= now);
-        let term = term_of(ownership.shard_map());
+        let term = ownership.shard_map().term();
         let has_gains = |it: &Report| term <= it.epoch && !it.gained_slots.is_empty();
         let has_news = |it: &&Report| epoch < it.epoch || may_record && has_gains(it);
         let mut news = Vec::from_iter(
@@ -491,7 +490,7 @@ impl MapSync {
         news.sort_by_key(|(report, _)| Reverse(report.epoch));
         for (report, source) in news {
             let map = Report::next_map(ownership, std::slice::from_ref(report));
-            let Some(map) = map.filter(|it| store.place.promised <= term_of(it)) else { continue };
+            let Some(map) = map.filter(|it| store.place.promised <= it.term()) else { continue };
             let checked =
                 store.check_map(ownership.cluster(), map.clone()).map_err(|it| it.to_string());
             match checked.and_then(|_| check_new_map(store, &map, source)) {

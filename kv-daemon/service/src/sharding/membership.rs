@@ -1,7 +1,6 @@
 //! Which Raft cluster a shard map means by a name. From level 11 on, the map has its id, and URLs are only addresses.
 //! An older map has only those, so it no longer means a cluster if it has none of that cluster's URLs.
 
-use carp::internal::{cluster_id_in, term_of};
 use carp::{ClusterName, Epoch, Ownership, ShardMap};
 
 use super::own_urls::is_among;
@@ -11,7 +10,7 @@ use crate::store::order_check::excludes;
 
 /// Orders the maps of one store. The epoch of a file is the operator's choice, so the term comes first.
 pub(crate) fn version_of(map: &ShardMap) -> (Epoch, Epoch) {
-    (term_of(map), map.epoch())
+    (map.term(), map.epoch())
 }
 
 /// Whether `map` has no id for the member `own`, and none of the URLs at which that knows itself.
@@ -19,7 +18,7 @@ pub(crate) fn has_other_urls(map: &ShardMap, own: &Ownership, node_urls: &[Strin
     let name = own.cluster();
     map.member(name).zip(own.shard_map().member(name)).is_some_and(|(new, old)| {
         let is_own = |url: &String| is_among(url, old.urls.iter().chain(node_urls));
-        cluster_id_in(map, name).is_none() && !new.urls.is_empty() && !new.urls.iter().any(is_own)
+        map.cluster_id(name).is_none() && !new.urls.is_empty() && !new.urls.iter().any(is_own)
     })
 }
 
@@ -46,7 +45,7 @@ pub(crate) fn ousting_map<'a>(
         // Without the id of the store, only that of a member is evidence enough.
         let is_ours = match store.store_id {
             Some(_) => found.store_id == store.store_id,
-            None => cluster_id_in(&map, found.name()?).is_some(),
+            None => map.cluster_id(found.name()?).is_some(),
         };
         (is_ours && map.name() == own.shard_map().name()).then_some(map)
     };
@@ -57,7 +56,7 @@ impl Finding {
     /// Disowns a cluster that answers for the member `name` under another id than `ours` has, unless its map is newer.
     #[must_use]
     pub fn checked_by(self, ours: &ShardMap, name: &ClusterName) -> Finding {
-        let has_other_id = cluster_id_in(ours, name).is_some_and(|it| Some(it) != self.cluster_id);
+        let has_other_id = ours.cluster_id(name).is_some_and(|it| Some(it) != self.cluster_id);
         match self.with_map() {
             Some(it) if has_other_id && it.epoch <= ours.epoch() => {
                 Finding::absent(Absence::not_the_member())

@@ -13,24 +13,25 @@
 //! A cluster learns the state of another cluster only from that cluster itself. The source and the
 //! destination of a move talk directly, so the move completes even if the coordinator is down.
 
-pub(crate) mod attach;
+pub mod attach;
 pub(crate) mod fork;
-pub(crate) mod gate;
+pub mod gate;
 pub mod importer;
-pub(crate) mod lease_ids;
-pub(crate) mod map_sync;
+pub mod lease_ids;
+pub mod map_sync;
 pub(crate) mod membership;
 pub(crate) mod own_urls;
-pub(crate) mod scatter;
-pub(crate) mod serving;
-pub(crate) mod steps;
+pub mod scatter;
+pub mod serving;
+pub mod steps;
 pub(crate) mod verdict;
 
 use carp::{Epoch, Ownership, ShardMap};
+use kv_api::failure::Reason;
 
-use crate::request::Reason;
-pub use crate::shard_messages::{Holdings, Report, ShardAnswer, ShardRequest};
 use crate::store::Store;
+
+pub use crate::shard_messages::{Holdings, Report, ShardAnswer, ShardRequest};
 
 /// The size limit for a piece (one part of a move's data) that a destination asks for. A piece
 /// exceeds it only if a single value is larger.

@@ -19,18 +19,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
-
-use crate::call::{ForwardResult, LEADER_WAIT_MAX};
-use crate::key_range::KeyRange;
-use crate::request::{
-    Answer, Failure, ListQuery, ListResult, ListShape, OperationResult, Outcome, Reason, Record,
-    Request, TransactionResult,
-};
-use crate::store::LIST_BYTES_MAX;
-use crate::store::answers::retry_after_move;
-use crate::store::command::{
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListResult, ListShape, OperationResult, Record, TransactionResult};
+use kv_api::transaction::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, routing_key,
 };
+
+use crate::call::{ForwardResult, LEADER_WAIT_MAX};
+use crate::reference::Reference;
+use crate::request::{Answer, Request};
+use crate::store::LIST_BYTES_MAX;
+use crate::store::answers::retry_after_move;
+use crate::store::command::CommandRules;
 use crate::store::folders::Folding;
 use crate::store::shared::SharedStore;
 
@@ -152,7 +153,7 @@ impl Listing {
         }
     }
 
-    /// Lists each subfolder as one item; see [`FolderPage::of_list`](crate::store::folders::FolderPage::of_list).
+    /// Lists each subfolder as one item; see [`FolderPage::of_list`](kv_api::json::keys::FolderPage::of_list).
     #[must_use]
     pub fn in_folders(mut self, separator: u8) -> Listing {
         let folding = *self.folding.insert(Folding::new(&self.query.range, separator));

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{Epoch, Member};
+use kv_api::failure::Failure;
+use kv_api::store_id::StoreId;
 
 use super::Report;
-use crate::request::Failure;
 use crate::rights::Principal;
-use crate::store::store_id::StoreId;
 
 /// How long a node may take for a report in a poll. Like the other timeouts here, it is a constant,
 /// because a new map has to spread within a second.

@@ -2,9 +2,8 @@
 //! and the [`Seat`] in their store.
 
 use carp::{ClusterName, Epoch};
+use kv_api::failure::{Reason, Unready};
 
-use crate::request::Reason;
-use crate::request::Unready;
 use crate::store::Store;
 use crate::store::place::Seat;
 use crate::store::shared::SharedStore;

@@ -4,7 +4,7 @@
 //!
 //! The answers are part of the replicated state, and the store looks for a saved answer before it
 //! checks anything else about a write. The leader proposes to forget answers that are older than
-//! [`ANSWERS_KEPT_FOR`](crate::upkeep::ANSWERS_KEPT_FOR). The store never forgets an answer early
+//! [`ANSWERS_KEPT_FOR`](kv_api::keys::ANSWERS_KEPT_FOR). The store never forgets an answer early
 //! to make room: when full, it refuses new writes that have an idempotency key, except from users that
 //! hold little. The answers of a user are deleted with it.
 //!
@@ -17,6 +17,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Record, TransactionResult};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Index;
 use raft_core::values::{ValueId, ValueStore};
@@ -28,10 +30,7 @@ use super::owners::{Owner, Owners};
 use super::record::Key;
 use super::{Store, codec};
 use crate::reader::{Reader, put_varint};
-use crate::reference::Records;
-use crate::request::{
-    Failure, IDEMPOTENCY_KEY_BYTES_MAX, OperationResult, Outcome, Reason, Record, TransactionResult,
-};
+use crate::reference::{Records, Reference};
 use crate::shard_messages::AnswerPosition;
 use crate::shared_limit::SharedLimit;
 use crate::store::command::Reply;
@@ -145,7 +144,7 @@ pub(crate) fn encode_with_idempotency_key(
     put_varint(&mut out, idempotency_key.len() as u64);
     out.put_slice(idempotency_key);
     out.put_slice(command);
-    raft_core::buffer::from_vec(out)
+    raft_core::internal::buffer::from_vec(out)
 }
 
 /// Returns the idempotency key and the command.

@@ -62,7 +62,6 @@ impl Control {
 
 impl Store {
     /// The index of the [`Control::Pause`] that is in force.
-    #[doc(hidden)]
     pub fn paused_at(&self) -> Option<Index> {
         self.paused_at
     }

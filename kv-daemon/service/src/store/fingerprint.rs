@@ -9,13 +9,13 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use raft_core::membership::Membership;
 use raft_core::state_machine::Malformed;
 use raft_core::types::{Index, NodeId};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::level::LEVEL_FLOOR;
 use super::record::Key;
 use super::snapshot::encode_record_head;
 use super::{Store, codec};

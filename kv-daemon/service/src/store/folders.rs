@@ -4,28 +4,22 @@
 //! `a/b/1` and `a/b/2` are listed once, as `a/b/`.
 
 use bytes::Bytes;
+use easy_ext::ext;
+use kv_api::json::keys::FolderPage;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListResult, ListShape, Record};
 
 use super::files::Filed;
 use super::ordered_map::{OrderedMap, Weight};
 use super::record::{Key, StoredRecord};
 use super::{LIST_BYTES_MAX, Store, remaining_range};
-use crate::key_range::KeyRange;
-use crate::reference::Records;
-use crate::request::{ListQuery, ListResult, ListShape, Record};
+use crate::reference::{Records, Reference};
 
-/// One page of the content of a folder.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FolderPage {
-    /// The keys and subfolders, in the order that the query asks for. Only keys have a record.
-    pub items: Vec<(Bytes, Option<Record>)>,
-    /// The last item if more pages follow. Pass it as `after` to get the next page.
-    pub next: Option<Bytes>,
-}
-
-impl FolderPage {
+/// Makes a page of a folder.
+#[ext(FolderPageOf)]
+pub impl FolderPage {
     /// The page of a list that has the keys and the subfolders of `range` as its items.
-    #[doc(hidden)]
-    pub fn of_list(listed: ListResult, range: &KeyRange, separator: u8) -> FolderPage {
+    fn of_list(listed: ListResult, range: &KeyRange, separator: u8) -> FolderPage {
         let folding = Folding::new(range, separator);
         let items = listed.items.into_iter().map(|(key, record)| {
             let record = folding.subfolder_of(&key).is_none().then_some(record);
@@ -122,7 +116,7 @@ where
     (Key, V): Weight,
 {
     /// The number and the weight of the entries with these keys, hidden ones included.
-    pub(crate) fn size_of_ranges(&self, ranges: &[KeyRange]) -> (u64, [u64; 3]) {
+    pub fn size_of_ranges(&self, ranges: &[KeyRange]) -> (u64, [u64; 3]) {
         ranges.iter().fold((0, [0; 3]), |sum, range| {
             let (start, end) = (&range.start[..], Some(&range.end[..]).filter(|it| !it.is_empty()));
             let count = end.map_or(self.len(), |it| self.rank(it)).saturating_sub(self.rank(start));
@@ -132,7 +126,9 @@ where
     }
 }
 
-pub(crate) fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
+/// The number of keys in a range, and the size of these keys and their values. The first call visits all
+/// keys of the store.
+pub fn size_of_range(store: &Store, range: &KeyRange) -> (u64, u64) {
     let bytes = if range.single_key().is_some() || store.may_hide_keys_in(range) {
         store.range(range).map(|(key, it)| (key.as_bytes().len() + it.value_length()) as u64).sum()
     } else {

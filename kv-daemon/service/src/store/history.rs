@@ -12,16 +12,19 @@ mod index;
 use std::collections::{BTreeMap, BTreeSet, LinkedList};
 use std::ops::Bound;
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+
 use self::index::Index;
-pub(super) use self::index::Run;
 use super::Store;
-use super::command::routing_key;
 use super::files::Filed;
 use super::level::TTL_HISTORY_LEVEL;
 use super::ordered_map::{Builder, OrderedMap};
 use super::record::{Key, StoredRecord};
-use crate::key_range::KeyRange;
-use crate::request::{Event, EventId};
+use crate::reference::Reference;
+
+pub(super) use self::index::Run;
 
 /// The memory overhead of a change: 176 bytes in the map, plus the overhead of the old value's
 /// buffer. The bytes of the key and of the old value are counted separately.

@@ -1,7 +1,8 @@
 //! Builds a store from the data of another system, with that system's revisions and lease ids. This
 //! happens before the new cluster has a log.
 
-use raft_core::buffer;
+use kv_api::keys::{KEY_BYTES_MAX, Record, TTL_MS_RANGE, VALUE_BYTES_MAX};
+use raft_core::internal::buffer;
 
 use super::Store;
 use super::files::{Files, Layout};
@@ -10,7 +11,6 @@ use super::leases::Lease;
 use super::ordered_map::Builder;
 use super::record::{Key, StoredRecord};
 use super::shared::SharedStore;
-use crate::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE, VALUE_BYTES_MAX};
 
 /// Takes the leases first, then the keys in order, and then the changes of the last revision.
 pub struct StoreBuilder {

@@ -1,5 +1,8 @@
 //! Who may do what with a lease. That follows from its keys, which several teams may have attached.
 
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::keys::LeaseInfo;
 use raft_core::types::LogPosition;
 
 use super::command::Reply;
@@ -8,8 +11,7 @@ use super::level::LEASE_HOLDER_LEVEL;
 use super::owners::Owner;
 use super::record::Key;
 use super::{LogCommand, Store, codec};
-use crate::request::LeaseInfo;
-use crate::rights::{Access, Denial, KeySet, Modes, Principal};
+use crate::rights::{Access, KeySet, Principal};
 
 impl Store {
     /// Whoever may write all keys of a lease may revoke it.

@@ -30,10 +30,6 @@ use crate::reader::{Reader, put_varint};
 /// The highest level that this program supports.
 pub const LEVEL_MAX: u32 = 11;
 
-/// The lowest level at which this program serves: the highest of the last release. Below it, a store only
-/// replays its log, until it [rises](crate::admin::rise).
-pub const LEVEL_FLOOR: u32 = 10;
-
 /// From this level on, segments of the log can become packs.
 pub(super) const LINK_LEVEL: u32 = 6;
 
@@ -77,7 +73,7 @@ pub(super) const UNDO_SPARING_LEVEL: u32 = 11;
 pub(crate) const LOCKOUT_LEVEL: u32 = 11;
 
 /// From this level on, a key that begins or ceases to expire is written again, so that watches see it.
-pub(crate) const EXPIRY_EVENT_LEVEL: u32 = 11;
+pub const EXPIRY_EVENT_LEVEL: u32 = 11;
 
 /// From this level on, whoever may write a key may ask whether it has a lease.
 pub(crate) const LEASE_QUESTION_LEVEL: u32 = 11;
@@ -99,7 +95,6 @@ pub fn encode_raise(level: u32) -> Bytes {
 
 /// Like [`encode_raise`]. A store that reaches level 2 by this command also moves its lease ids, so
 /// that they differ from those of any cluster that ran at the same address before.
-#[doc(hidden)]
 pub fn encode_raise_with_random_bits(level: u32, random_bits: u64) -> Bytes {
     let mut out = encode_raise(level).to_vec();
     if CONTROL_LEVEL <= level {

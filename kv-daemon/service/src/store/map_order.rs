@@ -4,12 +4,12 @@
 //! [`MEMBER_ID_LEVEL`] ignores `role`, and refuses the other orders, as this one does below that level.
 
 use bytes::Bytes;
-use carp::internal::without_ids;
 use carp::{Epoch, ShardMap, ShardMapError};
+use kv_api::store_id::StoreId;
 use serde::{Deserialize, Serialize};
 
 use super::level::MEMBER_ID_LEVEL;
-use super::store_id::StoreId;
+use crate::store::store_id::StoreIdOf;
 
 /// The module `place` says what each one does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ impl MapOrder {
         }
         let store_id = StoreId::in_map_json(text);
         if level < MEMBER_ID_LEVEL {
-            return Ok(MapOrder::follow(&without_ids(ShardMap::from_json(text)?), store_id));
+            return Ok(MapOrder::follow(&ShardMap::from_json(text)?.without_ids(), store_id));
         }
         Ok(match serde_json::from_slice(text) {
             Ok(WithoutMap::Promise(it)) => MapOrder::Promise(it),

@@ -26,80 +26,79 @@
 pub(crate) mod answers;
 pub(crate) mod codec;
 pub mod command;
-pub(crate) mod comparison;
-#[doc(hidden)]
+pub mod comparison;
 pub mod control;
-pub(crate) mod entry;
-#[doc(hidden)]
+pub mod entry;
 pub mod files;
-#[doc(hidden)]
 pub mod fingerprint;
 pub mod folders;
 mod history;
-#[doc(hidden)]
 pub mod imported;
 mod lease_rights;
 pub(crate) mod leases;
-#[doc(hidden)]
 pub mod legacy;
 pub mod level;
 pub(crate) mod lineage;
-pub(crate) mod map_order;
+pub mod map_order;
 pub mod moves;
 pub(crate) mod order_check;
 pub(crate) mod ordered_map;
 mod other_versions;
-pub(crate) mod owners;
+pub mod owners;
 pub mod ownership;
-#[doc(hidden)]
 pub mod pins;
-pub(crate) mod place;
-pub(crate) mod prefix_usage;
+pub mod place;
+pub mod prefix_usage;
 pub mod query;
 pub(crate) mod record;
 mod records;
-#[doc(hidden)]
 pub mod reservations;
-pub(crate) mod restored;
-pub(crate) mod revisions;
-pub(crate) mod rights;
+pub mod restored;
+pub mod revisions;
+pub mod rights;
 pub mod shared;
 pub(crate) mod snapshot;
 mod space;
-pub(crate) mod store_id;
+pub mod store_id;
 mod transaction;
 mod ttls;
-pub(crate) mod undo;
+pub mod undo;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::Ownership;
 use carp::slots::hashed_part;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, Record};
+use kv_api::transaction::Command;
 use raft_core::state_machine::Malformed;
 use raft_core::types::{Index, LogPosition};
 
-pub(crate) use self::history::STEP_KEY_PREFIX;
-use crate::key_range::KeyRange;
-use crate::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, Record};
+use crate::reference::Reference;
 use crate::rights::Principal;
 use crate::store::answers::{
     FORGET_ANSWERS_TAG, SavedAnswers, WITH_IDEMPOTENCY_KEY_NO_VALUES_TAG, WITH_IDEMPOTENCY_KEY_TAG,
     decode_forget_answers, decode_with_idempotency_key, fingerprint,
 };
-use crate::store::command::{COMPACT_TAG, Command, Reply, TRANSACTION_TAG, decode_compact};
+use crate::store::command::{
+    COMPACT_TAG, CommandEncoding, CommandRules, Reply, TRANSACTION_TAG, decode_compact,
+};
 use crate::store::files::{Filed, Files, Prepared};
-pub use crate::store::history::Compacted;
 use crate::store::history::History;
-pub use crate::store::leases::LeaseCommand;
 use crate::store::leases::{LEASE_TAG, Leases};
 use crate::store::moves::{MOVE_TAG, MoveCommand, Moves};
 use crate::store::ordered_map::{Builder, OrderedMap};
-pub use crate::store::ownership::SlotLoad;
 use crate::store::ownership::{SET_MAP_TAG, SetMap, WrongCluster};
 use crate::store::prefix_usage::{PrefixUsage, charge};
 use crate::store::record::{Key, StoredRecord};
 use crate::store::records::RangeAt;
+use crate::store::transaction::CommandCost;
+
+pub(crate) use self::history::STEP_KEY_PREFIX;
+pub use crate::store::history::Compacted;
+pub use crate::store::leases::LeaseCommand;
+pub use crate::store::ownership::SlotLoad;
 
 /// The maximum total size of the values in one page of a list, so that a page of large values does
 /// not take too much memory. The first item is included whatever its size.
@@ -127,7 +126,7 @@ pub struct Store {
     /// The slots that this cluster owns; `None` if it has no shard map and owns all keys.
     pub(crate) ownership: Option<Arc<Ownership>>,
     /// Which store of several clusters this one belongs to.
-    pub(crate) store_id: Option<store_id::StoreId>,
+    pub(crate) store_id: Option<kv_api::store_id::StoreId>,
     pub(crate) lineage: lineage::Lineage,
     pub(crate) place: place::Place,
     /// What the store keeps about slots that move or have moved.

@@ -1,6 +1,5 @@
 //! What a node checks before it proposes a [`MapOrder`]. Unlike `apply`, it may compare the id of its Raft cluster.
 
-use carp::internal::cluster_id_in;
 use carp::{ClusterName, Ownership, ShardMap};
 
 use super::Store;
@@ -18,7 +17,7 @@ pub(crate) fn check_order(
         MapOrder::Resign(_) => false,
         MapOrder::Promise(it) => it.cluster_id != cluster_id,
         MapOrder::Take(map, ..) => {
-            cluster_id_in(map, name).is_some_and(|it| it != cluster_id)
+            map.cluster_id(name).is_some_and(|it| it != cluster_id)
                 || own.is_some_and(|it| excludes(map, it, cluster_id))
         }
     };
@@ -37,7 +36,7 @@ pub(crate) fn check_order(
     if own.is_none_or(|it| it.is_member()) || map.member(name).is_none() {
         return Ok(());
     }
-    match cluster_id_in(map, name) {
+    match map.cluster_id(name) {
         // Otherwise it could gain slots while a member does not know that it exists.
         Some(_) => Err(format!("{name} takes a map that adds it only after all other members")),
         None if store.has_history() => Err(HAS_HISTORY.to_owned()),
@@ -59,7 +58,7 @@ pub(crate) fn unfinished_attach(name: &ClusterName) -> String {
 pub(crate) fn excludes(map: &ShardMap, own: &Ownership, cluster_id: u64) -> bool {
     let holds_slots = 0 < own.slots_serving() || own.import().is_some_and(|it| it.is_ready());
     match map.member(own.cluster()) {
-        Some(_) => cluster_id_in(map, own.cluster()).is_some_and(|it| it != cluster_id),
+        Some(_) => map.cluster_id(own.cluster()).is_some_and(|it| it != cluster_id),
         None => holds_slots,
     }
 }

@@ -15,16 +15,18 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use carp::{ClusterName, MapRefused, Ownership, ShardMap, ShardMapError, Slot, SlotState};
+use kv_api::key_range::KeyRange;
+use kv_api::store_id::StoreId;
+use kv_api::transaction::{Command, routing_key};
 use raft_core::state_machine::Malformed;
 
 use super::Store;
-use super::command::{Command, Reply, routing_key};
+use super::command::Reply;
 use super::level::{MEMBER_ID_LEVEL, STORE_ID_LEVEL};
 use super::map_order::MapOrder;
 use super::record::{Key, StoredRecord};
-use super::store_id::StoreId;
-use crate::key_range::KeyRange;
 use crate::reader::Reader;
+use crate::store::command::CommandRules;
 
 /// The first byte of [`SetMap`].
 pub(crate) const SET_MAP_TAG: u8 = 2;
@@ -111,10 +113,10 @@ impl Store {
         mut map: ShardMap,
     ) -> Result<Option<Ownership>, MapRefused> {
         if self.level < STORE_ID_LEVEL {
-            carp::internal::drop_pins(&mut map);
+            map.drop_pins();
         }
         if self.level < MEMBER_ID_LEVEL {
-            map = carp::internal::without_ids(map);
+            map = map.without_ids();
         }
         let (slots, seed) = (map.slot_bits(), map.seed());
         let count_lost_keys = |is_slot_lost: &[bool]| {

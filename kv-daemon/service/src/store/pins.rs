@@ -10,12 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use raft_core::internal::unpacked_bytes;
-use raft_core::space::DiskUsage;
+use kv_api::keys::EventId;
+use raft_core::internal::DiskUsage;
 
 use super::Store;
 use super::record::StoredRecord;
-use crate::request::EventId;
 
 /// A write copies the leaf of its key if a view shares it. These describe an average leaf.
 const KEYS_PER_LEAF: u64 = 28;
@@ -106,7 +105,8 @@ impl Pins {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn file_bytes(&self) -> u64 {
+    /// About how much of the files only readers keep alive.
+    pub fn file_bytes(&self) -> u64 {
         self.file_bytes.load(Ordering::Relaxed)
     }
 
@@ -240,7 +240,7 @@ impl Size {
         let length = stored.value_length() as u64;
         match store.files.as_ref().filter(|_| stored.is_reference()) {
             Some(files) => {
-                let memory_bytes = unpacked_bytes(&files.values, &stored.value);
+                let memory_bytes = files.values.unpacked_bytes(&stored.value);
                 Size { memory_bytes, file_bytes: length }
             }
             None => Size { memory_bytes: length, file_bytes: 0 },

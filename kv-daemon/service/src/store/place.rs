@@ -7,14 +7,14 @@
 //! Nothing here reads the id of the node's Raft cluster, because `kv recover` replays the log under another one.
 //! Whoever proposes an order compares the ids, with [`check_order`](super::order_check::check_order).
 
-use carp::internal::{cluster_id_in, ownership_of_newcomer, term_of};
+use carp::internal::ownership_of_newcomer;
 use carp::{ClusterName, Epoch, MapRefused, Ownership, ShardMap, ShardMapError};
+use kv_api::store_id::StoreId;
 
 use super::Store;
 use super::command::Reply;
 use super::level::MEMBER_ID_LEVEL;
 use super::map_order::{MapOrder, Promise, Role};
-use super::store_id::StoreId;
 
 /// Below [`MEMBER_ID_LEVEL`] it has its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Seat {
 
 /// Whether the map of a cluster has an id under its name.
 pub(crate) fn has_own_id(own: &Ownership) -> bool {
-    cluster_id_in(own.shard_map(), own.cluster()).is_some()
+    own.shard_map().cluster_id(own.cluster()).is_some()
 }
 
 impl Store {
@@ -54,7 +54,7 @@ impl Store {
 
     /// Whether it waits for the map of a term that it has promised.
     pub(crate) fn awaits_term(&self) -> bool {
-        self.ownership.as_ref().is_some_and(|it| term_of(it.shard_map()) < self.place.promised)
+        self.ownership.as_ref().is_some_and(|it| it.shard_map().term() < self.place.promised)
     }
 
     /// Whether slots may move to or from this cluster.
@@ -105,7 +105,7 @@ impl Store {
             }
             MapOrder::Take(map, id, role) => {
                 let (was_listed, term) =
-                    (self.ownership.as_ref().is_some_and(|it| it.is_member()), term_of(&map));
+                    (self.ownership.as_ref().is_some_and(|it| it.is_member()), map.term());
                 let reply = self.follow_map(cluster, (*map, id), claim_json)?;
                 let own = self.ownership.as_deref().expect("it has just taken a map");
                 let is_new = if is_first { role == Role::Candidate } else { !was_listed };
@@ -131,10 +131,10 @@ impl Store {
             }
             // The epoch keeps a late copy of the order from attaching a cluster again.
             MapOrder::Take(map, _, role) if seat == Seat::Lost => {
-                let is_promised = promised == term_of(map) && promised != Epoch(0);
+                let is_promised = promised == map.term() && promised != Epoch(0);
                 (*role == Role::Newcomer && is_promised && epoch < promised, map.epoch())
             }
-            MapOrder::Take(map, ..) => (promised <= term_of(map), map.epoch()),
+            MapOrder::Take(map, ..) => (promised <= map.term(), map.epoch()),
         };
         let ours = promised.max(epoch);
         is_allowed
@@ -145,7 +145,7 @@ impl Store {
     /// A newcomer gives up its own map, and the id of its store, whatever they were.
     fn attach_as(&mut self, cluster: &ClusterName, map: ShardMap, id: Option<StoreId>) -> Reply {
         let (epoch, is_first) = (map.epoch(), self.ownership.is_none());
-        self.place = Place { promised: term_of(&map), seat: Seat::Taken };
+        self.place = Place { promised: map.term(), seat: Seat::Taken };
         self.store_id = id.or(self.store_id);
         let next = ownership_of_newcomer(self.ownership.as_deref(), cluster, map);
         match is_first && self.has_history() {

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use kv_api::failure::{Denial, OverQuota};
+use kv_api::key_range::KeyRange;
 
 use super::Store;
 use super::files::Filed;
 use super::level::TTL_CHARGE_LEVEL;
 use super::shared::SharedStore;
-use crate::key_range::KeyRange;
-use crate::request::OverQuota;
-use crate::rights::Denial;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;

@@ -4,70 +4,25 @@
 use std::cmp::Ordering;
 use std::ops::RangeInclusive;
 
+use easy_ext::ext;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListResult, ListShape};
+use kv_api::transaction::{Query, SortBy};
+
 use super::command::Abort;
 use super::files::Ranking;
 use super::record::StoredRecord;
 use super::records::{Item, RangeAt};
 use super::{Compacted, ITEM_OVERHEAD_BYTES, Store};
-use crate::key_range::KeyRange;
-use crate::request::{EventId, ListResult, ListShape};
+use crate::reference::Reference;
 
 /// A query is quick if it visits at most so many keys, and so many changes.
 const QUICK_VISITS_MAX: usize = 1000;
 
-/// Which keys to read, and in which order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Query {
-    /// The keys to look at.
-    pub range: KeyRange,
-    /// Read the state at this revision. `None` means the current revision.
-    pub revision: Option<u64>,
-    /// Only keys that were created at one of these revisions.
-    pub create_revisions: RangeInclusive<u64>,
-    /// Only keys that were last changed at one of these revisions.
-    pub mod_revisions: RangeInclusive<u64>,
-    /// The field to sort by. Ties are in ascending order of their keys.
-    pub sort_by: SortBy,
-    /// Whether to sort in descending order.
-    pub reverse: bool,
-    /// The maximum number of items.
-    pub limit: u64,
-    /// Whether to return keys with values, only keys, or only a count.
-    pub shape: ListShape,
-}
-
-/// The field by which items are sorted. The discriminants are stored in the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SortBy {
-    /// The bytes of the key.
-    Key = 0,
-    /// The number of writes since the key was created.
-    Version = 1,
-    /// The revision at which the key was created.
-    CreateRevision = 2,
-    /// The revision at which the key was last changed.
-    ModRevision = 3,
-    /// The bytes of the value.
-    Value = 4,
-}
-
-impl Query {
-    /// All keys of a range with their current values, in ascending order.
-    pub fn of(range: KeyRange) -> Query {
-        Query {
-            range,
-            revision: None,
-            create_revisions: 0..=u64::MAX,
-            mod_revisions: 0..=u64::MAX,
-            sort_by: SortBy::Key,
-            reverse: false,
-            limit: u64::MAX,
-            shape: ListShape::Items,
-        }
-    }
-
+#[ext(QueryCost)]
+pub(crate) impl Query {
     /// How many of the keys in the range the query visits at most, if no move hides any.
-    pub(super) fn visited_keys_max(&self) -> usize {
+    fn visited_keys_max(&self) -> usize {
         let is_filtered = [&self.create_revisions, &self.mod_revisions] != [&(0..=u64::MAX); 2];
         match self.shape {
             ListShape::Count if self.sort_by != SortBy::Value => 0,

@@ -1,15 +1,16 @@
 //! The representation of a key and its value in memory.
 
 use bytes::Bytes;
-use raft_core::buffer;
+use kv_api::keys::{ListShape, Record};
+use kv_api::transaction::Operation;
+use raft_core::internal::buffer;
 use serde::{Deserialize, Serialize};
 
 use super::LogCommand;
-use super::command::Operation;
 use super::files::{Layout, Value};
-pub(crate) use crate::key::Key;
 use crate::reference::REFERENCE_BIT;
-use crate::request::{ListShape, Record};
+
+pub(crate) use crate::key::Key;
 
 /// The largest revision, version or internal lease number that is accepted from a snapshot or
 /// another cluster. The limit leaves room to increment these counters without overflow. No real

@@ -4,11 +4,12 @@
 use std::iter;
 use std::ops::Bound;
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
+
 use super::history::{Change, Run};
 use super::record::{Key, StoredRecord};
 use super::{Compacted, Store};
-use crate::key_range::KeyRange;
-use crate::request::EventId;
 
 pub(super) type Item<'a> = (&'a Key, &'a StoredRecord);
 

@@ -172,7 +172,6 @@ impl Store {
 
 impl SharedStore {
     /// The places for members.
-    #[doc(hidden)]
     pub fn reservations(&self) -> Arc<Reservations> {
         self.with_store(|store| Arc::clone(&store.reservations))
     }

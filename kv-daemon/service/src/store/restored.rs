@@ -42,7 +42,6 @@ impl Store {
     }
 }
 
-#[doc(hidden)]
 impl SharedStore {
     /// Raises the revisions by `Store::revision_bump`.
     pub fn renew_revisions(&mut self, origin: DataOrigin, given: Option<u64>, unix_time: Duration) {

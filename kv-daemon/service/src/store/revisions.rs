@@ -1,10 +1,10 @@
 //! Summarizes the history for people: what each recent revision has changed.
 
 use bytes::Bytes;
+use kv_api::keys::{EventId, Record};
 
 use super::Store;
 use super::history::Change;
-use crate::request::{EventId, Record};
 
 /// A page ends with the revision in which it has visited this many changes.
 const VISITED_CHANGES_MAX: usize = 200_000;

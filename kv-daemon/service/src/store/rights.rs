@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use carp::Ownership;
+use kv_api::failure::Denial;
+use kv_api::keys::TransactionResult;
+use kv_api::transaction::Command;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Command, Reply};
+use super::command::Reply;
 use super::entry::Entry;
 use super::files::FileCommand;
 use super::level::{ADMINISTRATION_LEVEL, LOCKOUT_LEVEL};
@@ -13,12 +16,11 @@ use super::owners::user_of;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
 use super::{LeaseCommand, LogCommand, Store};
-use crate::request::{LeaseAction, Request, TransactionResult};
+use crate::request::{LeaseAction, Request};
 use crate::retention::is_revision_step;
 use crate::rights::spread::{Report, other_coordinator};
-use crate::rights::{
-    Access, Change, Denial, Principal, RIGHTS_LEVEL, Rights, RightsCommand, Role, Secret,
-};
+use crate::rights::{Access, Change, Principal, RIGHTS_LEVEL, Rights, RightsCommand, Role, Secret};
+use crate::store::command::CommandRules;
 
 /// The least bump that an operator can choose for a restore or a recovery. The old cluster might have had
 /// later writes, but far fewer than this number. With or without a bump, the new cluster begins above this

@@ -11,7 +11,8 @@ use std::sync::{
 
 use bytes::Bytes;
 use carp::Ownership;
-use raft_core::internal::allow_linked_segments;
+use kv_api::keys::{EventId, ListQuery, ListResult, Record, TransactionResult};
+use raft_core::internal::DiskUsage;
 use raft_core::state_machine::{
     Malformed, RestoreStep, SnapshotSource, SpacePriority, StateMachine,
 };
@@ -20,7 +21,6 @@ use raft_core::values::ValueStore;
 
 use crate::call::contention::Claims;
 use crate::call::own_writes::OwnWrites;
-use crate::request::{EventId, ListQuery, ListResult, Record, TransactionResult};
 use crate::rights::Principal;
 use crate::store::command::Reply;
 use crate::store::entry::Entry;
@@ -196,7 +196,6 @@ impl SharedStore {
     }
 
     /// The readers that hold a view or a value for long.
-    #[doc(hidden)]
     pub fn pins(&self) -> &Arc<Pins> {
         &self.pins
     }
@@ -210,13 +209,11 @@ impl SharedStore {
     }
 
     /// Where references are [loaded](crate::reference::Records) from.
-    #[doc(hidden)]
     pub fn values(&self) -> &ValueStore {
         &self.values
     }
 
     /// See [`Store::layout`].
-    #[doc(hidden)]
     pub fn layout(&self) -> Option<Layout> {
         self.read().layout()
     }
@@ -228,13 +225,11 @@ impl SharedStore {
 
     /// Whether keys, leases and history are gone, to make room for a snapshot that is being
     /// restored. This happens only if memory is [limited](Pins::limit).
-    #[doc(hidden)]
     pub fn is_vacated(&self) -> bool {
         self.unless_vacated(|_| ()).is_none()
     }
 
     /// The result of `read`; `None` if the store was vacated at any time during the call.
-    #[doc(hidden)]
     pub fn unless_vacated<T>(&self, read: impl FnOnce(&SharedStore) -> T) -> Option<T> {
         let before = self.vacancy_changes.load(Ordering::SeqCst);
         let result = before.is_multiple_of(2).then(|| read(self));
@@ -242,13 +237,11 @@ impl SharedStore {
     }
 
     /// About how much memory the answers that are saved for retries take.
-    #[doc(hidden)]
     pub fn answer_bytes(&self) -> u64 {
         self.read().answer_count_and_bytes().1
     }
 
     /// Whether an answer is saved under this idempotency key.
-    #[doc(hidden)]
     pub fn has_answer(&self, idempotency_key: &[u8]) -> bool {
         self.read().saved_answers.contains(idempotency_key)
     }
@@ -268,14 +261,12 @@ impl SharedStore {
     }
 
     /// Takes the view that the last [`Compare`](super::fingerprint::Compare) has saved.
-    #[doc(hidden)]
     pub fn take_comparison(&self) -> Option<Pinned<Fingerprinter>> {
         self.comparison.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// For `kv recover`: goes on without the rest of a snapshot, or without some entries. Those may
     /// have raised the store to `level`. Returns where the loss is.
-    #[doc(hidden)]
     pub fn continue_after_loss(&mut self, level: u32) -> String {
         let decoder = self.snapshot_decoder.take();
         let is_in_snapshot = decoder.is_some();
@@ -329,7 +320,6 @@ impl SharedStore {
     }
 
     /// See [`Store::paused_at`].
-    #[doc(hidden)]
     pub fn paused_at(&self) -> Option<Index> {
         self.read().paused_at
     }
@@ -410,7 +400,7 @@ impl SharedStore {
 
     fn allow_formats_of_level(&self) {
         if LINK_LEVEL <= self.read().level() {
-            allow_linked_segments(&self.values);
+            self.values.allow_links();
         }
     }
 
@@ -598,6 +588,23 @@ impl StateMachine for SharedStore {
 
     fn cluster_level_command(&self, level: u32) -> Option<Bytes> {
         Some(level::encode_raise(level))
+    }
+}
+
+impl SharedStore {
+    /// Whether the cluster has ever had a key or a slot.
+    pub fn has_history(&self) -> bool {
+        self.with_store(Store::has_history)
+    }
+
+    /// About how much memory the history takes, without its values in files.
+    pub fn history_memory_bytes(&self) -> u64 {
+        self.with_store(Store::history_memory_bytes)
+    }
+
+    /// Cancels the readers that keep too much of this disk from being freed. Call it regularly.
+    pub fn limit_pinned_files(&self, disk: &DiskUsage) {
+        self.pins().limit_files(&self.view(), disk);
     }
 }
 

@@ -68,13 +68,13 @@ use std::mem;
 use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes};
+use kv_api::failure::Reason;
+use kv_api::keys::EventId;
 use raft_core::state_machine::SnapshotSource;
 use raft_core::values::{ValueId, ValueStore};
 use serde::Deserialize;
 use twox_hash::XxHash64;
 
-pub(crate) use self::decoder::{Preamble, SnapshotDecoder, read_record_head};
-use crate::request::{EventId, Reason};
 use crate::store::answers::AnswerList;
 use crate::store::control::CONTROL_LEVEL;
 use crate::store::files::FILES_LEVEL;
@@ -85,6 +85,8 @@ use crate::store::record::{Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
 use crate::store::rights::ClusterRights;
 use crate::store::{Store, codec};
+
+pub(crate) use self::decoder::{Preamble, SnapshotDecoder, read_record_head};
 
 const VERSION_WITHOUT_LEVEL: u8 = 5;
 const VERSION_WITH_LEVEL: u8 = 6;

@@ -2,14 +2,14 @@
 //! commands a full disk still accepts.
 
 use bytes::Bytes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use raft_core::state_machine::SpacePriority;
 use raft_core::values::ValueId;
 
-use super::command::{Command, KeyOrRange, Operation};
 use super::control::Control;
 use super::entry::Entry;
 use super::files::{FileCommand, Filed, Files};
-use super::level::LEVEL_FLOOR;
 use super::moves::MoveCommand;
 use super::snapshot::{CHANGE_HEAD_BYTES, RECORD_HEAD_BYTES};
 use super::{LeaseCommand, LogCommand, Store};

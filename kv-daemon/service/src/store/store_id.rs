@@ -8,43 +8,28 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use carp::ShardMap;
+use easy_ext::ext;
+use kv_api::store_id::StoreId;
 use serde::Deserialize;
 
 use super::Store;
 use super::shared::SharedStore;
 
-/// A random number, written as 16 hex digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StoreId(pub(crate) NonZeroU64);
-
-impl StoreId {
-    /// The id of a new store.
-    pub fn new(random_bits: u64) -> StoreId {
-        StoreId(NonZeroU64::new(random_bits).unwrap_or(NonZeroU64::MIN))
-    }
-
-    /// Reads what `Display` writes.
-    pub fn parse(text: &str) -> Option<StoreId> {
-        NonZeroU64::new(u64::from_str_radix(text, 16).ok()?).map(StoreId)
-    }
-
+/// Where the id of a store is found.
+#[ext(StoreIdOf)]
+pub impl StoreId {
     /// The id of the store that a cluster belongs to.
-    pub fn of(store: &SharedStore) -> Option<StoreId> {
+    fn of(store: &SharedStore) -> Option<StoreId> {
         store.with_store(|store| store.store_id)
     }
 
-    pub(super) fn in_map_json(json: &[u8]) -> Option<StoreId> {
+    /// The id in the JSON of a shard map, if it has one.
+    fn in_map_json(json: &[u8]) -> Option<StoreId> {
         #[derive(Deserialize)]
         struct Fields {
             store_id: String,
         }
         StoreId::parse(&serde_json::from_slice::<Fields>(json).ok()?.store_id)
-    }
-}
-
-impl fmt::Display for StoreId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

@@ -1,23 +1,25 @@
 //! Executes transactions. A transaction is executed as a whole or not at all.
 
 use bytes::Bytes;
+use easy_ext::ext;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{
+    EventId, Expiry, ListResult, ListShape, OperationResult, Record, TransactionResult,
+};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, Query, RecordField, SortBy,
+};
 
 use super::files::{Prepared, Ranking, Value};
 use super::history::Change;
 use super::level::{EXPIRY_EVENT_LEVEL, QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
-use super::query::{Query, SortBy};
 use super::record::{COUNTER_MAX, Key, StoredRecord, slice_or_copy_value};
 use super::records::RangeAt;
 use super::{ITEM_OVERHEAD_BYTES, LIST_BYTES_MAX, Store};
-use crate::key_range::KeyRange;
-use crate::reference::REFERENCE_BIT;
-use crate::request::{
-    EventId, Expiry, ListResult, ListShape, OperationResult, Record, TransactionResult,
-};
-use crate::store::command::{
-    Abort, Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Reply,
-};
+use crate::reference::{REFERENCE_BIT, Reference};
+use crate::store::command::{Abort, CommandRules, Reply};
+use crate::store::query::QueryCost;
 
 /// The maximum number of keys that the ranges of one transaction visit in total. Deleting that many
 /// takes about a tenth of a second, during which the node sends no heartbeats.
@@ -30,11 +32,12 @@ const OLD_RECORD_VISITS: usize = 100;
 /// readers do not wait for it.
 const QUICK_OPERATIONS_MAX: usize = 1000;
 
-impl Command {
+#[ext(CommandCost)]
+pub(crate) impl Command {
     /// Whether the transaction runs in about a millisecond and cannot be refused halfway. Such a
     /// transaction changes the store in place. All others run on a clone of the store, so that a
     /// refusal can undo their changes by dropping the clone.
-    pub(super) fn is_quick(&self) -> bool {
+    fn is_quick(&self) -> bool {
         let are_quick = |operations: &[Operation]| {
             let mut read_count = 0;
             operations.len() <= QUICK_OPERATIONS_MAX
@@ -437,6 +440,7 @@ impl Execution<'_> {
     }
 }
 
+#[ext]
 impl Predicate {
     /// Whether the test holds for this record. `stored` is `None` if the key does not exist.
     fn holds(&self, stored: Option<&StoredRecord>, store: &Store, ranking: &Ranking) -> bool {
@@ -463,6 +467,7 @@ impl Predicate {
             // Where these two have no meaning of their own, they hold as they are written in the log.
             Predicate::HasNoTtl => true,
             Predicate::UnchangedSince(revision) => mod_revision != Some(*revision),
+            other => unreachable!("{other:?} is in no log"),
         }
     }
 }

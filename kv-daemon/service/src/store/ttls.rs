@@ -1,9 +1,10 @@
 //! The time to live that lists and events show for a record. A record does not hold it: the store knows
 //! that of each present key, and the history knows whether an earlier record had one.
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, Record};
+
 use super::Store;
-use crate::key_range::KeyRange;
-use crate::request::{EventId, Record};
 
 impl Store {
     /// The time to live in milliseconds, its own or its lease's, of the record that `key` had just before

@@ -4,29 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kv_api::failure::Reason;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, Expiry, Record};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+};
 use serde::{Deserialize, Serialize};
 
 use super::Store;
-use super::command::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
 use super::history::Change;
 use super::level::UNDO_SPARING_LEVEL;
 use super::record::{Key, StoredRecord};
 use super::records::RangeAt;
-use crate::key_range::KeyRange;
-use crate::request::{EventId, Expiry, Reason, Record, Request};
+use crate::reference::Reference;
+use crate::request::Request;
+use crate::store::command::CommandRules;
 
 pub(crate) const BATCH_KEYS_MAX: usize = 1000;
 /// A larger value has a batch of its own.
 pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// What to take back.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UndoScope {
-    /// These revisions together. A key gets the state that it had before the first of them.
-    Revisions(BTreeSet<u64>),
-    /// Everything after this revision.
-    After(u64),
-}
 
 /// How one key gets back to an earlier state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,9 @@
 
 use std::time::Duration;
 
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{ReadLevel, Record};
+use kv_api::transaction::{KeyOrRange, Operation};
 use proptest::prelude::*;
 use raft_core::consensus::event::{ProposalRefusal, ReadRefusal};
 use raft_core::membership::{Member, Membership};
@@ -13,12 +16,13 @@ use raft_core::state_machine::{Malformed, StateMachine};
 use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 
 use super::*;
+use crate::call::admission::Admission;
 use crate::call::{Call, ForwardResult, Input, Limits, LocalView, Phase, Step};
-use crate::internal::Admission;
 use crate::quota::Meter;
-use crate::request::{Answer, Failure, LeaseAction, Outcome, ReadLevel, Reason, Record};
+use crate::request::{Answer, LeaseAction};
 use crate::store::LeaseCommand;
-use crate::store::command::{Abort, KeyOrRange, Operation};
+use crate::store::command::CommandEncoding;
+use crate::store::command::{Abort, CommandRules};
 use crate::store::control::{CONTROL_LEVEL, Control};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;

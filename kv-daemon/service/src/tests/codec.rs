@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use carp::shard_map::Epoch;
 use carp::{ClusterName, Moved, Slot};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{LeaseInfo, ListQuery, ListResult, ReadLevel, Record, TTL_MS_RANGE};
 use proptest::prelude::*;
 
 use super::*;
 use crate::codec::{decode_request, decode_result, encode_request, encode_result};
-use crate::request::{
-    Answer, Failure, LeaseAction, LeaseInfo, ListQuery, ListResult, Outcome, ReadLevel, Reason,
-    Record, TTL_MS_RANGE,
-};
+use crate::request::{Answer, LeaseAction};
 use crate::rights::Envelope;
 use crate::sharding::{ShardAnswer, ShardRequest};
+use crate::store::command::CommandRules;
 
 #[test]
 fn encoding_and_decoding_do_not_copy_a_value() {

@@ -1,12 +1,13 @@
 //! Tests of how commands are encoded for the log, and of how invalid encodings are refused.
 
+use kv_api::keys::{Expiry, KEY_BYTES_MAX};
+use kv_api::transaction::{
+    Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
+};
 use proptest::prelude::*;
 
 use super::*;
-use crate::request::{Expiry, KEY_BYTES_MAX};
-use crate::store::command::{
-    Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
-};
+use crate::store::command::CommandEncoding;
 use crate::store::{LogCommand, Store};
 
 /// Logs are read by later versions of the program, so these bytes must not change.

@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::transaction::{Compare, KeyOrRange, Predicate, Relation};
 use raft_core::proposals;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{NodeId, Time};
@@ -12,9 +14,8 @@ use super::*;
 use crate::call::admission::Admission;
 use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
 use crate::quota::Meter;
-use crate::request::{Answer, Failure, Outcome, Reason};
-use crate::store::command::Reply;
-use crate::store::command::{Compare, KeyOrRange, Predicate, Relation};
+use crate::request::Answer;
+use crate::store::command::{CommandRules, Reply};
 use crate::store::files::{FILES_LEVEL, FileCommand, Layout};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;

@@ -4,20 +4,22 @@
 use std::sync::Arc;
 use std::task::Waker;
 
+use kv_api::keys::EventId;
+use kv_api::transaction::{Operation, Query, SortBy};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogPosition, Time};
 
 use super::ownership::{map_of, set_map_command};
 use super::*;
-use crate::internal::{Subscription, WatchOptions, WatchRegistration, WatchStep};
-use crate::request::EventId;
 use crate::store::Store;
-use crate::store::command::{Abort, Operation, encode_compact};
+use crate::store::command::CommandEncoding;
+use crate::store::command::{Abort, encode_compact};
 use crate::store::level::{LEVEL_MAX, encode_raise};
 use crate::store::ordered_map::VISITS;
-use crate::store::query::{Query, SortBy};
 use crate::store::shared::SharedStore;
 use crate::watch::Watch;
+use crate::watch::registry::WatchRegistration;
+use crate::watch::subscription::{Subscription, WatchOptions, WatchStep};
 
 const PREFIX: &str = "{pods}/";
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kv_api::transaction::{Compare, KeyOrRange, Predicate, Relation};
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Term, Time};
@@ -14,8 +15,8 @@ use crate::backup::{BackupEncoder, BackupInfo, restore_into};
 use crate::quota::Meter;
 use crate::reference::Records;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::Reply;
-use crate::store::command::{Compare, KeyOrRange, Predicate, Relation};
+use crate::store::command::CommandEncoding;
+use crate::store::command::{CommandRules, Reply};
 use crate::store::files::{FILES_LEVEL, FileCommand, Layout};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use raft_core::membership::{Member, Membership};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogPosition, NodeId};
 
 use super::{encode_as_command, put};
 use crate::store::fingerprint::{Compare, Fingerprint, Fingerprinter, differences};
-use crate::store::level::{LEVEL_FLOOR, encode_raise};
+use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 
 /// Of 3000 keys, which take several steps.

@@ -2,12 +2,13 @@
 //! can be read from it. Compaction drops the oldest changes. An empty store is at revision 1, so
 //! the first write makes revision 2.
 
+use kv_api::keys::{Event, EventId};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term, Time};
 
 use super::snapshot::position_at;
 use super::*;
-use crate::request::{Event, EventId};
+use crate::store::command::CommandEncoding;
 use crate::store::command::encode_compact;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};
@@ -30,8 +31,7 @@ fn a_change_has_the_records_before_and_after_it() {
     let range = KeyRange::of_key(b"a");
     let (events, next) = store.changes(&range, EventId::default(), 100, usize::MAX).unwrap();
     let versions = |event: &Event| {
-        let version =
-            |record: &Option<crate::request::Record>| record.as_ref().map(|it| it.version);
+        let version = |record: &Option<kv_api::keys::Record>| record.as_ref().map(|it| it.version);
         (event.id, version(&event.previous), version(&event.record))
     };
     let expected = [
@@ -92,7 +92,7 @@ fn the_leader_compacts_a_history_that_is_too_large() {
         index += 1;
         store.apply(position_at(index), command)
     };
-    let put = |n: usize| crate::store::command::Operation::Put {
+    let put = |n: usize| kv_api::transaction::Operation::Put {
         key: bytes(&format!("{n}")),
         value: bytes("v"),
     };

@@ -1,6 +1,12 @@
 //! Tests of leases: what the store does with them, and when the leader ends them. Times are in
 //! milliseconds.
 
+use kv_api::failure::Reason;
+use kv_api::keys::{Expiry, TTL_MS_RANGE};
+use kv_api::transaction::{
+    Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, is_permanent,
+};
+use kv_api::units::parse_duration;
 use proptest::prelude::*;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
@@ -10,15 +16,12 @@ use super::snapshot::{collect_pieces, restore};
 use super::*;
 use crate::call::{Call, Limits};
 use crate::codec::{decode_request, encode_request};
-use crate::internal::is_permanent;
-use crate::request::{Answer, Expiry, LeaseAction, Reason, Request, TTL_MS_RANGE};
-use crate::store::command::{
-    Abort, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
-};
+use crate::request::{Answer, LeaseAction, Request};
+use crate::store::command::Abort;
+use crate::store::command::CommandEncoding;
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, LogCommand, Store};
-use crate::units::parse_duration;
 
 /// A store, and the index of the last log entry that it has applied.
 #[derive(Default)]
@@ -361,7 +364,7 @@ fn show_or_renew_lease(
     store: &SharedStore,
     now: raft_core::types::Time,
     should_renew: bool,
-) -> Option<crate::request::LeaseInfo> {
+) -> Option<kv_api::keys::LeaseInfo> {
     store.leader_timers().show_or_renew_lease(&store.view(), 7, now, should_renew)
 }
 

@@ -1,11 +1,13 @@
 //! The level of the store, and entries and snapshots of other programs.
 
 use bytes::Bytes;
+use kv_api::transaction::{Command, Operation};
 use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::types::{Index, LogPosition, Term};
 
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{Command, Operation, Reply};
+use crate::store::command::CommandEncoding;
+use crate::store::command::Reply;
 use crate::store::level::{LEVEL_MAX, encode_raise};
 use crate::store::shared::SharedStore;
 

@@ -1,12 +1,15 @@
 //! The cases of a lock's queue that the simulator meets rarely or never.
 
 use bytes::Bytes;
+use kv_api::keys::KEY_BYTES_MAX;
+use kv_api::transaction::{Command, Operation};
 
 use super::{bytes, delete, encode_as_command, put};
 use crate::lock::{Contender, Input, LockError, Step};
-use crate::request::{Answer, KEY_BYTES_MAX, LeaseAction, Request};
+use crate::request::{Answer, LeaseAction, Request};
 use crate::store::Store;
-use crate::store::command::{Command, Operation, Reply};
+use crate::store::command::CommandEncoding;
+use crate::store::command::Reply;
 
 /// Leaves out the leases, which no rule of the queue reads.
 fn execute(store: &mut Store, step: Step) -> Input {

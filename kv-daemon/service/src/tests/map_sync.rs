@@ -1,16 +1,17 @@
 //! Which map the coordinator `a` proposes after it has asked `b` and `c`.
 
 use carp::{Change, ShardMap};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::store_id::StoreId;
 use raft_core::state_machine::StateMachine;
 
 use super::call::ms;
 use super::ownership::{map_after, map_of, set_map_command, to_cluster_name};
 use super::snapshot::position_at;
-use crate::internal::sharding::{
-    Absence, ClientAccess, Finding, Input, MapFile, MapSync, Step, StoreId,
-};
 use crate::sharding::Report;
-use crate::store::level::{LEVEL_FLOOR, MEMBER_ID_LEVEL, encode_raise};
+use crate::sharding::map_sync::{MapFile, MapSync};
+use crate::sharding::steps::{Absence, ClientAccess, Finding, Input, Step};
+use crate::store::level::{MEMBER_ID_LEVEL, encode_raise};
 use crate::store::shared::SharedStore;
 
 /// The map of the backup, and the one after `a` has given its slots away.

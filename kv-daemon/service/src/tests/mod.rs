@@ -45,16 +45,15 @@ mod undo;
 mod watch;
 
 use bytes::Bytes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ANSWERS_KEPT_FOR, ListQuery, ListShape, OperationResult, TransactionResult};
+use kv_api::transaction::Command;
 use proptest::prelude::*;
 
 use self::strategies::any_list_query;
-use crate as service;
-use crate::key_range::KeyRange;
-use crate::request::{
-    Condition, ListQuery, ListShape, OperationResult, Request, RevisionMatch, TransactionResult,
-};
-use crate::store::command::{Command, Reply};
-use crate::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
+use crate::request::{Condition, Request, RevisionMatch};
+use crate::store::command::{CommandRules, Reply};
+use crate::upkeep::{FREEZE_TIMEOUT, Upkeep};
 
 /// Settings for the store's periodic cleanup: the default durations, and no limit on the size of
 /// the history.

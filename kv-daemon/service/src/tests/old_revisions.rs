@@ -4,14 +4,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use kv_api::keys::{EventId, ListResult, Record};
+use kv_api::transaction::{KeyOrRange, Operation, Query, SortBy};
 use proptest::collection::vec;
 use raft_core::state_machine::SnapshotSource;
 
 use super::*;
-use crate::request::{EventId, ListResult, Record};
 use crate::store::Store;
-use crate::store::command::{KeyOrRange, Operation, encode_compact};
-use crate::store::query::{Query, SortBy};
+use crate::store::command::CommandEncoding;
+use crate::store::command::encode_compact;
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
 
 type Records = BTreeMap<Bytes, Record>;

@@ -1,16 +1,17 @@
 //! A node that only its rights protect is closed to other machines and to other hosts while they are off.
 
+use kv_api::failure::{Denial, Reason, Unready};
+use kv_api::text::tokens::TOKEN_PREFIX;
 use raft_core::state_machine::StateMachine;
 
 use super::snapshot::position_at;
-use crate::call::readiness::Readiness;
-use crate::internal::rights::{
-    Access, Applicant, Change, Denial, Entrance, EntryStep, Exemption, Outsider, Principal,
-    RIGHTS_LEVEL, ROOT, RightsCommand, Role, ShownToken, TOKEN_PREFIX, Token, Waits, with_rights,
+use crate::call::entrance::{
+    Applicant, Entrance, EntryStep, Exemption, Outsider, ShownToken, Waits,
 };
-use crate::request::Reason;
-use crate::request::Unready;
+use crate::call::readiness::Readiness;
+use crate::rights::{Access, Change, Principal, RIGHTS_LEVEL, ROOT, RightsCommand, Role, Token};
 use crate::store::level::encode_raise;
+use crate::store::rights::with_rights;
 use crate::store::shared::SharedStore;
 
 const DIGEST: [u8; 32] = [7; 32];

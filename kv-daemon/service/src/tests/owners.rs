@@ -1,5 +1,6 @@
 //! The fixed limits of the store, which one user has reached.
 
+use kv_api::transaction::Operation;
 use raft_core::state_machine::StateMachine;
 
 use super::files::{LAYOUT, apply_request, store_with};
@@ -10,7 +11,7 @@ use crate::quota::report::{command_to_delete, holder_of_quota};
 use crate::rights::{Access, Principal, Role};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_forget_answers, encode_with_idempotency_key};
-use crate::store::command::Operation;
+use crate::store::command::CommandEncoding;
 use crate::store::level::encode_raise;
 use crate::store::owners::{owner_name, user_of};
 use crate::store::shared::SharedStore;

@@ -7,6 +7,10 @@ use std::sync::Arc;
 
 use carp::shard_map::Epoch;
 use carp::{Change, ClusterName, MapRefused, Member, Ownership, ShardMap, SlotBits};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{ListQuery, ReadLevel};
+use kv_api::store_id::StoreId;
+use kv_api::transaction::{Compare, KeyOrRange, Operation, Predicate};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals;
 use raft_core::state_machine::StateMachine;
@@ -16,13 +20,12 @@ use super::call::{ms, proposal_applied};
 use super::snapshot::{collect_pieces, position_at, restore};
 use super::*;
 use crate::call::{Call, ForwardResult, Input, LEADER_WAIT_MAX, Limits, LocalView, Phase, Step};
-use crate::request::{Answer, Failure, ListQuery, Outcome, ReadLevel, Reason};
-use crate::store::command::{Compare, KeyOrRange, Operation, Predicate};
+use crate::request::Answer;
+use crate::store::command::CommandEncoding;
 use crate::store::level::{STORE_ID_LEVEL, encode_raise};
 use crate::store::map_order::MapOrder;
 use crate::store::ownership::{SetMap, WrongCluster};
 use crate::store::shared::SharedStore;
-use crate::store::store_id::StoreId;
 use crate::store::{LeaseCommand, Store};
 
 const ME: NodeId = NodeId(1);
@@ -505,7 +508,7 @@ fn ids_and_pins_have_no_effect_below_their_level() {
     let (mut pinned, id) = (map_of(&["a", "b"]), Some(StoreId::new(7)));
     pinned.pin(b"k", &to_cluster_name("a")).unwrap();
     let mut plain = pinned.clone();
-    carp::internal::drop_pins(&mut plain);
+    plain.drop_pins();
     for (level, has_effect) in [(STORE_ID_LEVEL - 1, false), (STORE_ID_LEVEL, true)] {
         let [none, with_id, with_pin] =
             [(&plain, None), (&plain, id), (&pinned, None)].map(|(map, id)| {
@@ -526,10 +529,10 @@ fn ids_and_pins_have_no_effect_below_their_level() {
 /// of this cluster, and began too late in the cluster of its key.
 #[test]
 fn a_watch_that_is_older_than_the_first_map_follows_its_key_from_where_it_was() {
-    use crate::internal::{WatchDispatcher, WatchRegistration, Watches};
-    use crate::request::EventId;
+    use crate::watch::registry::{WatchDispatcher, WatchRegistration, Watches};
     use crate::watch::subscription::WatchSource;
     use crate::watch::{Interruption, Watch};
+    use kv_api::keys::EventId;
 
     let (mut store, watches) = (SharedStore::new(), Arc::<Watches>::default());
     let mut dispatcher = WatchDispatcher::new(watches.clone(), &store);

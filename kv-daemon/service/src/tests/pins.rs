@@ -1,12 +1,14 @@
 //! What readers may keep alive, and what they see while a snapshot replaces the store.
 
+use kv_api::failure::Reason;
+use kv_api::keys::ReadLevel;
 use raft_core::state_machine::{RestoreStep, StateMachine};
 use raft_core::types::{LogPosition, Time};
 
 use super::files::{LAYOUT, store_with};
 use super::{bytes, encode_as_command, put};
 use crate::call::{Call, Limits};
-use crate::request::{Answer, ReadLevel, Reason, Request};
+use crate::request::{Answer, Request};
 use crate::store::command::encode_compact;
 use crate::store::shared::SharedStore;
 

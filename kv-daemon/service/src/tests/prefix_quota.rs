@@ -1,5 +1,8 @@
 //! Which writes the quota of a prefix refuses, and how quotas are changed and spread.
 
+use kv_api::failure::{Denial, Failure, OverQuota, Reason};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::transaction::{KeyOrRange, Operation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Time};
 
@@ -7,13 +10,13 @@ use super::files::{LAYOUT, store_with};
 use super::quota::step_as_leader;
 use super::*;
 use crate::call::{Call, Input, Limits, Step};
-use crate::internal::rights::{Change, Denial, Rights, RightsCommand, prefix_quotas};
 use crate::quota::Meter;
 use crate::quota::holds::release_abandoned_room;
-use crate::request::{Failure, OverQuota, Reason};
-use crate::store::command::{KeyOrRange, Operation};
-use crate::store::level::{LEVEL_FLOOR, encode_raise};
+use crate::rights::{Change, Rights, RightsCommand};
+use crate::store::command::CommandRules;
+use crate::store::level::encode_raise;
 use crate::store::ordered_map::VISITS;
+use crate::store::prefix_usage::prefix_quotas;
 use crate::store::shared::SharedStore;
 use crate::upload::StreamedPut;
 

@@ -3,12 +3,13 @@
 //! of random requests with those of etcd.
 
 use bytes::Bytes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, Expiry};
+use kv_api::transaction::{Command, Operation, Query, SortBy};
 use raft_core::state_machine::SnapshotSource;
 
-use crate::key_range::KeyRange;
-use crate::request::{EventId, Expiry};
-use crate::store::command::{Abort, Command, Operation, Reply, encode_compact};
-use crate::store::query::{Query, SortBy};
+use crate::store::command::CommandEncoding;
+use crate::store::command::{Abort, Reply, encode_compact};
 use crate::store::snapshot::{SnapshotDecoder, SnapshotEncoder};
 use crate::store::{LeaseCommand, Store};
 

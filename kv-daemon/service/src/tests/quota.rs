@@ -1,5 +1,7 @@
 //! Tests of the quota: which writes a full store refuses.
 
+use kv_api::failure::Reason;
+use kv_api::transaction::Operation;
 use raft_core::types::{NodeId, Term, Time};
 
 use super::files::{LAYOUT, apply_request, store_with};
@@ -7,8 +9,8 @@ use super::*;
 use crate::call::admission::Admission;
 use crate::call::{Call, Input, Limits, LocalView, Phase, Step};
 use crate::quota::{Meter, needs_more_memory};
-use crate::request::{LeaseAction, Reason};
-use crate::store::command::Operation;
+use crate::request::LeaseAction;
+use crate::store::command::CommandRules;
 use crate::store::shared::SharedStore;
 use crate::upload::StreamedPut;
 
@@ -23,7 +25,7 @@ fn writes_that_free_memory_need_no_room() {
     let transaction = |then: Vec<Operation>| Command { then, ..Command::default() }.into_request();
     let put_operation =
         |key: &str, value: &str| Operation::Put { key: bytes(key), value: bytes(value) };
-    let delete_a = Operation::Delete(crate::store::command::KeyOrRange::One(bytes("a")));
+    let delete_a = Operation::Delete(kv_api::transaction::KeyOrRange::One(bytes("a")));
     let nested_transaction = Command { then: vec![put_operation("b", "1")], ..Command::default() };
     let grant = LeaseAction::Grant { id: 0, ttl_ms: 1000 };
     for (request, should_need_memory) in [

@@ -5,7 +5,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::NodeId;
 
 use super::snapshot::position_at;
-use crate::internal::Roster;
+use crate::admin::roster::Roster;
 use crate::store::command::Reply;
 use crate::store::level::encode_raise;
 use crate::store::reservations::ReservationCommand::{self, Cancel, Claim, Move, Reserve};

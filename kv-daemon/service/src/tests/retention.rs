@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use kv_api::keys::EventId;
+use kv_api::transaction::{KeyOrRange, Operation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::Time;
 
 use super::files::store_with;
 use super::snapshot::position_at;
 use super::*;
-use crate::request::EventId;
 use crate::retention::Retention;
-use crate::store::command::{KeyOrRange, Operation};
+use crate::store::command::CommandEncoding;
 use crate::store::files::Layout;
 use crate::store::shared::SharedStore;
 use crate::watch::Watch;

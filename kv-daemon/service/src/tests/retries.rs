@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kv_api::transaction::{KeyOrRange, Operation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
 
@@ -12,7 +13,8 @@ use super::*;
 use crate::request::LeaseAction;
 use crate::store::LogCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{KeyOrRange, Operation};
+use crate::store::command::CommandEncoding;
+use crate::store::command::CommandRules;
 use crate::store::shared::SharedStore;
 
 /// Adds the idempotency key `key` to a put or delete.
@@ -62,7 +64,7 @@ fn a_refused_write_does_not_use_up_its_idempotency_key() {
     let mut store = SharedStore::new();
     let then = vec![Operation::Expire {
         key: bytes("a"),
-        expiry: crate::request::Expiry::WithLease { id: 7 },
+        expiry: kv_api::keys::Expiry::WithLease { id: 7 },
     }];
     let command = Command { then, ..Command::default() }.encode();
     let command = encode_with_idempotency_key(&bytes("x"), &command, ValuesInAnswer::Keep);

@@ -1,14 +1,19 @@
+use kv_api::failure::{Denial, Unready};
+use kv_api::json::rights::Modes;
+use kv_api::transaction::{KeyOrRange, Operation};
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
+use crate::call::entrance::*;
 use crate::call::entrance::{Applicant, Entrance, EntryStep, Exemption, Waits};
 use crate::call::readiness::Readiness;
-use crate::internal::rights::*;
 use crate::request::Answer;
-use crate::request::Unready;
-use crate::store::command::{KeyOrRange, Operation};
+use crate::rights::*;
+use crate::store::command::CommandEncoding;
+use crate::store::command::CommandRules;
 use crate::store::level::encode_raise;
+use crate::store::rights::{renew_rights, with_rights};
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::SnapshotEncoder;
 
@@ -92,7 +97,7 @@ fn write_does_not_include_read() {
 
 #[test]
 fn from_level_11_a_writer_may_ask_whether_its_key_has_a_lease() {
-    use crate::store::command::{Compare, Predicate, RecordField, Relation};
+    use kv_api::transaction::{Compare, Predicate, RecordField, Relation};
     for (level, key, field, number, is_allowed) in [
         (11, "pay/a", RecordField::Lease, 0, true),
         (11, "shared/a", RecordField::Lease, 0, true),

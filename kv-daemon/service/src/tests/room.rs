@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::internal::room::{Effect, Limit, Size, order};
+use crate::call::room::{Effect, Limit, Size, order};
 
 fn any_size() -> impl Strategy<Value = Option<Size>> {
     proptest::option::of((0..600usize).prop_map(|value_bytes| Size { value_bytes, has_ttl: false }))

@@ -3,16 +3,20 @@
 use std::ops::ControlFlow;
 
 use carp::{Change, ClusterName, ShardMap};
+use kv_api::failure::Outcome;
+use kv_api::json::keys::FolderPage;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::ListResult;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 
 use super::ownership::{map_after, map_of, set_map_command, to_cluster_name};
 use super::*;
 use crate::call::ForwardResult;
-use crate::internal::{ListStep, Listing, Position, RangeDelete};
-use crate::key_range::KeyRange;
-use crate::request::{Answer, ListResult, Outcome};
+use crate::request::Answer;
+use crate::sharding::scatter::{ListStep, Listing, Position, RangeDelete};
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
-use crate::store::folders::FolderPage;
+use crate::store::command::CommandEncoding;
+use crate::store::folders::FolderPageOf;
 
 fn store_of(cluster: &str, map: &ShardMap) -> Store {
     let mut store = Store::default();

@@ -1,6 +1,7 @@
 //! Snapshots of the store: writing them as pieces, and restoring them. The module
 //! `store::snapshot` describes the format. The byte offsets in these tests follow from that format.
 
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use proptest::prelude::*;
 use raft_core::state_machine::{
     Malformed, PIECE_BYTES_MAX, RestoreStep, SnapshotSource, StateMachine,
@@ -10,7 +11,7 @@ use twox_hash::XxHash64;
 
 use super::command::any_command;
 use super::*;
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::command::CommandEncoding;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::PIECE_BYTES;
 

@@ -1,5 +1,6 @@
 //! Tests of what the store tells Raft about disk space.
 
+use kv_api::transaction::{KeyOrRange, Operation};
 use raft_core::state_machine::SpacePriority::{Essential, FreesLittle, FreesSpace, Ordinary};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Term};
@@ -9,7 +10,8 @@ use super::strategies::any_command;
 use super::*;
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{KeyOrRange, Operation, encode_compact};
+use crate::store::command::CommandEncoding;
+use crate::store::command::encode_compact;
 use crate::store::control::{CONTROL_LEVEL, Control};
 use crate::store::level::encode_raise;
 use crate::store::shared::SharedStore;

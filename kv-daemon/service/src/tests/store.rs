@@ -1,14 +1,14 @@
 //! Tests of the store: revisions, transactions, lists, and memory use.
 
+use kv_api::failure::Reason;
+use kv_api::keys::{ListQuery, ListShape, Record};
+use kv_api::transaction::{Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
 use proptest::prelude::*;
 
 use super::strategies::{any_command, any_query};
 use super::*;
-use crate::request::{ListQuery, ListShape, Reason, Record};
-use crate::store::command::{
-    Abort, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation, TRANSACTION_BYTES_MAX,
-    encode_compact,
-};
+use crate::store::command::CommandEncoding;
+use crate::store::command::{Abort, CommandRules, TRANSACTION_BYTES_MAX, encode_compact};
 use crate::store::{LIST_BYTES_MAX, Store};
 
 pub fn store_of(requests: &[Request]) -> Store {

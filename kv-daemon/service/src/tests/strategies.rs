@@ -1,15 +1,13 @@
 //! Generates transactions and list queries for property tests. `sim-tests/tests/reference` includes
-//! this file too, so it uses only public items, and its parent says what `service` is.
+//! this file too, so it uses only `kv-api`.
 
 use bytes::Bytes;
-use proptest::prelude::*;
-
-use super::service::key_range::KeyRange;
-use super::service::request::{Expiry, ListQuery, ListShape};
-use super::service::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, ListQuery, ListShape};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, Query, RecordField, Relation, SortBy,
 };
-use super::service::store::query::{Query, SortBy};
+use proptest::prelude::*;
 
 /// A few keys with common prefixes. The store keeps short keys inline (without a heap allocation),
 /// so there are both short and long keys.

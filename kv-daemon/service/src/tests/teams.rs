@@ -1,5 +1,9 @@
 //! A team within its quota is not refused because another one leaks.
 
+use kv_api::failure::{Denial, Reason};
+use kv_api::json::rights::Modes;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{KeyOrRange, Operation};
 use proptest::collection::vec;
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::state_machine::StateMachine;
@@ -12,19 +16,17 @@ use super::*;
 use crate::call::rights::with_user;
 use crate::call::view::Viewer;
 use crate::call::{Call, Input, Limits, Step};
-use crate::internal::can_stream;
-use crate::internal::rights::{
-    Change, Denial, Modes, Principal, Proof, RightsCommand, prefix_quotas,
-};
 use crate::quota::Meter;
 use crate::quota::report::{holder_of_unclaimed_room, use_of_unclaimed_room};
-use crate::request::Reason;
-use crate::request::{Expiry, LeaseAction};
-use crate::store::command::{KeyOrRange, Operation};
+use crate::request::LeaseAction;
+use crate::rights::{Change, Principal, Proof, RightsCommand};
+use crate::store::command::CommandRules;
 use crate::store::files::Layout;
 use crate::store::level::{LEVEL_MAX, encode_raise};
+use crate::store::prefix_usage::prefix_quotas;
 use crate::store::shared::SharedStore;
 use crate::upload::StreamedPut;
+use crate::upload::streamed::can_stream;
 
 const LAYOUT: Layout = Layout { threshold_bytes: 1024, chunk_bytes: 2048 };
 const QUOTA: u64 = 256 << 10;

@@ -1,13 +1,14 @@
 //! Which time to live is shown for a record, also after the key has changed.
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, Expiry, ListQuery};
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
 
 use super::bytes;
-use crate::key_range::KeyRange;
-use crate::request::{EventId, Expiry, ListQuery};
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation};
+use crate::store::command::CommandEncoding;
 use crate::store::leases::LeaseCommand;
 use crate::store::level::{EXPIRY_EVENT_LEVEL, encode_raise};
 use crate::store::shared::SharedStore;

@@ -3,19 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListQuery};
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
 
-use crate::internal::history::{Obstacle, UndoPlan, UndoScope, UntouchedKeys, summarize};
-use crate::internal::size_of_range;
-use crate::key_range::KeyRange;
-use crate::request::{EventId, ListQuery};
 use crate::store::Store;
-use crate::store::command::{Command, KeyOrRange, Operation, encode_compact};
+use crate::store::command::CommandEncoding;
+use crate::store::command::encode_compact;
+use crate::store::folders::size_of_range;
 use crate::store::level::encode_raise;
+use crate::store::revisions::summarize;
 use crate::store::shared::SharedStore;
+use crate::store::undo::{Obstacle, UndoPlan, UntouchedKeys};
 
 fn any_operation() -> impl Strategy<Value = Operation> {
     let key = || "[ab]{1,3}".prop_map(Bytes::from);

@@ -5,15 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::Operation;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogPosition, Time};
 
 use super::*;
-use crate::internal::{Batching, Subscription, WatchEnd, WatchOptions, WatchSource, WatchStep};
-use crate::request::{Event, EventId};
 use crate::store::Compacted;
-use crate::store::command::{Operation, encode_compact};
+use crate::store::command::CommandEncoding;
+use crate::store::command::encode_compact;
 use crate::store::shared::SharedStore;
+use crate::watch::batching::Batching;
+use crate::watch::subscription::{Subscription, WatchEnd, WatchOptions, WatchSource, WatchStep};
 use crate::watch::{Interruption, Watch};
 
 #[derive(Default)]

@@ -10,13 +10,15 @@
 
 mod pace;
 mod proposal;
-pub(crate) mod streamed;
-pub(crate) mod turns;
+pub mod streamed;
+pub mod turns;
 
 pub use self::pace::{CHUNKS_PER_ENTRY_MAX, ENTRIES_IN_FLIGHT, Pace};
 pub use self::proposal::Proposal;
 pub use self::streamed::StreamedPut;
-use crate::request::Reason;
+use kv_api::failure::Reason;
+
+use crate::store::command::CommandRules;
 use crate::store::files::FileCommand;
 
 /// Checks a command that another node has sent for its [`StreamedPut`].

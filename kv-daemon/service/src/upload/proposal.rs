@@ -3,15 +3,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use kv_api::failure::Reason;
+use kv_api::transaction::Command;
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 
-use crate::request::Reason;
 use crate::rights::Principal;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{Command, Reply};
+use crate::store::command::{CommandEncoding, Reply};
 use crate::store::entry::Entry;
-use crate::store::files::{FileCommand, Finish, Layout};
+use crate::store::files::{CommandValues, FileCommand, Finish, Layout};
 use crate::store::moves::{MoveCommand, with_values_taken};
 use crate::store::ownership::WrongCluster;
 use crate::store::{LogCommand, Store};

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::SlotState;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::transaction::{Command, Operation};
 use twox_hash::XxHash64;
 
 use crate::call::answer_of;
 use crate::quota::Meter;
 use crate::reader::{put_varint, varint_length};
-use crate::request::{Answer, Failure, Outcome, Reason, Request};
+use crate::request::{Answer, Request};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{Command, Operation, Reply};
-use crate::store::files::{FileCommand, Finish, Layout};
+use crate::store::command::{CommandEncoding, CommandRules, Reply};
+use crate::store::files::{CommandValues, FileCommand, Finish, Layout, OrdersValues};
 use crate::store::shared::SharedStore;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -1,6 +1,8 @@
 //! How the events of a watch are grouped for sending, and how much memory a group takes.
 
-use crate::request::Event;
+use kv_api::keys::Event;
+
+use crate::reference::Reference;
 
 /// How much a watch may hold without reserving memory, while its client does not read.
 const UNRESERVED_BYTES_MAX: usize = 64 << 10;
@@ -103,7 +105,7 @@ fn memory_for_fragments(events: &[Event]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::EventId;
+    use kv_api::keys::EventId;
 
     /// Regression: the estimate used to count a fixed size per event and leave out the keys.
     #[test]

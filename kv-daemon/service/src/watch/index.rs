@@ -10,10 +10,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
 
 use super::signal::Signal;
-use crate::key_range::KeyRange;
-use crate::request::EventId;
 
 /// The watches of one key or prefix. Each is stored as the signal that wakes it, under its id.
 #[derive(Debug, Default)]

@@ -11,19 +11,18 @@
 //! position. A watch of several slots returns the changes that happen in this cluster, and the
 //! module `merger` joins those of all clusters.
 
-pub(crate) mod batching;
+pub mod batching;
 mod index;
-pub(crate) mod merger;
-pub(crate) mod notice;
-pub(crate) mod position;
+pub mod notice;
 mod pre_compaction_copies;
-pub(crate) mod registry;
+pub mod registry;
 mod signal;
-pub(crate) mod subscription;
+pub mod subscription;
 
-use crate::key_range::KeyRange;
-use crate::request::{Event, EventId};
-use crate::store::command::routing_key;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+
 use crate::store::moves::boundaries::Boundary;
 use crate::store::shared::SharedStore;
 use crate::store::{Compacted, Store};

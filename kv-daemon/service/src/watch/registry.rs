@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
 use raft_core::internal::Lag;
 use raft_core::types::{NodeId, Time};
 
@@ -18,8 +20,7 @@ use super::pre_compaction_copies::PreCompactionCopies;
 use super::signal::Signal;
 use super::subscription::WatchSource;
 use super::{Interruption, Watch};
-use crate::key_range::KeyRange;
-use crate::request::{Event, EventId};
+use crate::store::command::CommandRules;
 use crate::store::shared::{SharedStore, StoreNotice};
 
 /// How many changes are processed each time the store is locked.
@@ -267,7 +268,7 @@ mod tests {
     use super::*;
     use crate::request::{Condition, Request};
     use crate::store::Compacted;
-    use crate::store::command::Command;
+    use kv_api::transaction::Command;
 
     /// The encoded command that removes the changes before revision 3 from the history.
     const COMPACT_TO_3: Bytes = Bytes::from_static(&[4, 3]);

@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_api::failure::Reason;
+use kv_api::json::rights::Modes;
+use kv_api::keys::{Event, EventId};
 use raft_core::types::Time;
 
 use super::batching::Batching;
 use super::{Interruption, Watch};
 use crate::call::view::Viewer;
-use crate::request::{Event, EventId, Reason};
-use crate::rights::Modes;
 use crate::store::shared::SharedStore;
 
 /// The node that serves a watch. The defaults are those of a node that only has a store.

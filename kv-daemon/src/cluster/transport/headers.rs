@@ -6,15 +6,13 @@
 
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
-use kv_client::json::problem::ProblemJson;
+use kv_api::json::problem::ProblemJson;
+use raft_core::bootstrap::{PROTOCOL_VERSION, hex_id};
 use raft_core::transport::stream::PeerLink;
 use raft_core::types::{ClusterId, NodeId};
 use serde_json::json;
 use warp::http::StatusCode;
 use warp::reply::Response;
-
-use raft_core::bootstrap::PROTOCOL_VERSION;
-use raft_core::bootstrap::hex_id;
 
 /// The cluster of the sender: 16 hex digits.
 const KV_CLUSTER: HeaderName = HeaderName::from_static("kv-cluster");

@@ -5,19 +5,20 @@ use std::future::Future;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use http_body_util::{BodyExt, Limited, StreamBody, combinators::BoxBody};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body, Frame};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use kv_client::internal::connect::connect;
+use kv_client::internal::stream::Stream;
+use kv_client::internal::tls_errors::{NEEDS_TLS, Side};
+use kv_client::tls::ClientTls;
 
 use crate::cluster::transport::headers::problem_detail;
 use crate::cluster::transport::peer::Peer;
 use crate::cluster::transport::queue::QueueBody;
 use crate::cluster::transport::shared::Shared;
-use kv_client::connect::connect;
-use kv_client::stream::Stream;
-use kv_client::tls::ClientTls;
-use kv_client::tls_errors::{NEEDS_TLS, Side};
 
 pub(crate) type RequestBody = BoxBody<Bytes, std::convert::Infallible>;
 pub(crate) type RequestSender = hyper::client::conn::http1::SendRequest<RequestBody>;

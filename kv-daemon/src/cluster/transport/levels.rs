@@ -3,8 +3,8 @@
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::admin::rise::{Answer, can_talk_to, too_old};
-use kv_service::store::level::LEVEL_FLOOR;
 use raft_core::bootstrap::hex_id;
 use raft_core::level::LevelReport;
 use raft_core::storage::LevelMark;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::try_join;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
-use kv_client::tls_errors::NEEDS_TLS;
+use kv_client::internal::tls_errors::NEEDS_TLS;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;

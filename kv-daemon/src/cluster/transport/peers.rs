@@ -7,6 +7,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_api::failure::Failure;
+use kv_service::call::ForwardResult;
+use kv_service::request::Answer;
+use kv_service::rights::Envelope;
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::Handle;
@@ -20,9 +24,6 @@ use crate::cluster::transport::forwarding;
 use crate::cluster::transport::levels::Program;
 use crate::cluster::transport::peer::PeerStats;
 use crate::cluster::transport::shared::{Shared, lock};
-use kv_service::call::ForwardResult;
-use kv_service::internal::rights::Envelope;
-use kv_service::request::{Answer, Failure};
 
 /// The Raft node that sends and receives through this transport.
 pub trait LocalNode: Send + Sync + 'static {
@@ -201,6 +202,6 @@ where
     }
 
     fn is_slow_peer(&self, id: NodeId) -> bool {
-        raft_core::internal::slow_nodes(self).iter().any(|it| it.id == id)
+        self.slow_nodes().iter().any(|it| it.id == id)
     }
 }

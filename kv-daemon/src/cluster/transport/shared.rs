@@ -250,7 +250,9 @@ async fn probe_peer(shared: Arc<Shared>, peer: Arc<Peer>) {
     if let Some(address) = shared.look_up_address(&peer) {
         for pause in PAUSES {
             sleep(pause).await;
-            let Err(error) = kv_client::connect::connect(&address, None).await else { continue };
+            let Err(error) = kv_client::internal::connect::connect(&address, None).await else {
+                continue;
+            };
             peer.record_unreachable(&error.message);
             is_gone = error.is_port_closed;
             break;

@@ -16,6 +16,8 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::Bytes;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use kv_client::internal::connect::configure_socket;
+use kv_client::internal::stream::Stream;
 use log::warn;
 use raft_core::message::Message;
 use raft_core::transport::stream::{Incoming, Outgoing};
@@ -27,8 +29,6 @@ use tokio_rustls::TlsStream;
 
 use crate::cluster::transport::shared::lock;
 use crate::connection::timeouts::TimedStream;
-use kv_client::connect::configure_socket;
-use kv_client::stream::Stream;
 
 /// If more bytes than this are queued, the sending thread leaves them all to the writing task.
 /// Writing that much would keep the thread from sending its next message, perhaps a heartbeat.

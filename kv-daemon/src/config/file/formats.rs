@@ -2,9 +2,9 @@
 
 use std::fs::File;
 
+use kv_api::text::json::{self, Fields};
+use kv_api::text::{self, at_line, env, is_blank};
 use kv_service::etcd_flags::flag_of_variable;
-use kv_service::text::json::{self, Fields};
-use kv_service::text::{self, at_line, env, is_blank};
 use serde_json::Value;
 
 /// A longer name is not quoted in a message: it may be a secret in base64, which ends with `=`.

@@ -2,7 +2,7 @@
 //! of `GET /config`, which names some settings differently than the flags do, and hides paths.
 
 use clap::ArgMatches;
-use kv_service::text::{at_line, bare_address, parse_bool, without_secrets};
+use kv_api::text::{at_line, bare_address, parse_bool, without_secrets};
 use raft_core::bootstrap::address::split_address;
 use serde_json::Value;
 

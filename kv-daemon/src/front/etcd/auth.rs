@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_client::token::Credentials;
+use kv_api::failure::Denial;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_client::internal::token::Credentials;
 use kv_proto::permission::Type;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -14,14 +17,12 @@ use kv_proto::{
     AuthUserGrantRoleRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthenticateRequest,
     AuthenticateResponse, HeaderResponse, Permission,
 };
-use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Change, Denial, Modes, Principal, Rights, Role};
-use kv_service::key_range::KeyRange;
+use kv_service::call::readiness::Purpose;
+use kv_service::rights::{Change, Principal, Rights, Role};
 
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::canceled;
-use super::errors::{status_from_denial, status_from_failure, status_from_reason};
+use super::errors::{canceled, status_from_denial, status_from_failure, status_from_reason};
 use crate::lifecycle::Stage;
 use crate::node::admin::passwords::decode_hash;
 use crate::node::admin::rights::change;

@@ -7,6 +7,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
+use kv_api::json::top::ClientLoad;
+use kv_proto::encoding::{Encoding, Message};
+use kv_proto::lengths::frame_with_lengths;
+use kv_proto::status::{Code, Status};
 use tokio::time::timeout;
 
 use super::context::Context;
@@ -17,10 +21,6 @@ use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
-use kv_client::internal::top::ClientLoad;
-use kv_proto::encoding::{Encoding, Message};
-use kv_proto::lengths::frame_with_lengths;
-use kv_proto::status::{Code, Status};
 
 /// A message above this size is encoded or decoded on another thread. This applies to
 /// responses in JSON, and to the request of a unary call (a call with one request and one response).

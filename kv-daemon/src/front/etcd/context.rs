@@ -6,15 +6,30 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_api::failure::Failure;
+use kv_api::headers::{FORWARDED, IDEMPOTENCY_KEY};
+use kv_api::json::top::ClientLoad;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::ReadLevel;
+use kv_api::text::tokens::LOGIN_PREFIX;
+use kv_api::transaction::routing_key;
+use kv_proto::ResponseHeader;
+use kv_proto::encoding::Encoding;
+use kv_proto::status::{Code, Status};
+use kv_service::call::readiness::Purpose;
+use kv_service::reference::Records;
+use kv_service::request::{Answer, Request};
+use kv_service::rights::{Principal, Proof};
+use kv_service::sharding::scatter::several_clusters;
+use kv_service::store::Store;
 use warp::http::header::AUTHORIZATION;
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::errors::{
     several_clusters_error, status_from_denial, status_from_failure, status_from_reason,
 };
-use super::leases;
 use super::methods::Method;
-use super::retries;
+use super::{leases, retries};
 use crate::connection::allowance::{ConnectionAllowance, Reservation};
 use crate::connection::tls::Caller;
 use crate::front::large_values::{Form, LargeValues};
@@ -25,20 +40,6 @@ use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::telemetry::load::Source;
-use kv_client::headers::{FORWARDED, IDEMPOTENCY_KEY};
-use kv_client::internal::top::ClientLoad;
-use kv_proto::ResponseHeader;
-use kv_proto::encoding::Encoding;
-use kv_proto::status::{Code, Status};
-use kv_service::internal::Purpose;
-use kv_service::internal::rights::{LOGIN_PREFIX, Principal, Proof};
-use kv_service::internal::several_clusters;
-use kv_service::key_range::KeyRange;
-use kv_service::reference::Records;
-use kv_service::request::Failure;
-use kv_service::request::{Answer, ReadLevel, Request};
-use kv_service::store::Store;
-use kv_service::store::command::routing_key;
 
 /// How long a request may take, as in etcd. A client that wants a shorter timeout has to cancel the
 /// call itself.

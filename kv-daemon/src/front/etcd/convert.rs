@@ -3,14 +3,12 @@
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{KEY_BYTES_MAX, ListResult, ListShape, Record};
+use kv_api::transaction::{KeyOrRange, Query, SortBy};
 use kv_proto::range_request::{SortOrder, SortTarget};
 use kv_proto::status::Status;
 use kv_proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{KEY_BYTES_MAX, ListResult, ListShape, Record};
-use kv_service::store::command::KeyOrRange;
-use kv_service::store::query::{Query, SortBy};
 
 /// Checks that the length of `key` is valid, and returns the key.
 pub fn checked_key(key: &Bytes) -> Result<Bytes, Status> {

@@ -1,13 +1,12 @@
 //! Converts each failure to the status code and message that etcd clients expect.
 
 use carp::ClusterName;
+use kv_api::failure::{DAMAGED_VALUE, Failure, Outcome, Reason, SEVERAL_CLUSTERS};
+use kv_proto::status::{Code, Status};
+use kv_service::admin::{AdminError, Class, Refusal};
 
 use crate::connection::body::BodyError;
 use crate::node::access::Denial;
-use kv_proto::status::{Code, Status};
-use kv_service::admin::{AdminError, Class, Refusal};
-use kv_service::request::{DAMAGED_VALUE, SEVERAL_CLUSTERS};
-use kv_service::request::{Failure, Outcome, Reason};
 
 /// The error for a failed request. A write that may have been applied gets one of etcd's "timed
 /// out" errors, because etcd clients do not retry after a timeout. A retry could apply the write

@@ -10,6 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use kv_api::text::tokens::mask_tokens;
+use kv_proto::encoding::{Encoding, take_json_message};
+use kv_proto::status::{Code, Status};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -31,9 +34,6 @@ use crate::connection::timeouts::PhaseTimer;
 use crate::connection::tls::Caller;
 use crate::front::shared::Shared;
 use crate::spawn;
-use kv_proto::encoding::{Encoding, take_json_message};
-use kv_proto::status::{Code, Status};
-use kv_service::internal::rights::mask_tokens;
 
 const QUIET_STREAM_DELAY: Duration = Duration::from_millis(250);
 /// A client that has closed its sending side may still wait for its login, but looks like one that is gone.

@@ -10,6 +10,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
+use kv_api::text::tokens::mask_tokens;
+use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
+use kv_proto::encoding::{Encoding, take_frame};
+use kv_proto::status::{Code, Status};
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 use warp::http::header::CONTENT_TYPE;
@@ -28,10 +32,6 @@ use crate::front::cluster_id::{self, IdMismatch};
 use crate::front::shared::Shared;
 use crate::node::KvNode;
 use crate::spawn;
-use kv_client::grpc::{GRPC_CONTENT_TYPE, insert_status};
-use kv_proto::encoding::{Encoding, take_frame};
-use kv_proto::status::{Code, Status};
-use kv_service::internal::rights::mask_tokens;
 
 /// The approximate memory for a call's task, its stream and a short response. The memory for the
 /// call's request messages is reserved separately.

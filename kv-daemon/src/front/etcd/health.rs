@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_proto::health_check_response::ServingStatus;
+use kv_proto::status::{Code, Status};
+use kv_proto::{HealthCheckRequest, HealthCheckResponse};
+use kv_service::call::readiness::Purpose;
 use tokio::time::sleep;
 
 use super::call::Call;
@@ -10,10 +14,6 @@ use super::context::Context;
 use super::errors::canceled;
 use crate::lifecycle::Stage;
 use crate::node::observe::status::fatal_failure;
-use kv_proto::health_check_response::ServingStatus;
-use kv_proto::status::{Code, Status};
-use kv_proto::{HealthCheckRequest, HealthCheckResponse};
-use kv_service::internal::Purpose;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

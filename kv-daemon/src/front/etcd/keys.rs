@@ -3,10 +3,7 @@
 
 use std::sync::Arc;
 
-use super::context::Context;
-use super::errors::unexpected_answer;
-use super::{convert, scatter, transaction};
-use crate::front::large_values::LargeValues;
+use kv_api::keys::ReadLevel;
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
 use kv_proto::status::Status;
@@ -14,7 +11,12 @@ use kv_proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RequestOp, ResponseHeader, TxnRequest,
 };
-use kv_service::request::{Answer, Condition, ReadLevel, Request};
+use kv_service::request::{Answer, Condition, Request};
+
+use super::context::Context;
+use super::errors::unexpected_answer;
+use super::{convert, scatter, transaction};
+use crate::front::large_values::LargeValues;
 
 pub async fn put(
     context: Arc<Context>,

@@ -12,23 +12,23 @@ use bytes::Bytes;
 use carp::Ownership;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tokio::time::sleep;
-
-use super::call::Call;
-use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
-use crate::node::leases::LeaseError;
+use kv_api::failure::Failure;
+use kv_api::keys::{LIST_ITEMS_MAX, LeaseInfo, TTL_MS_RANGE};
 use kv_proto::status::{Code, Status};
 use kv_proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use kv_service::internal::sharding::lease_id_for;
-
-use kv_service::request::Failure;
-use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, Request, TTL_MS_RANGE};
+use kv_service::request::{Answer, LeaseAction, Request};
+use kv_service::sharding::lease_ids::lease_id_for;
 use raft_core::node::random_bits;
+use tokio::time::sleep;
+
+use super::call::Call;
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
+use crate::node::leases::LeaseError;
 
 /// How many leases of one keep-alive stream are renewed at a time. For a renewal, the leader must
 /// confirm with a round of heartbeats that it still leads. Concurrent renewals share one round.

@@ -4,18 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
-
-use super::call::Call;
-use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::{canceled, status_from_denial, status_from_failure, unexpected_answer};
-use super::retries;
-use super::transaction::{MEMORY_PER_OPERATION_BYTES, request_for_whole_store};
-use super::{convert, keys};
-use crate::node::RequestOrigin;
-use crate::node::watches::WatchRegistration;
-use crate::spawn;
+use kv_api::failure::{Failure, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::OperationResult;
+use kv_api::lock::Place;
+use kv_api::transaction::{Command, Operation};
 use kv_proto::range_request::SortTarget;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -23,13 +16,21 @@ use kv_proto::{
     LeaderRequest, LeaderResponse, LockRequest, LockResponse, ProclaimRequest, RangeRequest,
     ResignRequest, UnlockRequest,
 };
-use kv_service::internal::lock::{
-    CHECK_INTERVAL, Contender, Input, LockError, Place, Step, Won, proclaimed_at, queue_range,
+use kv_service::lock::{
+    CHECK_INTERVAL, Contender, Input, LockError, Step, Won, proclaimed_at, queue_range,
 };
-use kv_service::key_range::KeyRange;
-use kv_service::request::Reason;
-use kv_service::request::{Answer, Failure, OperationResult, Request};
-use kv_service::store::command::{Command, Operation};
+use kv_service::request::{Answer, Request};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::call::Call;
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::{canceled, status_from_denial, status_from_failure, unexpected_answer};
+use super::transaction::{MEMORY_PER_OPERATION_BYTES, request_for_whole_store};
+use super::{convert, keys, retries};
+use crate::node::RequestOrigin;
+use crate::node::watches::WatchRegistration;
+use crate::spawn;
 
 /// About the memory of a contender's task.
 const TASK_BYTES: usize = 8 << 10;

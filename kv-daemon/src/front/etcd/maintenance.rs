@@ -7,6 +7,16 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery, ReadLevel, Record};
+use kv_proto::alarm_request::AlarmAction;
+use kv_proto::status::{Code, Status};
+use kv_proto::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
+    StatusRequest, StorageStatusResponse,
+};
+use kv_service::store::Store;
+use kv_service::store::pins::Pinned;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX};
 use super::context::{Context, REQUEST_TIMEOUT};
@@ -17,16 +27,6 @@ use crate::node::access::Role;
 use crate::node::admin::backup::take_snapshot;
 use crate::node::observe::etcd_version::EtcdVersion;
 use crate::node::value_reader::ValueReader;
-use kv_proto::alarm_request::AlarmAction;
-use kv_proto::status::{Code, Status};
-use kv_proto::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    DowngradeInfo, HashKvRequest, HashKvResponse, HashRequest, HashResponse, SnapshotPart,
-    StatusRequest, StorageStatusResponse,
-};
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ReadLevel, Record};
-use kv_service::store::Store;
-use kv_service::store::pins::Pinned;
 
 /// The most bytes of a backup that one response carries in its `blob` field. The whole response
 /// should fit into `SHORT_MESSAGE_BYTES_MAX`, because a larger response has to be encoded on a

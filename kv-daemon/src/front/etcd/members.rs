@@ -6,16 +6,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_core::bootstrap::hex_id;
-use raft_core::types::NodeId;
-
-use super::context::{Context, REQUEST_TIMEOUT};
-use super::errors::status_from_admin;
-use super::relay::ask_leader;
-use crate::node::admin::members::reservations;
-use crate::node::admin::{Admin, members};
+use kv_api::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
+use kv_api::keys::ReadLevel;
 use kv_client::ServerUrl;
-use kv_client::json::members::{AddMemberRequest, TransferLeaderRequest, UpdateMemberRequest};
 use kv_proto::encoding::Message;
 use kv_proto::status::{Code, Status};
 use kv_proto::{
@@ -26,7 +19,14 @@ use kv_proto::{
 };
 use kv_service::admin::members::node_id_hex;
 use kv_service::admin::{AdminError, Refusal};
-use kv_service::request::ReadLevel;
+use raft_core::bootstrap::hex_id;
+use raft_core::types::NodeId;
+
+use super::context::{Context, REQUEST_TIMEOUT};
+use super::errors::status_from_admin;
+use super::relay::ask_leader;
+use crate::node::admin::Admin;
+use crate::node::admin::members::{self, reservations};
 
 pub async fn list(
     context: Arc<Context>,

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_client::internal::top::ClientLoad;
+use kv_api::json::top::ClientLoad;
+use kv_api::keys::KEY_BYTES_MAX;
 use kv_proto::request_op::Request as Op;
 use kv_proto::status::Code;
 use kv_proto::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
-use kv_service::request::KEY_BYTES_MAX;
 
 use super::context::Context;
 use super::convert;

@@ -6,6 +6,19 @@ use std::vec;
 
 use bytes::Bytes;
 use futures_util::future::try_join;
+use kv_api::keys::{LIST_ITEMS_MAX, ListResult, ListShape, ReadLevel, Record};
+use kv_api::transaction::{Query, SortBy, routing_key};
+use kv_proto::encoding::Encoding;
+use kv_proto::lengths::message_with_lengths;
+use kv_proto::range_parts::{RangeEncoder, pair_length};
+use kv_proto::request_op::Request as Op;
+use kv_proto::response_op::Response;
+use kv_proto::status::{Code, Status};
+use kv_proto::{RangeRequest, RangeResponse};
+use kv_service::call::view::View;
+use kv_service::reference::Reference;
+use kv_service::request::{Answer, Request};
+use kv_service::store::pins::Pinned;
 use tokio::sync::SemaphorePermit;
 
 use super::call::{Call, SHORT_MESSAGE_BYTES_MAX, encode_only_response, no_memory_for_response};
@@ -17,20 +30,6 @@ use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
 use crate::node::merged_revision::revisions_in;
-use kv_proto::encoding::Encoding;
-use kv_proto::lengths::message_with_lengths;
-use kv_proto::range_parts::{RangeEncoder, pair_length};
-use kv_proto::request_op::Request as Op;
-use kv_proto::response_op::Response;
-use kv_proto::status::{Code, Status};
-use kv_proto::{RangeRequest, RangeResponse};
-use kv_service::internal::View;
-use kv_service::request::{
-    Answer, LIST_ITEMS_MAX, ListResult, ListShape, ReadLevel, Record, Request,
-};
-use kv_service::store::command::routing_key;
-use kv_service::store::pins::Pinned;
-use kv_service::store::query::{Query, SortBy};
 
 /// A part ends with the item that brings it to this size.
 pub const PART_BYTES: usize = 256 << 10;

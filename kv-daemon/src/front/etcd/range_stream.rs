@@ -7,6 +7,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::KEY_BYTES_MAX;
+use kv_api::transaction::{Query, SortBy};
+use kv_proto::encoding::Encoding;
+use kv_proto::lengths::frame_with_lengths;
+use kv_proto::status::{Code, Status};
+use kv_proto::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
+use kv_service::call::view::View;
+use kv_service::reference::Reference;
+use kv_service::store::command::Abort;
+use kv_service::store::pins::Pinned;
 
 use super::call::{Call, no_memory_for_response};
 use super::context::Context;
@@ -16,16 +27,6 @@ use super::range::{self, PART_BYTES, Source, lost_view, memory_bytes};
 use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
 use crate::node::access::Modes;
-use kv_proto::encoding::Encoding;
-use kv_proto::lengths::frame_with_lengths;
-use kv_proto::status::{Code, Status};
-use kv_proto::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
-use kv_service::internal::View;
-use kv_service::key_range::KeyRange;
-use kv_service::request::KEY_BYTES_MAX;
-use kv_service::store::command::Abort;
-use kv_service::store::pins::Pinned;
-use kv_service::store::query::{Query, SortBy};
 
 /// For each part, so many keys more are listed than the part before it had.
 const EXTRA_KEYS: u64 = 128;

@@ -3,12 +3,12 @@
 
 use std::time::Instant;
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel};
+use kv_api::transaction::{Command, KeyOrRange, Operation, Query, SortBy};
 use kv_proto::status::Status;
 use kv_proto::{DeleteRangeResponse, RangeResponse};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::query::{Query, SortBy};
+use kv_service::store::command::CommandRules;
 
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::convert;

@@ -9,12 +9,10 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
-
-use super::call::SHORT_MESSAGE_BYTES_MAX;
-use super::context::Context;
-use super::convert;
-use super::errors::{status_from_reason, status_of_loading, unexpected_answer};
-use crate::front::large_values::LargeValues;
+use kv_api::keys::{Expiry, ListResult, OperationResult, Record};
+use kv_api::transaction::{
+    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, Query, RecordField, Relation,
+};
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -23,12 +21,15 @@ use kv_proto::{
     DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader, ResponseOp,
     TxnRequest, TxnResponse,
 };
-use kv_service::internal::{ResultOf, whole_or_refused};
-use kv_service::request::{Answer, Expiry, ListResult, OperationResult, Record, Request};
-use kv_service::store::command::{
-    Command, Compare, NESTING_DEPTH_MAX, Operation, Predicate, RecordField, Relation,
-};
-use kv_service::store::query::Query;
+use kv_service::reference::ResultOf;
+use kv_service::request::{Answer, Request};
+use kv_service::sharding::scatter::whole_or_refused;
+
+use super::call::SHORT_MESSAGE_BYTES_MAX;
+use super::context::Context;
+use super::convert;
+use super::errors::{status_from_reason, status_of_loading, unexpected_answer};
+use crate::front::large_values::LargeValues;
 
 /// The approximate memory that one compare or operation needs, including the copies made while
 /// translating it.

@@ -1,6 +1,9 @@
 //! Handlers for operators and monitoring: health, readiness, the leader, metrics, and taking a
 //! snapshot. The response bodies are mostly built in `observe/`.
 
+use kv_api::failure::{Failure, Reason};
+use kv_api::json::status::{Leader, Version, VersionReport};
+use kv_service::admin::members::node_id_hex;
 use tokio::time::timeout_at;
 use warp::http::StatusCode;
 
@@ -11,9 +14,6 @@ use crate::node::observe::etcd_version::EtcdVersion;
 use crate::node::observe::problems::{self, Code};
 use crate::node::observe::{metrics, status};
 use crate::telemetry::prometheus::MetricsWriter;
-use kv_client::json::status::{Leader, Version, VersionReport};
-use kv_service::admin::members::node_id_hex;
-use kv_service::request::{Failure, Reason};
 
 /// etcd's checks, each with those of ours that it stands for.
 const ETCD_CHECKS: [(&str, &[&str]); 4] = [

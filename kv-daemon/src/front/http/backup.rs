@@ -1,7 +1,7 @@
 //! `GET /backup`: sends all keys of one cluster as a file. `kv_service::backup` defines
 //! the file format. `/backup/pause` lets the files of several clusters show the same moment.
 
-use kv_client::headers::{BACKUP_SET, PAUSED_AT, REVISION};
+use kv_api::headers::{BACKUP_SET, PAUSED_AT, REVISION};
 use warp::Reply as _;
 use warp::http::HeaderValue;
 use warp::http::header::{CONTENT_TYPE, ETAG};

@@ -2,14 +2,13 @@
 //! `mod_revision` in quotes. A write with an unknown conditional header is refused, because ignoring
 //! it could overwrite a value that the client wants to keep.
 
+use kv_api::headers::parse_etags;
+use kv_api::params::BadParam;
+use kv_service::request::{Condition, RevisionMatch};
 use warp::http::header::{
     IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE,
 };
 use warp::http::{HeaderMap, HeaderName, HeaderValue};
-
-use kv_client::headers::parse_etags;
-use kv_service::params::BadParam;
-use kv_service::request::{Condition, RevisionMatch};
 
 /// The ETag of a revision: `"7"`.
 pub fn etag(revision: u64) -> HeaderValue {

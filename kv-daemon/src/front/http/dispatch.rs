@@ -8,6 +8,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
 use hyper::body::Body as _;
+use kv_api::failure::{Failure, Outcome, Reason, Unready};
+use kv_api::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
+use kv_api::json::ValueEncoding;
+use kv_api::params::{BadParam, Params};
+use kv_api::units::parse_duration;
+use kv_service::rights::Principal;
 use warp::http::header::{
     ACCEPT_ENCODING, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, WWW_AUTHENTICATE,
 };
@@ -33,13 +39,6 @@ use crate::node::observe::status::missing_members;
 use crate::sharding::remote::{NOT_IN_MAP, WRITTEN_IN};
 use crate::sharding::written_in::WrittenIn;
 use crate::telemetry::load::Source;
-use kv_client::headers::{ANOTHER_CLUSTER, EPOCH, REVISION, SERVED_BY};
-use kv_client::json::ValueEncoding;
-use kv_service::internal::Unready;
-use kv_service::internal::rights::Principal;
-use kv_service::params::{BadParam, Params};
-use kv_service::request::{Failure, Outcome, Reason};
-use kv_service::units::parse_duration;
 
 /// The longest `?timeout=`. A higher limit would keep abandoned requests in memory for longer.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(600);

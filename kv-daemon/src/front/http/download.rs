@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kv_service::reference::first_chunk_in;
-use kv_service::request::{Reason, Record};
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::Record;
+use kv_service::reference::{Reference, first_chunk_in};
 use kv_service::store::pins::PinGuard;
 use warp::Reply as _;
 use warp::http::header::{
@@ -21,7 +22,6 @@ use super::request::{HttpError, RequestContext};
 use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
 use crate::front::shared::{Shared, unreadable};
 use crate::node::client::Client;
-use kv_service::request::Failure;
 
 /// `is_remote` says that the value has come from another node.
 pub async fn respond(

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use kv_api::failure::{Failure, Reason};
+use kv_service::shared_limit::SharedLimit;
 use raft_core::types::{Index, LogPosition};
 use serde_json::{Value, json};
 use warp::{Reply, sse};
@@ -24,8 +26,6 @@ use crate::node::client::Client;
 use crate::node::observe::leader_status::LeaderStatusCache;
 use crate::node::observe::{log_entries, status};
 use crate::spawn;
-use kv_service::internal::SharedLimit;
-use kv_service::request::{Failure, Reason};
 
 /// How many streams may be open on one node. Each stream has at most one request in the Raft node's
 /// queue for administrative requests. With this limit, the streams fill at most 2/3 of that queue.

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_client::internal::history::{HistoryPage, RevisionSummary};
-use kv_client::json::keys::KeyJson;
-use kv_service::internal::history::{DepartedKey, Summary, UndoScope};
-use kv_service::internal::{Changes, several_clusters};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, Outcome, ReadLevel, Reason};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::json::history::{HistoryPage, RevisionSummary, UndoScope};
+use kv_api::json::keys::KeyJson;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::ReadLevel;
+use kv_service::call::view::Changes;
+use kv_service::reference::Reference;
+use kv_service::sharding::scatter::several_clusters;
+use kv_service::store::revisions::Summary;
+use kv_service::store::undo::DepartedKey;
 use warp::http::StatusCode;
 use warp::http::header::CONTENT_LENGTH;
 

@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::mem;
 
 use futures_util::stream;
-use kv_client::json::ValueEncoding;
-use kv_service::internal::rights::Principal;
+use kv_api::json::ValueEncoding;
+use kv_service::rights::Principal;
 use serde::Serialize;
 use warp::Reply;
 use warp::http::StatusCode;

@@ -9,35 +9,32 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::{Either, FutureExt};
+use kv_api::failure::Failure;
+use kv_api::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
+use kv_api::json::keys::{DeletedKeys, KeyJson, WrittenKey};
+use kv_api::json::{ItemJson, ValueEncoding};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, OperationResult, ReadLevel, Record, TTL_MS_RANGE, TransactionResult};
+use kv_api::params::{BadParam, parse_lease_id};
+use kv_api::transaction::{Command, Operation};
+use kv_api::units::parse_duration;
+use kv_service::reference::Reference;
+use kv_service::request::{Answer, Condition, Request, RevisionMatch};
+use kv_service::store::command::CommandRules;
 use serde_json::json;
 use warp::http::header::{CONTENT_TYPE, ETAG, HeaderName, RANGE, VARY, X_CONTENT_TYPE_OPTIONS};
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::connection::body::SMALL_BODY_BYTES;
-use crate::front::http::api_v1;
-use crate::front::http::condition;
 use crate::front::http::json_body::JsonBody;
 use crate::front::http::negotiation::{accepts, prefers};
 use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
-use crate::front::http::{download, leases, upload, watch};
+use crate::front::http::{api_v1, condition, download, leases, upload, watch};
 use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
-use kv_client::headers::{CREATE_REVISION, LEASE, REVISION, VERSION};
-use kv_client::json::keys::{DeletedKeys, KeyJson, WrittenKey};
-use kv_client::json::{ItemJson, ValueEncoding};
-use kv_service::internal::parse_lease_id;
-use kv_service::key_range::KeyRange;
-use kv_service::params::BadParam;
-use kv_service::request::Failure;
-use kv_service::request::{
-    Answer, Condition, Expiry, OperationResult, ReadLevel, Record, Request, RevisionMatch,
-    TTL_MS_RANGE, TransactionResult,
-};
-use kv_service::store::command::{Command, Operation};
-use kv_service::units::parse_duration;
 
 /// Values above this size are written on a background thread, not on the connection's thread:
 /// copying 64 MiB takes a tenth of a second or more.

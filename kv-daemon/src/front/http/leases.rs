@@ -4,6 +4,16 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use kv_api::failure::Failure;
+use kv_api::headers::{LEASE_ELSEWHERE, REVISION};
+use kv_api::json::keys::DeletedKeys;
+use kv_api::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{LIST_ITEMS_MAX, ReadLevel};
+use kv_api::params::parse_lease_id;
+use kv_service::request::{Answer, LeaseAction, Request};
+use kv_service::rights::Role;
+use kv_service::store::owners::owner_of_lease;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::keys::parse_ttl;
@@ -12,15 +22,6 @@ use super::request::{HttpError, RequestContext, bad_param, internal_error, parse
 use crate::node::KvNode;
 use crate::node::client::Client;
 use crate::node::leases::LeaseError;
-use kv_client::headers::{LEASE_ELSEWHERE, REVISION};
-use kv_client::json::keys::DeletedKeys;
-use kv_client::json::lease::{GrantRequest, GrantedLease, LeaseJson, LeasePage};
-use kv_service::internal::owners::owner_of_lease;
-use kv_service::internal::parse_lease_id;
-use kv_service::internal::rights::Role;
-use kv_service::key_range::KeyRange;
-use kv_service::request::Failure;
-use kv_service::request::{Answer, LIST_ITEMS_MAX, LeaseAction, ReadLevel, Request};
 
 /// The size limit for the body of `POST /leases`.
 const BODY_BYTES_MAX: u64 = 64 << 10;

@@ -6,6 +6,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::ClusterName;
+use kv_api::failure::Failure;
+use kv_api::headers::{POSITION, REVISION};
+use kv_api::json::keys::{DeletedKeys, DeletedRange, FolderPage, FolderPageJson};
+use kv_api::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
+use kv_api::json::ttl::PageWithTtls;
+use kv_api::json::{PageJson, ValueEncoding, decode_cursor};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel};
+use kv_api::params::Params;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+use kv_client::Revision;
+use kv_client::internal::{format_position, parse_position};
+use kv_service::call::view::View;
+use kv_service::reference::Reference;
+use kv_service::sharding::scatter::{Position, deleted_count_and_revision, has_whole_range};
+use kv_service::store::command::CommandRules;
+use kv_service::store::folders::FolderPageOf;
 use serde_json::{Value, json};
 use warp::http::{HeaderValue, StatusCode};
 
@@ -18,22 +35,6 @@ use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
 use crate::node::scatter::{Page, Scatter, Selection};
 use crate::node::{KvNode, RequestOrigin};
-use kv_client::Revision;
-use kv_client::headers::{POSITION, REVISION};
-use kv_client::internal::{PageWithTtls, format_position, parse_position};
-use kv_client::json::ValueEncoding;
-use kv_client::json::keys::{DeletedKeys, DeletedRange, FolderPageJson};
-use kv_client::json::transaction::{LIST_ITEMS_DEFAULT, is_valid_bound};
-use kv_client::json::{PageJson, decode_cursor};
-use kv_service::internal::{Position, View, deleted_count_and_revision, has_whole_range};
-use kv_service::key_range::KeyRange;
-use kv_service::params::Params;
-use kv_service::request::Failure;
-use kv_service::request::{
-    KEY_BYTES_MAX, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape, ReadLevel,
-};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::folders::FolderPage;
 
 /// Which state a list shows.
 pub struct Provenance {

@@ -1,7 +1,7 @@
 //! Handlers that show and change the members of this cluster, and transfer leadership:
 //! `/cluster/nodes`, `POST /cluster/leader`.
 
-use kv_client::json::members::{TransferLeaderRequest, UpdateMemberRequest};
+use kv_api::json::members::{TransferLeaderRequest, UpdateMemberRequest};
 use kv_service::admin::members::require;
 use warp::http::StatusCode;
 

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
-use kv_client::internal::top::ClientLoad;
-use kv_service::key_range::KeyRange;
-use kv_service::params::{Params, decode_key};
+use kv_api::json::top::ClientLoad;
+use kv_api::key_range::KeyRange;
+use kv_api::params::{Params, decode_key};
 use warp::Reply as _;
 use warp::http::Method;
 

@@ -7,6 +7,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::stream;
+use kv_api::failure::{Failure, Reason};
+use kv_api::headers::CLUSTER;
+use kv_api::json::ttl::WithTtl;
+use kv_api::json::{ItemJson, ValueEncoding};
+use kv_api::keys::{ListResult, ListShape};
+use kv_service::call::view::View;
+use kv_service::reference::Reference;
+use kv_service::store::pins::Pinned;
 use warp::Reply;
 use warp::http::HeaderValue;
 use warp::http::header::CONTENT_TYPE;
@@ -23,12 +31,6 @@ use crate::node::client::Client;
 use crate::node::scatter::{Page, Scatter, Selection};
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use crate::spawn;
-use kv_client::headers::CLUSTER;
-use kv_client::internal::WithTtl;
-use kv_client::json::{ItemJson, ValueEncoding};
-use kv_service::internal::View;
-use kv_service::request::{Failure, ListResult, ListShape, Reason};
-use kv_service::store::pins::Pinned;
 
 static NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use kv_client::api::{Location, Operation};
-use kv_client::json::problem::ProblemJson;
+use kv_api::json::problem::ProblemJson;
+use kv_api::openapi::{Location, Operation};
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{Schema, SchemaGenerator};

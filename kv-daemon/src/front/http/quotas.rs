@@ -1,12 +1,12 @@
 //! `/quotas`: the quotas for prefixes. They change as the rights do.
 
 use bytes::Bytes;
-use kv_client::internal::rights::PrefixQuota;
-use kv_client::json::keys::KeyJson;
-use kv_service::internal::rights::Change;
-use kv_service::key_range::KeyRange;
-use kv_service::params::BadParam;
-use kv_service::units::parse_size;
+use kv_api::json::keys::KeyJson;
+use kv_api::json::rights::PrefixQuota;
+use kv_api::key_range::KeyRange;
+use kv_api::params::BadParam;
+use kv_api::units::parse_size;
+use kv_service::rights::Change;
 
 use super::reply::Response;
 use super::request::{HttpError, RequestContext, bad_param};

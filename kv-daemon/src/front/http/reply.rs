@@ -6,6 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ClusterName;
+use kv_api::failure::{Failure, Outcome, Reason, SEVERAL_CLUSTERS, Unready};
+use kv_api::headers::REVISION;
+use kv_api::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
+use kv_api::keys::{KEY_BYTES_MAX, ReadLevel};
+use kv_api::params::{BadParam, KeyError};
+use kv_api::text::tokens::mask_tokens;
+use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
+use kv_service::sharding::scatter::several_clusters;
+use raft_core::internal::Shortage;
 use serde::Serialize;
 use warp::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use warp::http::{HeaderValue, StatusCode};
@@ -13,15 +22,6 @@ use warp::http::{HeaderValue, StatusCode};
 use crate::connection::body::BodyError;
 use crate::node::KvNode;
 use crate::node::access::{Denial, Outsider};
-use kv_client::headers::REVISION;
-use kv_client::json::problem::{ProblemFields, ProblemJson, WriteOutcome};
-use kv_service::admin::{AdminError, Class, LeaderProblem, to_sentence};
-use kv_service::internal::rights::mask_tokens;
-use kv_service::internal::{Unready, several_clusters};
-use kv_service::params::{BadParam, KeyError};
-use kv_service::request::SEVERAL_CLUSTERS;
-use kv_service::request::{Failure, KEY_BYTES_MAX, Outcome, ReadLevel, Reason};
-use raft_core::internal::Shortage;
 
 const NO_SPACE: &str = "no-space";
 
@@ -512,7 +512,7 @@ fn unavailable(kind: &'static str, title: &'static str, detail: impl Into<String
 }
 
 fn too_large(bytes_max: u64) -> Box<Problem> {
-    let limit = kv_service::units::format_size(bytes_max);
+    let limit = kv_api::units::format_size(bytes_max);
     Problem::new(
         StatusCode::PAYLOAD_TOO_LARGE,
         "too-large",

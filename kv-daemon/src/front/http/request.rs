@@ -9,6 +9,18 @@ use std::time::Instant;
 use bytes::Bytes;
 use carp::Ownership;
 use futures_util::future::BoxFuture;
+use kv_api::failure::{Failure, Reason};
+use kv_api::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY, OWN_PART};
+use kv_api::json::ValueEncoding;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel};
+use kv_api::params::{self, BadParam, Params};
+use kv_api::transaction::routing_key;
+use kv_service::admin::AdminError;
+use kv_service::call::view::View;
+use kv_service::reference::Records;
+use kv_service::sharding::scatter::{has_whole_range, several_clusters};
+use kv_service::shared_limit::SharedLimit;
 use serde::de::DeserializeOwned;
 use warp::http::header::{
     ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST,
@@ -30,15 +42,6 @@ use crate::node::admin::{Admin, Arrival};
 use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::written_in::WrittenIn;
-use kv_client::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY, OWN_PART};
-use kv_client::json::ValueEncoding;
-use kv_service::admin::AdminError;
-use kv_service::internal::{SharedLimit, View, has_whole_range, several_clusters};
-use kv_service::key_range::KeyRange;
-use kv_service::params::{self, BadParam, Params};
-use kv_service::reference::Records;
-use kv_service::request::{Failure, IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel, Reason};
-use kv_service::store::command::routing_key;
 
 /// The error type of handlers. Boxed, because a `Problem` is large and errors are rare.
 pub type HttpError = Box<Problem>;
@@ -108,7 +111,7 @@ impl HttpApi {
 impl<'a> RequestContext<'a> {
     /// The key in the path of the request, percent-decoded.
     pub fn key(&self) -> Result<Bytes, HttpError> {
-        params::decode_key(self.path_param).map_err(HttpError::from)
+        Ok(raft_core::internal::buffer::from_slice(&params::decode_key(self.path_param)?))
     }
 
     /// The keys of a range, if the client may read them.
@@ -316,7 +319,7 @@ pub fn bad_param(message: String) -> HttpError {
 
 /// Parses a JSON body. `example` is a valid body, which the error message shows.
 pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, HttpError> {
-    serde_json::from_slice(&kv_service::text::to_utf8(body).unwrap_or(body.into()))
+    serde_json::from_slice(&kv_api::text::to_utf8(body).unwrap_or(body.into()))
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 

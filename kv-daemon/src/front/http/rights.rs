@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kv_client::internal::rights::{
+use kv_api::failure::{Denial, Failure};
+use kv_api::json::rights::Modes;
+use kv_api::json::rights::{
     AuthStatus, Grant, Keys, NewToken, NewUser, RightsChanged, Role, RoleUpdate, User, UserToken,
     UserUpdate,
 };
-use kv_service::internal::rights::{
-    self, Change, Denial, KeySet, Principal, ROOT, Rights, TokenId, check_name,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::params::{BadParam, percent_decode};
-use kv_service::request::Failure;
-use kv_service::units::parse_duration;
+use kv_api::key_range::KeyRange;
+use kv_api::params::{BadParam, percent_decode};
+use kv_api::units::parse_duration;
+use kv_service::rights;
+use kv_service::rights::{Change, KeySet, Principal, ROOT, Rights, TokenId, check_name};
 use serde::de::DeserializeOwned;
 use warp::http::header::CACHE_CONTROL;
 use warp::http::{HeaderValue, StatusCode};
@@ -268,7 +268,7 @@ fn users<'a>(
 }
 
 fn role(all: &Rights, name: &str) -> Result<Role, Denial> {
-    let everything = (name == ROOT).then(|| (KeyRange::default(), rights::Modes::BOTH));
+    let everything = (name == ROOT).then(|| (KeyRange::default(), Modes::BOTH));
     let grants = everything
         .into_iter()
         .chain(all.grants(name)?)

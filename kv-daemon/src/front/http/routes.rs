@@ -1,13 +1,14 @@
 //! The table of all endpoints. It drives dispatch, the `Allow` header, metric labels,
 //! `GET /openapi.json` and the page at `GET /`. To add an endpoint, write a handler, describe its
-//! operation in `kv_client::api`, and add an entry here.
+//! operation in `kv_api::openapi`, and add an entry here.
 
 use std::fmt::Write as _;
 use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-use kv_client::api::{self, Operation};
+use kv_api::openapi::{self as api, Operation};
+use kv_service::admin::map_change::MapChange;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::dispatch::TIMEOUT_MAX;
@@ -21,7 +22,6 @@ use super::{
 use crate::node::REQUEST_TIMEOUT_DEFAULT;
 use crate::node::access::{Exemption, Role};
 use crate::node::observe::status;
-use kv_service::admin::map_change::MapChange;
 
 /// The future that a handler returns. It is boxed so that all handlers have the same type, and so
 /// that the enclosing request future stays small.
@@ -679,10 +679,10 @@ mod tests {
         let keys: [&[u8]; 7] =
             [b"color", b"app/color", b"/a", b"a/", b"..", b"a b?c#d%+", &all_bytes];
         for key in keys {
-            let path = kv_client::url::key_path(key);
+            let path = kv_api::url::key_path(key);
             let (route, rest) = route_and_rest(&path).unwrap();
             assert_eq!(route, "/kv/{key}");
-            assert_eq!(kv_service::params::decode_key(rest).unwrap(), key);
+            assert_eq!(kv_api::params::decode_key(rest).unwrap(), key);
             assert!(path.parse::<hyper::Uri>().is_ok(), "{path}");
         }
     }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use http_body_util::{BodyExt, Limited};
-use kv_client::internal::top::TopReport;
-use kv_client::pool::HttpRequest;
+use kv_api::json::top::TopReport;
+use kv_client::internal::pool::HttpRequest;
 use tokio::time::timeout_at;
 
 use super::reply::Response;

@@ -1,10 +1,18 @@
 //! `POST /txn`: reads and writes several keys in one atomic step. The format of the body is defined
-//! in `kv_client::json::transaction`.
+//! in `kv_api::json::transaction`.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use kv_api::headers::REVISION;
+use kv_api::json::ValueEncoding;
+use kv_api::json::transaction::parse_with_encoding;
+use kv_api::json::transaction_result::TransactionResultJson;
+use kv_service::reference::ResultOf;
+use kv_service::request::Answer;
+use kv_service::sharding::scatter::whole_or_refused;
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use warp::http::{HeaderValue, StatusCode};
 
 use super::json_body::{JsonBody, form_of};
@@ -14,13 +22,6 @@ use super::request::{HttpError, RequestContext, internal_error};
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
-use kv_client::headers::REVISION;
-use kv_client::json::ValueEncoding;
-use kv_client::json::transaction::parse_with_encoding;
-use kv_client::json::transaction_result::TransactionResultJson;
-use kv_service::internal::{ResultOf, whole_or_refused};
-use kv_service::request::Answer;
-use kv_service::store::command::TRANSACTION_BYTES_MAX;
 
 /// Bodies above this size are parsed on a background thread. Parsing 1 MiB of JSON takes about
 /// 10 ms, which would block the connection's thread for too long.

@@ -1,6 +1,7 @@
 //! `GET /ui` and `GET /ui/{file}`: the files of the web page. They contain no data and need no
 //! token. The page gets its data from the other endpoints, with the token that the user enters.
 
+use kv_api::json::ValueEncoding;
 use warp::http::header::{
     CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
@@ -9,7 +10,6 @@ use warp::http::{HeaderValue, StatusCode};
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext};
 use crate::front::web;
-use kv_client::json::ValueEncoding;
 
 pub async fn get_page(context: RequestContext<'_>) -> Result<Response, HttpError> {
     serve_file(context, Some(web::PAGE))

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_client::headers::IDEMPOTENCY_KEY;
-use kv_client::json::ValueEncoding;
-use kv_service::request::{Answer, Reason, Request};
+use kv_api::failure::Reason;
+use kv_api::headers::IDEMPOTENCY_KEY;
+use kv_api::json::ValueEncoding;
+use kv_api::key_range::KeyRange;
+use kv_service::request::{Answer, Request};
 use kv_service::store::files::Layout;
 use kv_service::upload::StreamedPut;
 use raft_core::node::random_bits;
@@ -20,7 +22,6 @@ use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::node::access::Modes;
 use crate::node::uploads::PART_BYTES;
-use kv_service::key_range::KeyRange;
 
 /// Whether to stream the body.
 pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {

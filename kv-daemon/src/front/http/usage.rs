@@ -1,12 +1,12 @@
 //! `GET /usage`: what a folder and each of its subfolders take in this cluster, beside the quotas.
 
-use kv_client::internal::history::{LeaseOwner, QuotaParts, QuotaUsage, UsageItem, UsagePage};
-use kv_client::json::encode_cursor;
-use kv_client::json::keys::KeyJson;
-use kv_client::json::transaction::LIST_ITEMS_DEFAULT;
-use kv_service::internal::owners::lease_counts;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{ListQuery, ListShape, ReadLevel};
+use kv_api::json::encode_cursor;
+use kv_api::json::history::{LeaseOwner, QuotaParts, QuotaUsage, UsageItem, UsagePage};
+use kv_api::json::keys::KeyJson;
+use kv_api::json::transaction::LIST_ITEMS_DEFAULT;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListShape, ReadLevel};
+use kv_service::store::owners::lease_counts;
 
 use super::keys::take_read_level;
 use super::lists::{take_cursor, take_key_range, take_limit, take_separator};

@@ -5,10 +5,10 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::Method;
-use kv_client::json::status::{AppendedEntry, Snapshot};
+use kv_api::failure::Reason;
+use kv_api::json::status::{AppendedEntry, Snapshot};
 use kv_service::admin::{AdminError, Refusal};
 use kv_service::backup::{BackupEncoder, BackupInfo};
-use kv_service::request::Reason;
 use kv_service::store::Store;
 use kv_service::store::command::Reply;
 use kv_service::store::control::Control;

@@ -5,13 +5,14 @@ use bytes::Bytes;
 use carp::ShardMap;
 use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
-use kv_client::headers::FORWARDED;
-use kv_client::internal::{BlockingLease, BlockingLeases, MovingKeys};
-use kv_client::pool::{HttpRequest, HttpResponse};
+use kv_api::headers::FORWARDED;
+use kv_api::json::blocking_leases::{BlockingLease, BlockingLeases, MovingKeys};
+use kv_client::internal::pool::{HttpRequest, HttpResponse};
 use kv_service::admin::AdminError;
 use kv_service::admin::map_change::explain_map_error;
-use kv_service::internal::{leases_blocking, planned_loads};
 use kv_service::store::SlotLoad;
+use kv_service::store::moves::leases::leases_blocking;
+use kv_service::store::moves::preview::planned_loads;
 
 use super::forward::problem_in;
 use super::map_change::first_map;

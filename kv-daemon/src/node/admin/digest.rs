@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::Method;
-use kv_client::json::status::{AppendedEntry, Digest};
+use kv_api::failure::Reason;
+use kv_api::json::status::{AppendedEntry, Digest};
 use kv_service::admin::{AdminError, Refusal};
-use kv_service::request::Reason;
 use kv_service::store::LogCommand;
 use raft_core::proposals::Outcome;
 use raft_core::types::Index;

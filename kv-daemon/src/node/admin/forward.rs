@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, Method};
-use kv_client::headers::FORWARDED;
-use kv_client::json::problem::ProblemJson;
+use kv_api::failure::{Outcome, Reason};
+use kv_api::headers::FORWARDED;
+use kv_api::json::problem::ProblemJson;
 use kv_service::admin::{AdminError, LeaderProblem};
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::request::{Outcome, Reason};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

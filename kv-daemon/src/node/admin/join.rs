@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kv_client::json::members::{JoinRequest, Joining};
+use kv_api::json::members::{JoinRequest, Joining};
 use kv_service::admin::join::{check_nothing_to_lose, choose_target};
 use kv_service::admin::members::parse_address;
 use kv_service::admin::{AdminError, Refusal, to_sentence};
-use kv_service::internal::rights::with_rights;
 use kv_service::store::Store;
+use kv_service::store::rights::with_rights;
 use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::cluster::Restraint;
 use raft_core::membership::MEMBERS_MAX;

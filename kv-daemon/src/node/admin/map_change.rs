@@ -4,19 +4,18 @@
 use std::ops::ControlFlow;
 
 use carp::{ClusterName, Member, ShardMap};
-use kv_client::internal::MapTaken;
-use kv_client::json::map_changes::MapChanged;
-use kv_service::admin::map_change::map_refused_failure;
-use kv_service::internal::sharding::{Changed, Input, MapChanger, Requester};
-use kv_service::internal::{Purpose, Unready};
-use kv_service::request::Failure;
+use kv_api::failure::{Failure, Unready};
+use kv_api::json::map_changes::{MapChanged, MapTaken};
+use kv_service::admin::map_change::{MapChange, map_refused_failure};
+use kv_service::admin::map_changer::{Changed, MapChanger, Requester};
+use kv_service::call::readiness::Purpose;
+use kv_service::sharding::steps::Input;
 use raft_core::node::random_bits;
 
 use super::map_steps::carry_out;
 use super::{Admin, not_applied};
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
-use kv_service::admin::map_change::MapChange;
 
 /// The name that a cluster without `--cluster-name` gets when a second cluster is added.
 const DEFAULT_CLUSTER_NAME: &str = "cluster-1";

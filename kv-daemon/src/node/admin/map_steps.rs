@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use carp::ClusterName;
 use futures_util::future::join_all;
-use kv_service::internal::sharding::{Input, Step};
 use kv_service::request::Request;
+use kv_service::sharding::steps::{Input, Step};
 
 use super::attach::fill_ids;
 use crate::node::client::Client;

@@ -22,16 +22,17 @@ use std::time::Instant;
 
 use carp::Member;
 use hyper::header::HeaderValue;
+use kv_api::failure::{Failure, Outcome, Reason};
 use kv_service::admin::AdminError;
-use kv_service::internal::rights::Role;
-use kv_service::internal::{Readiness, Viewer};
-use kv_service::request::{Failure, Outcome, Reason};
+use kv_service::call::readiness::Readiness;
+use kv_service::call::view::Viewer;
+use kv_service::rights::Role;
 use kv_service::store::Store;
+use raft_core::internal::Deadlines;
 
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
-use raft_core::internal::Deadlines;
 
 /// A call as it has arrived, with all that is needed to pass it on to the leader.
 #[derive(Clone, Copy)]

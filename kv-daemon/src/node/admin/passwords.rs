@@ -7,8 +7,8 @@ use std::thread;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use kv_service::internal::rights::{Denial, Secret};
-use kv_service::request::Reason;
+use kv_api::failure::{Denial, Reason};
+use kv_service::rights::Secret;
 use tokio::sync::{Mutex, oneshot};
 
 use crate::node::rights::random_secret;

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use carp::ClusterName;
-use kv_service::internal::rights::{Announcement, Change, RightsCommand, TOKEN_PREFIX, Token};
-use kv_service::request::{Failure, Outcome, Reason};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::text::tokens::TOKEN_PREFIX;
+use kv_service::rights::{Announcement, Change, RightsCommand, Token};
 use tokio::time::{sleep, timeout_at};
 
 use crate::node::client::Client;

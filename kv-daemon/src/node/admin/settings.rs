@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use hyper::{HeaderMap, Method};
-use kv_client::json::status::ClusterReport;
-use kv_service::internal::rights::Principal;
+use kv_api::json::status::ClusterReport;
+use kv_service::rights::Principal;
 use serde_json::Value;
 
 use crate::cluster::discovery::send_as;

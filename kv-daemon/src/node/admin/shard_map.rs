@@ -6,10 +6,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use carp::{Change, ClusterName, Epoch, Member, Ownership, ShardMap, ShardMapError};
 use futures_util::future::join_all;
-use kv_client::internal::MapTaken;
-use kv_client::json::map_changes::{MapChanged, Plan};
-use kv_client::json::map_reports::{CheckedCluster, MapCheck};
-use kv_client::json::shard_map::{
+use kv_api::failure::{Failure, Reason};
+use kv_api::json::map_changes::{MapChanged, MapTaken, Plan};
+use kv_api::json::map_reports::{CheckedCluster, MapCheck};
+use kv_api::json::shard_map::{
     ClusterProgress, ClusterReport, ImportInProgress, MovesProgress, PlannedChange, PlannedMove,
     warnings_about,
 };
@@ -17,18 +17,17 @@ use kv_service::admin::map_change::{
     MapChange, explain_map_error, map_refused_failure, newest_map_of,
 };
 use kv_service::admin::{AdminError, Refusal, to_sentence};
-use kv_service::internal::sharding::{
-    Finding, REPORT_TIMEOUT, check_access, check_quotas, check_rights, lost_data, owns_slots,
-};
-use kv_service::request::{Answer, Failure, Reason, Request};
+use kv_service::request::{Answer, Request};
 use kv_service::sharding::Report;
+use kv_service::sharding::gate::{check_access, check_quotas, check_rights, lost_data, owns_slots};
+use kv_service::sharding::steps::{Finding, REPORT_TIMEOUT};
 use twox_hash::XxHash64;
 
 use super::map_change::{change_map, first_map};
 use super::{Admin, compute};
 use crate::node::client::Client;
-use crate::node::clusters::survey;
-use crate::node::{KvNode, RequestOrigin, clusters};
+use crate::node::clusters::{self, survey};
+use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::acceptance::check_with_other_clusters;
 
 /// Returns once the change is in the map, without waiting for the slots to move.
@@ -108,7 +107,7 @@ async fn read_map(
     admin: Admin<'_>,
     file: &[u8],
 ) -> Result<(ClusterName, Bytes, ShardMap), AdminError> {
-    let json = kv_service::text::json::read(file)
+    let json = kv_api::text::json::read(file)
         .map(Bytes::from)
         .map_err(|why| explain_map_error(ShardMapError::InvalidJson(why.to_string())))?;
     let no_name = "This cluster has no name yet: start its nodes with --cluster-name.";

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, Method, StatusCode};
-use kv_client::headers::{CLUSTER_ID, FORWARDED, cluster_id_value};
-use kv_client::internal::top::TopReport;
+use kv_api::headers::{CLUSTER_ID, FORWARDED, cluster_id_value};
+use kv_api::json::top::TopReport;
 
 use super::Admin;
 use crate::cluster::discovery::send_as;

@@ -1,8 +1,5 @@
 //! Shows where the space of the disk goes, and warns before it is full.
 
-use kv_service::internal::pinned_file_bytes;
-use raft_core::internal::{is_log_full, shortage};
-
 use super::problems::WARN_PERCENT;
 use crate::node::RunningRaft;
 use crate::telemetry::prometheus::MetricsWriter;
@@ -11,7 +8,7 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
     text.gauge(
         "kv_values_pinned_bytes",
         "Overwritten values in files that only slow readers still need.",
-        pinned_file_bytes(&raft.store),
+        raft.store.pins().file_bytes(),
     );
     let Some(usage) = raft.handle.space_gauge().usage() else { return };
     text.start_family("kv_disk_bytes", "gauge", "Size of the files that this node keeps.");
@@ -32,7 +29,7 @@ pub(super) fn add_families(text: &mut MetricsWriter, raft: &RunningRaft) {
 }
 
 pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
-    if let Some(shortage) = shortage(&raft.handle) {
+    if let Some(shortage) = raft.handle.shortage() {
         let free = raft.handle.space_gauge().usage().map(|it| it.free_bytes() >> 20);
         let free = free.map_or(String::new(), |free| format!(" ({free} MiB are free)"));
         return Some(format!("{shortage}{free}: {}", shortage.advice()));
@@ -52,5 +49,5 @@ pub(super) fn warning(raft: &RunningRaft) -> Option<String> {
 
 pub(super) fn full_log(raft: &RunningRaft) -> Option<String> {
     let message = "no snapshot can be written, and the log has used up its memory, so the node accepts only deletes";
-    is_log_full(&raft.handle.space_gauge().usage()?).then(|| message.to_owned())
+    raft.handle.space_gauge().usage()?.is_log_full().then(|| message.to_owned())
 }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_client::json::status::{ClusterReport, ClusterStatus};
+use kv_api::json::status::{ClusterReport, ClusterStatus};
 use tokio::sync::Mutex;
 
 use crate::node::admin::settings::fetch_status;

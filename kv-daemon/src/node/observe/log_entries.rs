@@ -2,18 +2,19 @@
 //! key. It contains the key itself only if the client is allowed to read that key.
 
 use bytes::Bytes;
+use kv_api::json::insert_bytes;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+use kv_service::call::readiness::Purpose;
+use kv_service::rights::Principal;
+use kv_service::store::LogCommand;
+use kv_service::store::entry::Entry;
+use kv_service::store::files::FileCommand;
 use raft_core::types::{self, LogPosition, Payload};
 use serde_json::{Map, Value};
 
 use crate::node::KvNode;
 use crate::node::access::{Access, Modes};
 use crate::node::client::Client;
-use kv_client::json::insert_bytes;
-use kv_service::internal::rights::Principal;
-use kv_service::internal::{Entry, Purpose};
-use kv_service::store::LogCommand;
-use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::files::FileCommand;
 
 /// Commands above this size are not decoded, because decoding them would delay the other clients
 /// that this thread serves.

@@ -1,13 +1,15 @@
 //! The one list of what is wrong with a node, or soon will be. `/health`, `kv doctor`, the metric, the
 //! page and the log all show it. `docs/problems.md` has a row for each code.
 
-use kv_service::internal::owners::command_to_delete;
-use kv_service::internal::rights::{Denial, PrefixQuota, Principal, Role};
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kv_client::json::status::NodeProblem;
+use kv_api::failure::Denial;
+use kv_api::json::status::NodeProblem;
+use kv_service::quota::report::command_to_delete;
+use kv_service::rights::{Principal, Role};
+use kv_service::store::prefix_usage::PrefixQuota;
 
 use super::{damage, disk, quotas, slowness, status};
 use crate::config::memory::resident_bytes;
@@ -267,7 +269,7 @@ fn members_down(node: &KvNode, raft: &RunningRaft) -> Vec<String> {
         Some(0) => "; the cluster would not survive another failure",
         _ => "",
     };
-    let describe = |it: &kv_client::json::status::MemberStatus| {
+    let describe = |it: &kv_api::json::status::MemberStatus| {
         Some(format!(
             "{} has a problem with {}: {}{risk}",
             node.me.name,

@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 
-use kv_service::internal::owners::{
+use kv_service::quota::report::{
     holder_of_quota, holder_of_unclaimed_room, reached_limits, use_of_unclaimed_room,
 };
-use kv_service::internal::rights::{PrefixQuota, Principal, prefix_quotas};
+use kv_service::rights::Principal;
+use kv_service::store::prefix_usage::{PrefixQuota, prefix_quotas};
 
 use super::problems::{Code, Problem, WARN_PERCENT};
 use crate::node::KvNode;

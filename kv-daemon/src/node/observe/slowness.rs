@@ -1,14 +1,12 @@
 //! Which node is slow, and by how much, for the list of problems and the metrics.
 
-use raft_core::internal::slow_nodes;
-
 use super::problems::Code;
 use crate::node::{KvNode, RunningRaft, name_of};
 use crate::telemetry::prometheus::MetricsWriter;
 
 /// Every voter names all slow voters, so that it does not matter which one an operator asks.
 pub fn answers(raft: &RunningRaft) -> Vec<(Code, String)> {
-    Vec::from_iter(slow_nodes(&raft.handle).into_iter().map(|slow| {
+    Vec::from_iter(raft.handle.slow_nodes().into_iter().map(|slow| {
         let status = raft.handle.status();
         let is_leader = status.core.leader == Some(slow.id);
         let message = format!(
@@ -27,7 +25,7 @@ pub fn disk(node: &KvNode) -> Option<String> {
 }
 
 pub fn add_families(text: &mut MetricsWriter, node: &KvNode, raft: &RunningRaft) {
-    let verdict = slow_nodes(&raft.handle).into_iter().find(|it| it.id == node.me.node_id);
+    let verdict = raft.handle.slow_nodes().into_iter().find(|it| it.id == node.me.node_id);
     let sync_time = node.surroundings().syncs.slow_time();
     let name = "kv_node_slow_seconds";
     text.start_family(name, "gauge", "The time of an answer or a sync if it is slow, or else 0.");

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use kv_client::internal::RECOVERY_HINT;
-use kv_client::json::status::{
+use kv_api::failure::{Reason, Unready};
+use kv_api::json::status::{
     ClusterReport, ClusterStatus, Health, HealthReport, MemberStatus, NodeConfig,
 };
-use kv_service::internal::{Purpose, Unready, awaits_vote};
-use kv_service::request::Reason;
+use kv_client::internal::RECOVERY_HINT;
+use kv_service::admin::members::{awaits_vote, node_id_hex};
+use kv_service::call::readiness::Purpose;
 use raft_core::cluster::Standing;
-use raft_core::internal::disk_wait;
 use raft_core::membership::{Member, Membership};
 use raft_core::node::NodeStatus;
 use raft_core::state_machine::StateMachine;
@@ -21,7 +21,6 @@ use super::problems::{self, Code, Effect};
 use crate::lifecycle::Stage;
 use crate::node::admin::members::status::{member_statuses, role_name};
 use crate::node::{KvNode, RunningRaft};
-use kv_service::admin::members::node_id_hex;
 
 /// After this long, requests have reached their default timeout.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -114,7 +113,7 @@ pub fn checks(node: &KvNode) -> Vec<Check> {
     let storage_problem = match (&status.failure, status.disk_has_room) {
         (Some(failure), _) => Some(failure.to_string()),
         (None, false) => Some(raft.write_refusal().0),
-        (None, true) => Some(disk_wait(&raft.handle))
+        (None, true) => Some(raft.handle.disk_wait())
             .filter(|it| DISK_WAIT_MAX < *it)
             .map(|it| format!("the disk has not finished a write for {} s", it.as_secs())),
     };
@@ -385,7 +384,9 @@ fn config_digest(membership: &Membership) -> String {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use kv_service::request::{ReadLevel, Reason, Request};
+    use kv_api::failure::Reason;
+    use kv_api::keys::ReadLevel;
+    use kv_service::request::Request;
     use raft_core::bootstrap::Identity;
     use raft_core::types::ClusterId;
 
@@ -428,7 +429,7 @@ mod tests {
                 node.serve_request(get, node.started_at, RequestOrigin::of_node()).now_or_never();
             let health = health(&node, &[], &problems::list(&node)).health;
             let failure =
-                kv_service::request::Failure::from(answer.expect("refused at once").unwrap_err());
+                kv_api::failure::Failure::from(answer.expect("refused at once").unwrap_err());
             (failure.reason, health.role, health.cluster)
         };
         assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));

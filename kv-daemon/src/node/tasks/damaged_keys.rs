@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_service::internal::first_damaged_key;
-
 use crate::node::KvNode;
 use crate::node::ticks::next_tick;
 use crate::spawn;
@@ -23,7 +21,7 @@ pub async fn run(node: Arc<KvNode>) {
         let mut key = None;
         if chunk_count != 0 {
             let Ok(view) = raft.whole_view() else { continue };
-            let Ok(found) = spawn::blocking(move || first_damaged_key(&view)).await else { return };
+            let Ok(found) = spawn::blocking(move || view.first_damaged_key()).await else { return };
             key = found;
         }
         {

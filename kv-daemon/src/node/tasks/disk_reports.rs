@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{HeaderMap, Method};
-use kv_service::internal::rights::Principal;
 use kv_service::retention::concerns_leader;
+use kv_service::rights::Principal;
 use raft_core::transport::stream::PeerLink;
 
 use crate::cluster::discovery::send_as;

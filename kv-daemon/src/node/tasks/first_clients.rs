@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kv_service::internal::{Purpose, Unready};
+use kv_api::failure::Unready;
+use kv_service::call::readiness::Purpose;
 use raft_core::cluster::Restraint;
 
 use crate::lifecycle::Stage;

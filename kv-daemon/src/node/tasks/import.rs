@@ -7,23 +7,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use carp::Member;
-use raft_core::proposals::Outcome;
-
-use crate::node::clusters;
-use crate::node::ticks::next_tick;
-use crate::node::{KvNode, RunningRaft};
-use kv_service::internal::needs_upload;
-use kv_service::internal::rights::Principal;
-use kv_service::internal::serving::State;
+use kv_api::failure::{Failure, Reason};
+use kv_service::call::kind::needs_upload;
 use kv_service::request::Answer;
-use kv_service::request::Failure;
-use kv_service::request::Reason;
+use kv_service::rights::Principal;
 use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
+use kv_service::sharding::serving::State;
 use kv_service::store::Store;
 use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
 use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
+use raft_core::proposals::Outcome;
+
+use crate::node::ticks::next_tick;
+use crate::node::{KvNode, RunningRaft, clusters};
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.

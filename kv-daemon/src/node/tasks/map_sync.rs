@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use carp::Epoch;
-use kv_service::internal::serving::Event;
-use kv_service::internal::sharding::{Input, MapSync, Notice};
+use kv_service::sharding::map_sync::{MapSync, Notice};
+use kv_service::sharding::serving::Event;
+use kv_service::sharding::steps::Input;
 use raft_core::node::random_bits;
 
 use crate::node::admin::map_steps::carry_out;

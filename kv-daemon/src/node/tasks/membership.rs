@@ -9,7 +9,6 @@ use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::cluster::{Action, Driver, Input, Standing};
 use raft_core::storage::Founding;
 use raft_core::storage::disk::Disk;
-use raft_core::transport::names;
 
 use crate::cluster::discovery::{announce_address, fetch_hello, fetch_stake, request_admission};
 use crate::cluster::transport::PeerServer;
@@ -118,11 +117,11 @@ async fn store(founding: Founding, disk: Arc<dyn Disk>) {
 /// followers only for an election, which should not depend on the name server.
 fn keep_names_known(raft: &RunningRaft) {
     for (_, member) in raft.handle.status().core.membership.members() {
-        names::known(&member.address);
+        raft_kv_names::known(&member.address);
     }
     let Some(ownership) = raft.store.ownership() else { return };
     let urls = ownership.shard_map().members().iter().flat_map(|it| &it.urls);
     for url in urls.filter_map(|url| url.parse::<ServerUrl>().ok()) {
-        names::known(url.authority());
+        raft_kv_names::known(url.authority());
     }
 }

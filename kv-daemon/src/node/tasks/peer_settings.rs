@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_service::internal::TokenGate;
+use kv_service::admin::token_gate::TokenGate;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 

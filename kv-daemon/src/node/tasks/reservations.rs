@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use kv_service::internal::Roster;
+use kv_service::admin::roster::Roster;
 
 use crate::node::KvNode;
 use crate::node::admin::members::reservations::carry_out;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv_service::internal::rights::PollTimer;
+use kv_service::rights::PollTimer;
 use raft_core::storage::disk::Disk;
 
 use crate::cluster::transport::PeerServer;

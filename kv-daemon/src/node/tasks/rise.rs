@@ -4,11 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::admin::AdminError;
 use kv_service::admin::rise::{RiseStep, explain_wait, is_old_data, may_stand};
-use kv_service::store::level::LEVEL_FLOOR;
 use raft_core::bootstrap::BootstrapDecision;
-use raft_core::internal::stand_aside;
 use raft_core::level::UpgradeStep;
 use raft_core::state_machine::StateMachine;
 
@@ -41,7 +40,7 @@ impl Founder {
 pub async fn run(node: Arc<KvNode>, founder: Option<Founder>) {
     let Some(raft) = node.raft() else { return };
     reach_floor(&node, raft).await;
-    stand_aside(&raft.handle, false);
+    raft.handle.stand_aside(false);
     node.set_wait_for_members(None);
     if let Some(founder) = founder {
         raise_new_cluster(&node, raft, founder).await;
@@ -72,7 +71,7 @@ async fn reach_floor(node: &KvNode, raft: &RunningRaft) {
         let survey = survey(node, raft, 0, deadline()).await;
         let answers = survey.answers();
         is_cluster_below |= answers.values().flatten().any(|it| is_old_data(it.report));
-        stand_aside(&raft.handle, is_cluster_below && !may_stand(&survey.membership, &answers));
+        raft.handle.stand_aside(is_cluster_below && !may_stand(&survey.membership, &answers));
         let wait = match survey.next_step {
             _ if !is_cluster_below => None,
             RiseStep::Level(UpgradeStep::Silent(_) | UpgradeStep::TooOld(_)) => {

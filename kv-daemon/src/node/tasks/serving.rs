@@ -5,10 +5,12 @@ use std::time::{Duration, Instant};
 
 use carp::Epoch;
 use futures_util::future::join_all;
+use kv_api::failure::Failure;
 use kv_client::ServerUrl;
-use kv_service::internal::serving::{Event, Input, Node, Step};
-use kv_service::internal::sharding::MapOrder;
-use kv_service::request::{Failure, Request};
+use kv_service::admin::map_change::MapChange;
+use kv_service::request::Request;
+use kv_service::sharding::serving::{Event, Input, Node, Step};
+use kv_service::store::map_order::MapOrder;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
@@ -22,7 +24,6 @@ use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::serving::store;
 use crate::spawn;
-use kv_service::admin::map_change::MapChange;
 
 const FOLLOW_TASK: &str = "list the new nodes in the shard map";
 

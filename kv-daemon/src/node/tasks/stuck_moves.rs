@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_service::internal::rights::Principal;
+use kv_service::rights::Principal;
 
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, clusters};

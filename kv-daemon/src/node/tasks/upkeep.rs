@@ -7,17 +7,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::node::KvNode;
-use crate::node::ticks::next_tick;
-use kv_service::internal::limit_pinned_files;
-use kv_service::internal::owners::release_abandoned_room;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::keys::ANSWERS_KEPT_FOR;
+use kv_service::quota::holds::release_abandoned_room;
 use kv_service::retention::Retention;
 use kv_service::store::files::Layout;
-use kv_service::store::level::LEVEL_FLOOR;
-use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
+use kv_service::upkeep::{FREEZE_TIMEOUT, Upkeep};
 use raft_core::proposals::Outcome;
 use raft_core::types::{Index, Term};
 use tokio::task::JoinHandle;
+
+use crate::node::KvNode;
+use crate::node::ticks::next_tick;
 
 /// How often a leader checks whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,7 +93,7 @@ pub async fn run(node: Arc<KvNode>, mut retention: Retention) {
         let core = &raft.status().core;
         release_abandoned_room(&node.quota.meter, &raft.store, core.applied, core.last_entry.index);
         if let Some(disk) = raft.handle.space_gauge().usage() {
-            limit_pinned_files(&raft.store, &disk);
+            raft.store.limit_pinned_files(&disk);
         }
         retention.set_bytes_max(node.current_shares().history);
         retention.observe(raft.store.revision(), raft.handle.now());

@@ -5,6 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use kv_api::failure::Reason;
+use kv_api::json::rights::Modes;
+use kv_api::keys::EventId;
+use kv_service::watch::Watch;
+use kv_service::watch::subscription::{Subscription, WatchEnd, WatchOptions, WatchStep};
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::WatchRegistration;
@@ -12,10 +17,6 @@ use crate::connection::allowance::Reservation;
 use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
-use kv_service::internal::rights::Modes;
-use kv_service::internal::{Subscription, WatchEnd, WatchOptions, WatchStep};
-use kv_service::request::{EventId, Reason};
-use kv_service::watch::Watch;
 
 /// How long to wait before trying again to reserve memory for an event.
 pub const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 
 use carp::{ClusterName, Ownership};
 use hyper::HeaderMap;
-use kv_client::headers::{ANOTHER_CLUSTER, STORE_ID};
+use kv_api::failure::{Denial, Reason};
+use kv_api::headers::{ANOTHER_CLUSTER, STORE_ID};
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+use kv_api::watch::position::{format_id, id_before};
 use kv_client::internal::delegate::{
     Behalf, Delegate, Reservation, silent_cluster, start_of_history, until_answered,
 };
 use kv_client::internal::{ShownTtl, more_follows, resume_id, ttl_of_last_event};
 use kv_client::{Error, WatchOptions, WatchPosition, Watcher};
-use kv_service::internal::merger::{format_id, id_before};
-use kv_service::internal::rights::{Denial, Modes};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId, Reason};
-use kv_service::store::command::routing_key;
 use tokio::time::timeout_at;
 
 use crate::connection::accept::CONNECTIONS;

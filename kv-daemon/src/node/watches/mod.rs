@@ -9,20 +9,22 @@ use std::sync::Arc;
 use std::task::Wake;
 use std::time::Duration;
 
-use raft_core::internal::lag;
+use kv_api::key_range::KeyRange;
+use kv_api::watch::notice::ShardNotice;
+use kv_service::store::shared::SharedStore;
+use kv_service::watch::notice::ShardNotices;
+use kv_service::watch::registry::{
+    WatchDispatcher, WatchRegistration as Registration, Watches, gets_changes,
+};
+use kv_service::watch::subscription::WatchEnd;
 use raft_core::node::Handle;
 use tokio::sync::Notify;
 
-pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
-pub use self::followed::{Change, FollowedWatch, Start, Wanted, position_before};
 use crate::connection::batched_wake::with_batched_wake;
 use crate::node::RunningRaft;
-use kv_service::internal::merger::{ShardNotice, ShardNotices};
-use kv_service::internal::{
-    WatchDispatcher, WatchEnd, WatchRegistration as Registration, Watches, gets_changes,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::store::shared::SharedStore;
+
+pub use self::driver::{MEMORY_RETRY_INTERVAL, WatchDriver};
+pub use self::followed::{Change, FollowedWatch, Start, Wanted, position_before};
 
 /// The registration that lets a watch be woken. Dropping this value ends the watch.
 pub struct WatchRegistration {
@@ -78,7 +80,7 @@ pub async fn run(
             Ok(()) => dispatcher.on_changes(raft.now(), &store),
             Err(_) => {
                 let (now, leader) = (raft.now(), raft.status().leader());
-                dispatcher.on_idle(now, gets_changes(now, leader, lag(&raft)));
+                dispatcher.on_idle(now, gets_changes(now, leader, raft.lag()));
             }
         }
     }

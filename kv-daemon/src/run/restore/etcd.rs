@@ -6,10 +6,11 @@ use std::fs::File;
 use std::path::Path;
 
 use bytes::Bytes;
+use kv_api::keys::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
 use kv_proto::snapshot::{Accounts, Contents, Place, Snapshot, is_snapshot};
-use kv_service::internal::rights::{Change, ROOT, Rights, check_name, import_rights};
-use kv_service::request::{KEY_BYTES_MAX, Record, TTL_MS_RANGE};
+use kv_service::rights::{Change, ROOT, Rights, check_name};
 use kv_service::store::imported::{StoreBuilder, is_valid_key};
+use kv_service::store::rights::import_rights;
 use kv_service::store::shared::SharedStore;
 
 use crate::config::Flags;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use kv_client::internal::top::{ClientLoad, TopClient, TopReport};
+use kv_api::json::top::{ClientLoad, TopClient, TopReport};
 
 pub const PERIOD_SECONDS: u64 = 10;
 /// A whole minute, and the current period.

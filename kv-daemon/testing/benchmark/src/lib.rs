@@ -7,7 +7,6 @@
 //! runtime.
 
 mod cluster;
-#[doc(hidden)]
 pub mod delay;
 pub mod hosts;
 mod kv_bench;

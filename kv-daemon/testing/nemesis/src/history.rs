@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use sim_tests::kv::linearizability::{Call, Model, Verdict, search};
+use sim_tests::internal::kv::linearizability::{Call, Model, Verdict, search};
 
 use crate::Result;
 

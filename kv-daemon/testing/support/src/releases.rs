@@ -6,18 +6,18 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kv_service::internal::attach::SKIPPED_EPOCHS;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::sharding::attach::SKIPPED_EPOCHS;
+use kv_service::store::level::LEVEL_MAX;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::budget;
 use super::daemon::{Daemon, Setup};
 use super::http::{Request, Response};
 use super::kv::{KvOutput, kv};
 use super::paths::workspace_root;
 use super::sandbox::Sandbox;
-use super::{wait_for, wait_until};
+use super::{budget, wait_for, wait_until};
 
 /// The one release whose data waits for `kv upgrade finish`.
 const LAST_RELEASE: &str = "cf140012";

@@ -238,7 +238,7 @@ pub fn shard_map_at(port: u16) -> ShardMap {
 
 /// Whether the map has the id of each member's Raft cluster.
 pub fn has_member_ids(map: &ShardMap) -> bool {
-    map.members().iter().all(|it| carp::internal::cluster_id_in(map, &it.id).is_some())
+    map.members().iter().all(|it| map.cluster_id(&it.id).is_some())
 }
 
 pub fn to_cluster_name(name: &str) -> ClusterName {

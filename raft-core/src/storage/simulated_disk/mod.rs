@@ -222,14 +222,17 @@ impl SimulatedDisk {
         state.capacity_bytes = Some(state.used_bytes(|_| true).saturating_add(free_bytes));
     }
 
-    /// Lets another program take the free inodes. If it `keeps_taking`, removing a file frees none.
-    pub(crate) fn take_inodes(&self, keeps_taking: bool, is_reported: bool) {
+    /// Lets another program take the free inodes of the disk, and if it `keeps_taking`, also those
+    /// that are freed later. Unless that `is_reported`, the disk shows it only by refusing files.
+    #[doc(hidden)]
+    pub fn take_inodes(&self, keeps_taking: bool, is_reported: bool) {
         let mut state = self.state();
         state.inode_limit = Some((if keeps_taking { 0 } else { state.used_inodes() }, is_reported));
     }
 
     /// Ends the effect of [`SimulatedDisk::take_inodes`].
-    pub(crate) fn return_inodes(&self) {
+    #[doc(hidden)]
+    pub fn return_inodes(&self) {
         self.state().inode_limit = None;
     }
 
@@ -292,19 +295,27 @@ impl SimulatedDisk {
         self.state().file_encoding = encoding;
     }
 
-    pub(crate) fn enable_direct_io(&self) {
+    /// Makes the disk bypass its cache and allocate space when it is asked to, as on Linux.
+    #[doc(hidden)]
+    pub fn enable_direct_io(&self) {
         self.state().has_direct_io = true;
     }
 
-    pub(crate) fn enable_copy_on_write(&self) {
+    /// Makes the disk need free space even to overwrite, as Btrfs does.
+    #[doc(hidden)]
+    pub fn enable_copy_on_write(&self) {
         self.state().copies_on_write = true;
     }
 
-    pub(crate) fn has_refused_overwrite(&self) -> bool {
+    /// Whether such a disk has ever lacked the space for an overwrite.
+    #[doc(hidden)]
+    pub fn has_refused_overwrite(&self) -> bool {
         self.state().has_refused_overwrite
     }
 
-    pub(crate) fn set_unreadable_pages(&self, path: &str, pages: impl IntoIterator<Item = u64>) {
+    /// Makes the reads of these pages of a simulated file fail with `EIO`, and of no others.
+    #[doc(hidden)]
+    pub fn set_unreadable_pages(&self, path: &str, pages: impl IntoIterator<Item = u64>) {
         self.state().live_file(path).unreadable_pages = pages.into_iter().collect();
     }
 

@@ -28,7 +28,7 @@ use self::format::{file_name, parse_file_name};
 pub use self::read::SnapshotReader;
 pub use self::receive::ReceiveError;
 use self::receive::SnapshotReceiver;
-pub use self::write::{SealedSnapshot, SnapshotWriter};
+pub use self::write::SnapshotWriter;
 use super::disk::Disk;
 use super::error::StorageError;
 use super::packs::Packs;

@@ -25,20 +25,21 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use raft_kv_names::Lookup;
 
-#[cfg(feature = "tls")]
-pub use self::tls::Tls;
-use super::names::Lookup;
 use super::{Endpoint, MemberTransport, RequestError, Transport};
 use crate::bootstrap::PeerSpec;
 use crate::bootstrap::address::split_address;
 use crate::message::Message;
 use crate::node::lock;
 
+#[cfg(feature = "tls")]
+pub use self::tls::Tls;
+
 /// Connects the members of a cluster over TCP.
 ///
 /// ```
-/// use raft_core::prelude::*;
+/// use crate::prelude::*;
 ///
 /// // On one machine. Port 0 is any free port.
 /// let local = TcpTransport::bind("127.0.0.1:0")?;

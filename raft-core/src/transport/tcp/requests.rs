@@ -23,7 +23,7 @@ use super::stream::Stream;
 use crate::codec::FRAME_BYTES_MAX;
 use crate::membership::MEMBERS_MAX;
 use crate::node::lock;
-use crate::transport::{RequestError, names};
+use crate::transport::RequestError;
 
 /// How long a connection is kept for the next request. The longer a connection is idle, the more
 /// likely it is to have broken unnoticed. A request on a broken connection would have an unknown
@@ -94,7 +94,8 @@ impl IdleConnections {
         let is_open =
             stream.socket.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock);
         stream.socket.set_nonblocking(false).ok()?;
-        (is_open && !names::has_moved(address, stream.socket.peer_addr().ok()?)).then_some(stream)
+        (is_open && !raft_kv_names::has_moved(address, stream.socket.peer_addr().ok()?))
+            .then_some(stream)
     }
 
     fn put_back(&self, address: &str, stream: Stream) {

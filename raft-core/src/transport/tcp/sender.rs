@@ -18,7 +18,6 @@ use super::{PING, PING_INTERVAL, Shared, is_retryable};
 use crate::codec::FrameBuffer;
 use crate::message::Message;
 use crate::node::{lock, wait_timeout};
-use crate::transport::names;
 use crate::transport::stream::{StreamKind, message_size};
 use crate::types::NodeId;
 
@@ -211,7 +210,7 @@ impl Sender {
             return Err(io::Error::other("it has moved to another address"));
         }
         // Have a recent answer ready for the next connection.
-        names::known(&connection.address);
+        raft_kv_names::known(&connection.address);
         connection.last_checked_at = Instant::now();
         connection.stream.socket.set_nonblocking(true)?;
         let read_result = connection.stream.read(&mut [0; 256]);

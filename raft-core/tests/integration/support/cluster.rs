@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::config::Config;
 use raft_core::consensus::event::{ReadRefusal, RoleName, Status, TransferFailure};
-use raft_core::consensus::invariants;
+use raft_core::internal::invariants;
 use raft_core::message::{Message, Side};
 use raft_core::proposals::Outcome;
 use raft_core::replica::{Input, MembershipFailure, Replica, SnapshotFailure, Work};

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft_core::internal::{FileOwner, SnapshotStore};
 use raft_core::membership::Membership;
 use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::Meta;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::types::{ClusterId, Entry, HardState, Index, LogPosition, NodeId};
 use raft_core::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 

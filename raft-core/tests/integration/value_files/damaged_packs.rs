@@ -1,8 +1,7 @@
 //! Damage to packs has the same result with and without encryption, and the scrubber compares packs
 //! with what the node knows of them.
 
-use raft_core::internal::set_unreadable_pages;
-use raft_core::storage::format::PAGE;
+use raft_core::internal::format::PAGE;
 
 use super::*;
 use crate::damaged_files::{Damage, in_both_encodings, scrub};
@@ -44,12 +43,12 @@ fn a_read_error_that_lasts_beyond_a_start_loses_nothing_on_a_single_node() {
         let path = &files(&intact, ".pack")[0];
         for page in (0..intact.contents(path).unwrap().len().div_ceil(PAGE) as u64).rev() {
             let disk = intact.durable_image();
-            set_unreadable_pages(&disk, path, [page]);
+            disk.set_unreadable_pages(path, [page]);
             let mut cluster = Cluster::on(vec![disk.clone()]);
             assert_eq!(cluster.map(0).unreadable().is_empty(), is_encrypted && page == 0);
             cluster.run(10_000);
             if disk.contents(path).is_some() {
-                set_unreadable_pages(&disk, path, []);
+                disk.set_unreadable_pages(path, []);
             }
             cluster.until(|it| it.map(0).unreadable().is_empty());
             cluster.run(100);

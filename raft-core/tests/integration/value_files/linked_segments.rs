@@ -1,7 +1,5 @@
 //! Closed segments of the log become packs.
 
-use raft_core::internal::{allow_linked_segments, enable_direct_io, set_values_of_command};
-
 use super::*;
 use crate::damaged_files::{Damage, in_both_encodings};
 
@@ -15,10 +13,10 @@ fn large_value(key: u8) -> Vec<u8> {
 /// One node whose log has these keys, in several segments.
 fn cluster_with(keys: Range<u8>, may_link: bool) -> Cluster {
     let mut cluster = Cluster::new(1);
-    enable_direct_io(&cluster.disks[0]);
+    cluster.disks[0].enable_direct_io();
     cluster.map(0).values.set_pack_bytes(64 << 10);
     if may_link {
-        allow_linked_segments(&cluster.map(0).values);
+        cluster.map(0).values.allow_links();
     }
     keys.for_each(|key| cluster.apply([[vec![key], large_value(key)].concat()]));
     cluster
@@ -153,7 +151,7 @@ fn a_segment_whose_index_is_lost_is_kept_and_searched() {
     assert!(!unreadable(cluster.map(0)).is_empty() && files(&disk, ".segment") == segments);
 
     cluster.start(0);
-    set_values_of_command(&cluster.map(0).values, |command| vec![command.slice(1..)]);
+    cluster.map(0).values.set_values_of_command(|command| vec![command.slice(1..)]);
     cluster.until(|_| files(&disk, ".segment").is_empty());
     assert_has(&stored(&disk), 0..16);
 }

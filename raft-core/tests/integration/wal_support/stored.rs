@@ -5,9 +5,9 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use raft_core::internal::format::SECTOR;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
-use raft_core::storage::format::SECTOR;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 
 #[derive(Clone, Copy)]

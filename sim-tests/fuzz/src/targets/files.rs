@@ -6,14 +6,14 @@ use bytes::{Buf, Bytes};
 use kv_service::backup;
 use kv_service::store::moves::{ExportStep, MoveCommand};
 use kv_service::store::shared::SharedStore;
-use raft_core::node::{Remains, StoppedNode};
-use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
-use raft_core::storage::format::{
+use raft_core::internal::format::{
     PAGE, Record, RecordKind, SegmentChecksum, SegmentHeader, encode_batch,
 };
+use raft_core::internal::{FileOwner, SnapshotStore};
+use raft_core::node::{Remains, StoppedNode};
+use raft_core::state_machine::{Malformed, RestoreStep, StateMachine};
 use raft_core::storage::meta::{META_FILE, Meta};
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::storage::{Storage, StorageOptions};
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use twox_hash::XxHash64;

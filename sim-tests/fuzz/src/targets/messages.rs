@@ -4,19 +4,21 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, Bytes, BytesMut};
-use kv_client::json::ValueEncoding;
-use kv_client::json::transaction_result::TransactionResultJson;
+use kv_api::json::ValueEncoding;
+use kv_api::json::transaction_result::TransactionResultJson;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, Operation};
 use kv_service::codec::{decode_request, decode_result, encode_request, encode_result};
 use kv_service::frame::{read_answer, read_request, take_frame};
-use kv_service::request::{Answer, Expiry, Request};
-use kv_service::store::command::{Command, Operation};
+use kv_service::request::{Answer, Request};
+use kv_service::store::command::{CommandEncoding, CommandRules};
 use kv_service::store::fingerprint::Fingerprint;
 use kv_service::store::level::encode_raise;
 use kv_service::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
-use raft_core::integrity::Notice;
+use raft_core::internal::Notice;
 use raft_core::message::{Body, Side};
 use raft_core::repair;
 use raft_core::state_machine::StateMachine;

@@ -2,14 +2,15 @@
 //! the messages that carry values.
 
 use bytes::Bytes;
-use kv_service::store::command::{Command, Operation};
+use kv_api::transaction::{Command, Operation};
+use kv_service::store::command::CommandEncoding;
 use kv_service::store::files::{FILES_LEVEL, FileCommand, Layout};
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::Proposal;
+use raft_core::internal::ManifestDecoder;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::packs::Packs;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::ManifestDecoder;
 use raft_core::values::{ValueId, ValueMessage, ValueStore};
 
 use super::files::{OWNER, check_snapshot};

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use raft_core::consensus::Raft;
 use raft_core::consensus::event::RoleName;
-use raft_core::storage::format::PAGE;
+use raft_core::internal::format::PAGE;
 use raft_core::types::{ClusterId, Entry, Index, NodeId, Term, Time};
 use raft_core::write::Write;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use raft_core::consensus::Raft;
-use raft_core::integrity::Notice;
+use raft_core::internal::Notice;
 use raft_core::message::{Body, Message};
 use raft_core::types::{LogPosition, NodeId, Term};
 

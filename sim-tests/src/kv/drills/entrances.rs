@@ -1,11 +1,13 @@
 //! Clients of each kind come to a node with a given store, whatever its flags, its doubts and the route. Nobody gets
 //! in without a right or past a doubt, no user is refused by rights that may be outdated, and the probes agree.
 
-use kv_service::internal::rights::{
-    Access, Applicant, Denial, Entrance, EntryStep, Exemption, LOGIN_PREFIX, Principal, Proof,
-    Role, ShownToken, TOKEN_PREFIX, TokenId, Waits, awaits_rights, with_rights,
-};
-use kv_service::internal::{Purpose, Readiness, TokenGate, Unready};
+use kv_api::failure::{Denial, Unready};
+use kv_api::text::tokens::{LOGIN_PREFIX, TOKEN_PREFIX};
+use kv_service::admin::token_gate::TokenGate;
+use kv_service::call::entrance::{Applicant, Entrance, EntryStep, Exemption, ShownToken, Waits};
+use kv_service::call::readiness::{Purpose, Readiness};
+use kv_service::rights::{Access, Principal, Proof, Role, TokenId};
+use kv_service::store::rights::{awaits_rights, with_rights};
 use kv_service::store::shared::SharedStore;
 
 use self::Shown::*;
@@ -238,9 +240,10 @@ impl Case {
 #[cfg(test)]
 mod tests {
     use carp::{ClusterName, ShardMap};
-    use kv_service::internal::rights::{Change, ROOT, RightsCommand};
-    use kv_service::key_range::KeyRange;
-    use kv_service::store::level::{LEVEL_FLOOR, encode_raise};
+    use kv_api::json::upgrade::LEVEL_FLOOR;
+    use kv_api::key_range::KeyRange;
+    use kv_service::rights::{Change, ROOT, RightsCommand};
+    use kv_service::store::level::encode_raise;
     use kv_service::store::ownership::SetMap;
     use raft_core::state_machine::StateMachine;
     use raft_core::types::LogPosition;

@@ -6,11 +6,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::internal::lock::{
-    CHECK_INTERVAL, Contender, Input, LockError, Place, Step, WITHDRAWAL_ATTEMPTS, Won,
-    proclaimed_at, queue_range,
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::{ListQuery, Record};
+use kv_api::lock::Place;
+use kv_service::lock::{
+    CHECK_INTERVAL, Contender, Input, LockError, Step, WITHDRAWAL_ATTEMPTS, Won, proclaimed_at,
+    queue_range,
 };
-use kv_service::request::{Answer, Failure, LeaseAction, ListQuery, Reason, Record, Request};
+use kv_service::request::{Answer, LeaseAction, Request};
+use kv_service::store::command::CommandRules;
 use raft_core::types::Time;
 
 use crate::kv::Kv;

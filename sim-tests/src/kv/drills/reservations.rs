@@ -3,12 +3,14 @@
 //! claimed only by the member at its address, and goes with that member. A node that answers its
 //! invitation after the reservation has moved is not added.
 
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::keys::ReadLevel;
 use kv_service::admin::members::node_id_hex;
-use kv_service::internal::Roster;
-use kv_service::request::{ReadLevel, Request};
-use kv_service::store::level::LEVEL_FLOOR;
-use kv_service::store::reservations::ReservationCommand;
-use kv_service::store::reservations::{Reservation, ReservationStep, member_at};
+use kv_service::admin::roster::Roster;
+use kv_service::request::Request;
+use kv_service::store::reservations::{
+    Reservation, ReservationCommand, ReservationStep, member_at,
+};
 use raft_core::cluster::ChangeRequest;
 use raft_core::consensus::event::MembershipChange;
 use raft_core::membership::{LearnerGoal, Membership};

@@ -4,14 +4,18 @@
 //! watch shows a key that was written after the change, at any member.
 
 use bytes::Bytes;
-use kv_service::internal::rights::{
-    Access, Change, Denial, EntryStep, Modes, Principal, Proof, RightsCommand, Role, Token, TokenId,
-};
-use kv_service::internal::{Viewer, barrier};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Condition, Expiry, Failure, LeaseAction, ReadLevel, Request};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
-use kv_service::store::level::{LEVEL_FLOOR, encode_raise};
+use kv_api::failure::{Denial, Failure, Reason};
+use kv_api::json::rights::Modes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, ReadLevel};
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+use kv_service::call::entrance::EntryStep;
+use kv_service::call::view::{Viewer, barrier};
+use kv_service::request::{Answer, Condition, LeaseAction, Request};
+use kv_service::rights::{Access, Change, Principal, Proof, RightsCommand, Role, Token, TokenId};
+use kv_service::store::command::CommandRules;
+use kv_service::store::level::encode_raise;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;
@@ -21,7 +25,6 @@ use super::views::{is_open_in_doubt, visible_keys};
 use crate::kv::Kv;
 use crate::observers::marks::CoverageMark;
 use crate::world::{ProcessId, Response, Testbed};
-use kv_service::request::Reason;
 
 const USER_COUNT: u8 = 2;
 const REQUESTS_MAX: usize = 4;

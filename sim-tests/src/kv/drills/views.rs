@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_service::internal::history::UndoScope;
-use kv_service::internal::{
-    Purpose, Readiness, Subscription, TokenGate, Viewer, WatchOptions, WatchSource, WatchStep,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{EventId, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape};
-use kv_service::store::query::Query;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, LIST_ITEMS_MAX, ListQuery, ListResult, ListShape};
+use kv_api::transaction::Query;
+use kv_service::admin::token_gate::TokenGate;
+use kv_service::call::readiness::{Purpose, Readiness};
+use kv_service::call::view::Viewer;
 use kv_service::store::shared::SharedStore;
 use kv_service::watch::Watch;
+use kv_service::watch::subscription::{Subscription, WatchOptions, WatchSource, WatchStep};
 use raft_core::types::Time;
 
 /// How many of the newest revisions are watched, summarized and planned for.

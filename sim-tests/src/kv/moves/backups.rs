@@ -5,12 +5,12 @@
 //! the restored files must hold what the clusters held when the last of them had paused.
 
 use bytes::Bytes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery};
 use kv_service::backup::set::{check_pause, check_slots};
 use kv_service::backup::{BackupEncoder, BackupInfo, read_ownership, restore};
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery};
 use kv_service::store::Store;
 use kv_service::store::control::Control;
-use kv_service::store::level::LEVEL_FLOOR;
 use kv_service::store::shared::SharedStore;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::LogPosition;

@@ -5,11 +5,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kv_api::keys::{LIST_ITEMS_MAX, LeaseInfo, ListQuery, Record};
 use kv_service::call::{Call, Limits};
 use kv_service::reference::Records;
-use kv_service::request::{
-    Answer, LIST_ITEMS_MAX, LeaseAction, LeaseInfo, ListQuery, Record, Request,
-};
+use kv_service::request::{Answer, LeaseAction, Request};
 use kv_service::store::command::Reply;
 use kv_service::store::shared::SharedStore;
 use raft_core::types::Time;

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use carp::internal::without_ids;
 use carp::moves::{CancelReason, ExportState, MoveId};
 use carp::{Ownership, ShardMap, Slot};
 use kv_service::store::moves::{Cursor, ImportError, MoveCommand};
@@ -98,7 +97,7 @@ pub(super) fn events_caused_by(
         .is_none_or(|old| old.shard_map().epoch() != new_ownership.shard_map().epoch())
     {
         // A cluster that joins a plan adds its own id to its copy of the map.
-        events.push(MoveEvent::MapSet(Arc::new(without_ids(new_ownership.shard_map().clone()))));
+        events.push(MoveEvent::MapSet(Arc::new(new_ownership.shard_map().clone().without_ids())));
     }
     let Some(old_ownership) = before.ownership() else { return events };
     let command = if let LogCommand::Move(command) = command { Some(&**command) } else { None };

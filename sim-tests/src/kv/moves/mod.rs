@@ -32,8 +32,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::moves::{CancelReason, MoveId};
 use carp::{Ownership, ShardMap, Slot};
-use kv_service::request::{Expiry, LeaseAction, Request};
-use kv_service::store::command::{Operation, Reply};
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, Operation};
+use kv_service::request::{LeaseAction, Request};
+use kv_service::store::command::Reply;
 use kv_service::store::control::Control;
 use kv_service::store::files::FileCommand;
 use kv_service::store::level::decode_raise;
@@ -45,7 +47,6 @@ use raft_core::types::{Index, LogPosition, Term, Time};
 
 use self::backups::BackupChecker;
 use self::contents::{Contents, loaded, was_carried_out};
-pub use self::events::{ImportedPiece, MoveEvent};
 use self::ownership_tracker::OwnershipTracker;
 use self::speed::SpeedChecker;
 use super::app::answer_retention;
@@ -55,7 +56,8 @@ use super::sharding::{cluster_of, initial_shard_map, routing_keys, unserved_key_
 use crate::observers::marks::{CoverageMark, CoverageMarks};
 use crate::plan::{Cluster, Plan};
 use crate::rules::{CheckResult, Rule, ensure};
-use kv_service::store::command::Command;
+
+pub use self::events::{ImportedPiece, MoveEvent};
 
 pub(super) struct MoveChecker {
     /// The first shard map of the run. All maps of a run have the same slots.

@@ -17,10 +17,11 @@ use bytes::Bytes;
 use carp::moves::MoveId;
 use carp::slots::slot_hash;
 use carp::{ClusterName, ShardMap, Slot};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Event, Record};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, Record};
+use kv_api::transaction::routing_key;
+use kv_service::request::Answer;
 use kv_service::store::LogCommand;
-use kv_service::store::command::routing_key;
 use raft_core::types::Time;
 
 use super::{Lease, ReferenceStore};

@@ -14,24 +14,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{
-    Answer, Event, EventId, Expiry, LeaseAction, LeaseInfo, ListQuery, ListResult, ListShape,
-    OperationResult, Record, Request, TransactionResult,
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{
+    Event, EventId, Expiry, LeaseInfo, ListQuery, ListResult, ListShape, OperationResult, Record,
+    TransactionResult,
 };
-use kv_service::store::command::{
+use kv_api::transaction::{
     Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
 };
+use kv_service::request::{Answer, LeaseAction, Request};
 use kv_service::store::ownership::SetMap;
 use kv_service::store::{LIST_BYTES_MAX, LeaseCommand, LogCommand};
 use raft_core::types::Time;
 use twox_hash::XxHash64;
 
 use self::clusters::ClusterSlots;
-pub(super) use self::clusters::{Effect, ReferenceStores};
 use super::Inconsistency;
 use super::history::{self, LoggedCommand};
 use super::random_transactions::all_operations;
+
+pub(super) use self::clusters::{Effect, ReferenceStores};
 
 /// The state of a cluster after an entry of its log.
 #[derive(Clone)]

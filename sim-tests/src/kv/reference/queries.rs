@@ -3,9 +3,9 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{ListResult, ListShape, Record};
-use kv_service::store::query::{Query, SortBy};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListResult, ListShape, Record};
+use kv_api::transaction::{Query, SortBy};
 
 use super::ReferenceStore;
 

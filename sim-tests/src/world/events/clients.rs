@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn each_attempt_gets_its_full_timeout() {
-        let mut world = World::<Kv>::new(Plan::default().into());
+        let mut world = World::<Kv>::new(Plan::default());
         let time_at_millis = |millis| Time(0) + Duration::from_millis(millis);
         let retries = |world: &World<Kv>| world.clients[0].open_op.as_ref().expect("open").retries;
         let (kind, timeout) = (OpKind::Put, Duration::from_secs(1));

@@ -442,7 +442,7 @@ mod tests {
             r#""fault":"wrong-peer-list","error":"alias""#,
         ] {
             let line = format!(r#"{{"at":"1s","target":"m1","lasts":"2s",{fault}}}"#);
-            let mut world = World::<Kv>::new(plan(&format!("{line}\n{line}")).into());
+            let mut world = World::<Kv>::new(plan(&format!("{line}\n{line}")));
             let m1 = Machine(0);
             world.inject_fault(0);
             let effects_during_fault = world.hosts[m1].faults;

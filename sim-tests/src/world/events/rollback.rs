@@ -3,8 +3,7 @@
 
 use bytes::BytesMut;
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
-use raft_core::integrity::Notice;
-use raft_core::internal::Witness;
+use raft_core::internal::{Notice, Witness};
 use raft_core::message::Message;
 use raft_core::storage::trust;
 

@@ -4,11 +4,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use raft_core::internal::set_unreadable_pages;
-use raft_core::storage::disk::Disk;
-use raft_core::storage::format::{
+use raft_core::internal::format::{
     PAGE, RecordKind, SECTOR, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
 };
+use raft_core::storage::disk::Disk;
 
 use crate::app::App;
 use crate::disk::{BitRot, FileKind, MachineDisk};
@@ -99,7 +98,7 @@ impl<A: App> World<A> {
                     SECTOR as u64
                 }
                 _ => {
-                    set_unreadable_pages(disk, &path, [offset / PAGE as u64]);
+                    disk.set_unreadable_pages(&path, [offset / PAGE as u64]);
                     PAGE as u64
                 }
             };

@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use raft_core::internal::{return_inodes, take_inodes};
-use raft_core::space::DiskReport;
+use raft_core::internal::DiskReport;
 use raft_core::state_machine::SpacePriority;
 use raft_core::storage::disk::Disk;
 use raft_core::types::{NodeId, Time};
@@ -62,7 +61,7 @@ impl<A: App> World<A> {
         let host = &mut self.hosts[machine];
         if let Some(filler) = host.filler.filter(|it| it.takes_inodes) {
             // Not every file system counts its inodes.
-            take_inodes(&host.disk, filler.keeps_filling, self.plan.seed.is_multiple_of(2));
+            host.disk.take_inodes(filler.keeps_filling, self.plan.seed.is_multiple_of(2));
         } else if let Some((filler, free_bytes)) = host.filler.as_mut().zip(host.disk.free_bytes())
         {
             filler.taken_bytes += free_bytes;
@@ -95,7 +94,7 @@ impl<A: App> World<A> {
             }
         }
         if self.hosts[machine].filler.is_none() {
-            return_inodes(&self.hosts[machine].disk);
+            self.hosts[machine].disk.return_inodes();
         }
         if self.hosts[machine].paused_until <= self.now {
             self.report_disk(machine);

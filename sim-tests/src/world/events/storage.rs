@@ -8,7 +8,6 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
-use raft_core::internal::has_refused_overwrite;
 use raft_core::replica::Input;
 use raft_core::storage::disk::Disk;
 use raft_core::types::Time;
@@ -117,7 +116,7 @@ impl<A: App> World<A> {
         let log_has_room = !host.faults.is_log_full()
             && host.log_last_full_at.is_none_or(|at| at + LOG_RETRY_DELAY_MAX < now);
         let is_disk_full = host.faults.is_disk_full;
-        if has_refused_overwrite(&host.disk) {
+        if host.disk.has_refused_overwrite() {
             self.marks.hit(CoverageMark::OverwriteRefused);
         }
         let Some(running) = host.running_mut() else { return };

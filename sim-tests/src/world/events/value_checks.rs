@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_core::internal::may_link_segments;
+use raft_core::internal::{FileOwner, SnapshotStore};
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::snapshot::{FileOwner, SnapshotStore};
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 use raft_core::write::{SnapshotWrite, Write};
@@ -86,7 +85,7 @@ impl<A: App> World<A> {
         let host = &self.hosts[machine];
         let Some(running) = host.running() else { return Ok(()) };
         let state = running.replica.state();
-        if !state.value_store().is_some_and(may_link_segments) {
+        if !state.value_store().is_some_and(ValueStore::may_link) {
             return Ok(());
         }
         ensure(LINK_LEVEL <= state.inner().cluster_level(), Rule::I20, || {

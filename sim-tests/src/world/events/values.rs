@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use raft_core::internal::ValueJob;
 use raft_core::replica::Input;
-use raft_core::value_job::ValueJob;
 
 use crate::app::App;
 use crate::plan::Machine;

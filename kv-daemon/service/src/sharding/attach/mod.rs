@@ -15,22 +15,22 @@ mod steps;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use carp::internal::cluster_id_in;
 use carp::{Epoch, ShardMap};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::store_id::StoreId;
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use self::roll::{Answers, Cluster, Roll, Seated, Silence, witnesses};
-pub use self::steps::{Address, Attached, Heard, Input, Step, Wish};
 use super::membership::version_of;
 use super::steps::Absence;
 use crate::admin::map_change::map_refused_failure;
 use crate::call::LEADER_WAIT_MAX;
-use crate::request::{Failure, Outcome, Reason};
 use crate::rights::Principal;
 use crate::store::level::MEMBER_ID_LEVEL;
 use crate::store::map_order::{MapOrder, Promise, Role};
-use crate::store::store_id::StoreId;
+
+pub use self::steps::{Address, Attached, Heard, Input, Step, Wish};
 
 /// Far more than the maps that a coordinator makes while it reaches nobody.
 pub const SKIPPED_EPOCHS: u64 = 1_000_000;
@@ -349,9 +349,7 @@ impl Term {
 fn has_same_members(first: &ShardMap, second: &ShardMap) -> bool {
     let of = |map: &ShardMap| {
         Vec::from_iter(
-            map.members()
-                .iter()
-                .map(|it| (it.id.clone(), it.urls.clone(), cluster_id_in(map, &it.id))),
+            map.members().iter().map(|it| (it.id.clone(), it.urls.clone(), map.cluster_id(&it.id))),
         )
     };
     of(first) == of(second)

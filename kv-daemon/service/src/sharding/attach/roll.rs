@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use carp::internal::{NewTerm, Participant, SlotCopy, begin_term, cluster_id_in};
+use carp::internal::{NewTerm, Participant, SlotCopy, begin_term};
 use carp::{ClusterName, Epoch, Member, Ownership, ShardMap};
+use kv_api::store_id::StoreId;
 
 use super::steps::{Address, Heard, Wish};
 use crate::shard_messages::{Contents, Holdings};
@@ -11,7 +12,6 @@ use crate::sharding::gate::check_access;
 use crate::sharding::membership::{has_other_urls, version_of};
 use crate::sharding::steps::{Absence, ClientAccess};
 use crate::store::order_check::{HAS_HISTORY, excludes};
-use crate::store::store_id::StoreId;
 
 /// A cluster that has answered.
 #[derive(Clone, Debug)]
@@ -178,7 +178,7 @@ impl Roll {
         // An interrupted command may have attached this cluster, but then with all members of its map.
         let named_ids = Vec::from_iter(named.map(|(_, it)| Some(it.holdings.cluster_id)));
         let is_named = |map: &ShardMap| {
-            map.members().iter().all(|it| named_ids.contains(&cluster_id_in(map, &it.id)))
+            map.members().iter().all(|it| named_ids.contains(&map.cluster_id(&it.id)))
         };
         match own.holdings.is_member && !own.map().is_some_and(is_named) {
             true => Err(
@@ -298,7 +298,7 @@ impl Roll {
     /// A cluster may stay only if an interrupted command has attached it, with these very clusters.
     fn check_new_store(&self) -> Result<(), String> {
         let is_listed = |it: &Seated| {
-            cluster_id_in(&self.newest, &it.member.id) == Some(it.cluster.holdings.cluster_id)
+            self.newest.cluster_id(&it.member.id) == Some(it.cluster.holdings.cluster_id)
         };
         let is_same =
             self.members.len() == self.newest.members().len() && self.members.iter().all(is_listed);

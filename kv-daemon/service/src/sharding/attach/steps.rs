@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Member, ShardMap};
+use kv_api::failure::Failure;
 
-use crate::request::Failure;
 use crate::rights::Principal;
 use crate::shard_messages::Holdings;
 use crate::sharding::steps::{Absence, ClientAccess};

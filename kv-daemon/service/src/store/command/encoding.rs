@@ -62,14 +62,17 @@
 //! | int | the oldest revision to keep |
 
 use bytes::{BufMut, Bytes};
-use raft_core::buffer;
+use easy_ext::ext;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, NO_TTL_VERSION, Operation, Predicate, Query,
+    RecordField, Relation, SortBy, decode_number,
+};
+use raft_core::internal::buffer;
 use raft_core::state_machine::Malformed;
 
-use super::{Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation};
-use crate::key_range::KeyRange;
 use crate::reader::{Reader, put_varint, varint_length};
-use crate::request::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
-use crate::store::query::{Query, SortBy};
 
 /// The first byte of a transaction. Older versions of the program wrote 1 instead, and the decoder
 /// refuses their transactions. In those versions an empty store had revision 0 instead of 1. So an
@@ -98,28 +101,24 @@ pub(crate) fn decode_compact(bytes: &Bytes) -> Result<u64, Malformed> {
     Ok(revision)
 }
 
-/// The maximum nesting depth of transactions, including the outermost. Deeper nesting could exhaust
-/// the stack.
-pub const NESTING_DEPTH_MAX: usize = 8;
-
-impl Command {
+/// A transaction in the log.
+#[ext(CommandEncoding)]
+pub impl Command {
     /// Encodes the command for the log, in a buffer of exactly the right size.
     ///
     /// # Panics
     /// If a field is outside its documented range.
-    #[doc(hidden)]
-    pub fn encode(&self) -> Bytes {
+    fn encode(&self) -> Bytes {
         encode_lists(&self.compares, &self.then, &self.otherwise)
     }
 
     /// The length of what [`encode`](Command::encode) returns.
-    pub(crate) fn encoded_length(&self) -> usize {
+    fn encoded_length(&self) -> usize {
         1 + lists_length(&self.compares, &self.then, &self.otherwise)
     }
 
     /// Decodes what [`encode`](Command::encode) returned. Keys and values are slices of `bytes`.
-    #[doc(hidden)]
-    pub fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
+    fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut reader = Reader::new("command", bytes);
         let version = reader.u8("version")?;
         if version != TRANSACTION_TAG {
@@ -130,7 +129,10 @@ impl Command {
         reader.finish()?;
         Ok(command)
     }
+}
 
+#[ext]
+impl Command {
     /// `levels_left` is the number of nesting levels still allowed, including this transaction.
     fn decode_lists(reader: &mut Reader<'_>, levels_left: usize) -> Result<Command, Malformed> {
         if levels_left == 0 {
@@ -206,6 +208,7 @@ fn put_lists(
     then.iter().chain(otherwise).for_each(|operation| operation.encode(out));
 }
 
+#[ext]
 impl KeyOrRange {
     fn encoded_length(&self) -> usize {
         match self {
@@ -232,24 +235,10 @@ impl KeyOrRange {
     }
 }
 
-/// [`Predicate::HasNoTtl`] is written as "the version is less than this", in the log and in JSON. No
-/// version reaches it, and etcd's API never produces it.
-pub const NO_TTL_VERSION: u64 = u64::MAX - 1;
-
 /// [`Predicate::UnchangedSince`] is written as a list of revisions that begins with this impossible one.
 const UNCHANGED_MARK: u64 = u64::MAX;
 
-impl Predicate {
-    /// What a comparison with a number means, in the log and in JSON.
-    #[doc(hidden)]
-    pub fn decode_number(field: RecordField, relation: Relation, number: u64) -> Predicate {
-        match (field, relation, number) {
-            (RecordField::Version, Relation::Less, NO_TTL_VERSION) => Predicate::HasNoTtl,
-            _ => Predicate::Number(field, relation, number),
-        }
-    }
-}
-
+#[ext]
 impl Compare {
     fn encoded_length(&self) -> usize {
         let test_length = match &self.predicate {
@@ -263,6 +252,7 @@ impl Compare {
                 varint_length(revisions.len() as u64)
                     + revisions.iter().map(|revision| varint_length(*revision)).sum::<usize>()
             }
+            other => unreachable!("{other:?} has no encoding"),
         };
         1 + self.keys.encoded_length() + test_length
     }
@@ -276,6 +266,7 @@ impl Compare {
             Predicate::RevisionAmong(_) => 5,
             Predicate::RevisionNotAmong(_) | Predicate::UnchangedSince(_) => 6,
             Predicate::Number(RecordField::Lease, ..) => 7,
+            other => unreachable!("{other:?} has no encoding"),
         });
         self.keys.encode(out);
         match &self.predicate {
@@ -298,6 +289,7 @@ impl Compare {
                 put_varint(out, revisions.len() as u64);
                 revisions.iter().for_each(|revision| put_varint(out, *revision));
             }
+            other => unreachable!("{other:?} has no encoding"),
         }
     }
 
@@ -309,7 +301,7 @@ impl Compare {
         let keys = KeyOrRange::decode(reader)?;
         let read_number_test = |field, reader: &mut Reader<'_>| {
             let relation = Relation::decode(reader)?;
-            Ok(Predicate::decode_number(field, relation, reader.varint("number")?))
+            Ok(decode_number(field, relation, reader.varint("number")?))
         };
         let predicate = match tag {
             1 => read_number_test(RecordField::Version, reader)?,
@@ -329,6 +321,7 @@ impl Compare {
     }
 }
 
+#[ext]
 impl Relation {
     fn encode(self, out: &mut impl BufMut) {
         out.put_u8(match self {
@@ -350,6 +343,7 @@ impl Relation {
     }
 }
 
+#[ext]
 impl Operation {
     fn encoded_length(&self) -> usize {
         1 + match self {
@@ -480,6 +474,7 @@ impl Operation {
     }
 }
 
+#[ext]
 impl Query {
     /// The integer fields, in the order in which they are encoded.
     fn integer_fields(&self) -> [u64; 6] {

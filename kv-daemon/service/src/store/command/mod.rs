@@ -18,18 +18,22 @@ use carp::moves::ExportState;
 use carp::ownership::MapRefused;
 use carp::shard_map::Epoch;
 use carp::slots::hashed_part;
+use easy_ext::ext;
+use kv_api::failure::{Denial, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Expiry, KEY_BYTES_MAX, ListQuery, TTL_MS_RANGE, TransactionResult};
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, Query, RecordField,
+    Relation, routing_key,
+};
 use raft_core::state_machine::Malformed;
 
-pub(crate) use self::encoding::{COMPACT_TAG, TRANSACTION_TAG, decode_compact, encode_compact};
-pub use self::encoding::{NESTING_DEPTH_MAX, NO_TTL_VERSION};
-use crate::key_range::KeyRange;
-use crate::request::{
-    Condition, Denial, Expiry, KEY_BYTES_MAX, ListQuery, Reason, Request, RevisionMatch,
-    TTL_MS_RANGE, TransactionResult,
-};
+use crate::request::{Condition, Request, RevisionMatch};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
-use crate::store::query::Query;
+
+pub use self::encoding::CommandEncoding;
+pub(crate) use self::encoding::{COMPACT_TAG, TRANSACTION_TAG, decode_compact, encode_compact};
 
 /// The maximum size of a transaction, in bytes, not counting its largest value. Each operation and
 /// compare counts as at least `OPERATION_BYTES_MIN`.
@@ -37,123 +41,6 @@ pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
 
 /// The approximate memory needed to execute an operation, not counting its value.
 const OPERATION_BYTES_MIN: usize = 64;
-
-/// A transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Command {
-    /// The conditions. An empty list always holds.
-    pub compares: Vec<Compare>,
-    /// Executed, in order, if all compares hold.
-    pub then: Vec<Operation>,
-    /// Executed, in order, if a compare does not hold.
-    pub otherwise: Vec<Operation>,
-}
-
-/// Which keys a compare or a delete is about.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyOrRange {
-    /// A single key.
-    One(Bytes),
-    /// All existing keys in a range.
-    Range(KeyRange),
-}
-
-/// A condition on one key, or on each key of a range.
-///
-/// For a key that does not exist, the revisions and the version count as 0, and every condition on
-/// the value fails. A range without keys is treated like a key that does not exist.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Compare {
-    /// The keys.
-    pub keys: KeyOrRange,
-    /// The condition.
-    pub predicate: Predicate,
-}
-
-/// What a [`Compare`] tests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Predicate {
-    /// Compares a numeric field of the record with the given number.
-    Number(RecordField, Relation, u64),
-    /// Compares the record's value with the given value, byte by byte.
-    Value(Relation, Bytes),
-    /// The `mod_revision` is one of these.
-    RevisionAmong(Vec<u64>),
-    /// The `mod_revision` is none of these.
-    RevisionNotAmong(Vec<u64>),
-    /// A single key has no time to live of its own. It holds for every range.
-    HasNoTtl,
-    /// Nothing has happened to a deleted key after this revision. Only the server can ask this.
-    UnchangedSince(u64),
-}
-
-/// A numeric field of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordField {
-    /// The number of writes since the key was created.
-    Version,
-    /// The store's revision when the key was created.
-    CreateRevision,
-    /// The store's revision when the key was last changed.
-    ModRevision,
-    /// The id of the key's lease; 0 if the key has no lease. A time to live that was set directly
-    /// on the key does not count as a lease.
-    Lease,
-}
-
-/// How the number or value of the record relates to the given one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Relation {
-    /// `=`
-    Equal,
-    /// `!=`
-    NotEqual,
-    /// `>`
-    Greater,
-    /// `<`
-    Less,
-}
-
-/// One step of a transaction. It sees the changes of the steps before it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Operation {
-    /// Sets the value of a key.
-    Put {
-        /// 1 to [`KEY_BYTES_MAX`] bytes.
-        key: Bytes,
-        /// At most [`VALUE_BYTES_MAX`](crate::request::VALUE_BYTES_MAX) bytes.
-        value: Bytes,
-    },
-    /// Deletes keys. Deleting a key that does not exist is not an error.
-    Delete(KeyOrRange),
-    /// Reads a key.
-    Get(Bytes),
-    /// Reads one page of a range, in the order of the keys.
-    List(Box<ListQuery>),
-    /// Sets how long a key lives. A later put of the key clears the expiry. A key that begins or ceases
-    /// to expire is written again with its value, which gives it a new revision.
-    Expire {
-        /// 1 to [`KEY_BYTES_MAX`] bytes.
-        key: Bytes,
-        /// How long the key lives.
-        expiry: Expiry,
-    },
-    /// Executes a nested transaction. Its writes get the same revision as those of the outermost
-    /// transaction. As in etcd, its compares see the store as it was before the outermost
-    /// transaction began.
-    Transaction(Box<Command>),
-    /// Reads a range without paging, like etcd's `Range` call. Unlike `List`, a query can filter
-    /// the keys by their revisions, and can sort by other fields than the key.
-    Query(Box<Query>),
-    /// Like a put, but the key must already exist, and the key keeps its expiry.
-    PutKeepingExpiry {
-        /// 1 to [`KEY_BYTES_MAX`] bytes.
-        key: Bytes,
-        /// The new value; `None` keeps the current value.
-        value: Option<Bytes>,
-    },
-}
 
 /// The result of applying a command. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -276,10 +163,11 @@ impl From<Abort> for Reason {
     }
 }
 
-impl Command {
+/// How the server checks and routes a transaction.
+#[ext(CommandRules)]
+pub impl Command {
     /// Makes the transaction for a put or delete; `None` for other requests.
-    #[doc(hidden)]
-    pub fn from_request(request: &Request) -> Option<Command> {
+    fn from_request(request: &Request) -> Option<Command> {
         let (compares, operation, read_on_failure) = transaction_parts(request)?;
         Some(Command {
             compares,
@@ -291,8 +179,7 @@ impl Command {
     /// Encodes the transaction for a put or delete, with its idempotency key if it has one; `None`
     /// for other requests. Needs fewer allocations than [`from_request`](Command::from_request) and
     /// [`encode`](Command::encode).
-    #[doc(hidden)]
-    pub fn encode_request(request: &Request) -> Option<Bytes> {
+    fn encode_request(request: &Request) -> Option<Bytes> {
         let (compares, operation, read_on_failure) = transaction_parts(request)?;
         let command = encoding::encode_lists(
             &compares,
@@ -310,13 +197,12 @@ impl Command {
     }
 
     /// The request that executes this transaction.
-    #[doc(hidden)]
-    pub fn into_request(self) -> Request {
+    fn into_request(self) -> Request {
         Request::Transaction { command: self.into(), idempotency_key: None }
     }
 
     /// Whether either branch of the transaction gives a key a time to live or a lease.
-    pub(crate) fn has_expiries(&self) -> bool {
+    fn has_expiries(&self) -> bool {
         self.operations().any(|operation| match operation {
             Operation::Expire { expiry, .. } => *expiry != Expiry::Never,
             Operation::Transaction(inner) => inner.has_expiries(),
@@ -325,7 +211,7 @@ impl Command {
     }
 
     /// The ids of the leases that either branch attaches keys to. An id can occur several times.
-    pub(crate) fn lease_ids(&self) -> Vec<u64> {
+    fn lease_ids(&self) -> Vec<u64> {
         let mut lease_ids = Vec::new();
         for operation in self.operations() {
             match operation {
@@ -337,26 +223,13 @@ impl Command {
         lease_ids
     }
 
-    /// Whether both branches of the transaction are read-only.
-    pub fn only_reads(&self) -> bool {
-        self.operations().all(|operation| match operation {
-            Operation::Put { .. }
-            | Operation::Delete(_)
-            | Operation::Expire { .. }
-            | Operation::PutKeepingExpiry { .. } => false,
-            Operation::Get(_) | Operation::List(_) | Operation::Query(_) => true,
-            Operation::Transaction(inner) => inner.only_reads(),
-        })
-    }
-
     /// Checks a client's transaction against the limits that are the same on every node.
-    #[doc(hidden)]
-    pub fn validate(&self) -> Result<(), Reason> {
+    fn validate(&self) -> Result<(), Reason> {
         self.validate_as(self.encoded_length())
     }
 
     /// The same for a transaction whose entry has this length.
-    pub(crate) fn validate_as(&self, encoded_bytes: usize) -> Result<(), Reason> {
+    fn validate_as(&self, encoded_bytes: usize) -> Result<(), Reason> {
         let size = self.estimate_size();
         let counted_bytes = encoded_bytes.max(size.estimated_bytes) - size.largest_value_bytes;
         if TRANSACTION_BYTES_MAX < counted_bytes {
@@ -368,45 +241,16 @@ impl Command {
         self.validate_branches(NESTING_DEPTH_MAX).map(drop)
     }
 
-    /// The size of the largest value that the transaction writes.
-    pub fn largest_value_bytes(&self) -> usize {
-        self.estimate_size().largest_value_bytes
-    }
-
     /// The keys that decide which cluster can execute the transaction. Each key belongs to a slot
     /// (a group of keys), and each slot to one cluster.
     ///
     /// A compare or operation on a single key contributes that key. A range that lies within one
     /// slot contributes one key of that slot (see [`routing_key`]). A range that can span several
     /// slots contributes nothing.
-    pub(crate) fn routing_keys(&self) -> Vec<&[u8]> {
+    fn routing_keys(&self) -> Vec<&[u8]> {
         let mut routing_keys = Vec::with_capacity(self.then.len() + 1);
         self.add_routing_keys(&mut routing_keys);
         routing_keys.into_iter().flatten().collect()
-    }
-
-    /// The keys that the transaction reads or writes.
-    #[doc(hidden)]
-    pub fn key_ranges(&self) -> Vec<KeyRange> {
-        let range_of = |keys: &KeyOrRange| match keys {
-            KeyOrRange::One(key) => KeyRange::of_key(key),
-            KeyOrRange::Range(range) => range.clone(),
-        };
-        let mut ranges: Vec<KeyRange> =
-            self.compares.iter().map(|compare| range_of(&compare.keys)).collect();
-        for operation in self.operations() {
-            match operation {
-                Operation::Put { key, .. }
-                | Operation::PutKeepingExpiry { key, .. }
-                | Operation::Expire { key, .. }
-                | Operation::Get(key) => ranges.push(KeyRange::of_key(key)),
-                Operation::Delete(keys) => ranges.push(range_of(keys)),
-                Operation::List(query) => ranges.push(query.range.clone()),
-                Operation::Query(query) => ranges.push(query.range.clone()),
-                Operation::Transaction(inner) => ranges.extend(inner.key_ranges()),
-            }
-        }
-        ranges
     }
 
     /// Whether the transaction might need keys of several clusters. No cluster could execute such a
@@ -415,22 +259,31 @@ impl Command {
     /// - The shard map lists other clusters.
     /// - The transaction has a range that can span several slots (groups of keys), and at least one
     ///   more compare or operation.
-    pub(crate) fn may_span_clusters(&self, ownership: &Ownership) -> bool {
+    fn may_span_clusters(&self, ownership: &Ownership) -> bool {
         ownership.has_other_clusters() && self.mixes_multi_slot_range_with_others()
     }
 
     /// Whether the transaction has a range that can span several slots, plus at least one other
     /// compare or operation.
-    pub(crate) fn mixes_multi_slot_range_with_others(&self) -> bool {
+    fn mixes_multi_slot_range_with_others(&self) -> bool {
         let mut routing_keys = Vec::new();
         self.add_routing_keys(&mut routing_keys);
         1 < routing_keys.len() && routing_keys.iter().any(Option::is_none)
     }
+}
 
-    pub(super) fn operations(&self) -> impl Iterator<Item = &Operation> {
-        self.then.iter().chain(&self.otherwise)
+#[ext]
+impl KeyOrRange {
+    fn routing_key(&self) -> Option<&[u8]> {
+        match self {
+            KeyOrRange::One(key) => Some(key),
+            KeyOrRange::Range(range) => routing_key(range),
+        }
     }
+}
 
+#[ext]
+impl Command {
     /// Adds the routing key (the key that decides the slot) of each compare and operation; `None`
     /// for a range that can span several slots.
     fn add_routing_keys<'a>(&'a self, routing_keys: &mut Vec<Option<&'a [u8]>>) {
@@ -536,29 +389,6 @@ struct TransactionSize {
     largest_value_bytes: usize,
 }
 
-impl KeyOrRange {
-    fn routing_key(&self) -> Option<&[u8]> {
-        match self {
-            KeyOrRange::One(key) => Some(key),
-            KeyOrRange::Range(range) => routing_key(range),
-        }
-    }
-}
-
-/// Returns a key from which the slot (group of keys) of the whole `range` can be computed, or
-/// `None` if the range can span several slots. A range is known to lie in one slot in two cases:
-///
-/// - The range has a single key. The result is that key.
-/// - All keys of the range share a prefix with a hash tag, such as `{user:7}/`. Only the tag
-///   `user:7` is hashed to find their slot. The result is the prefix.
-pub fn routing_key(range: &KeyRange) -> Option<&[u8]> {
-    if let Some(key) = range.single_key() {
-        return Some(key);
-    }
-    let prefix = range.common_prefix();
-    (hashed_part(prefix).len() < prefix.len()).then_some(prefix)
-}
-
 /// Splits a put or delete into the parts of a transaction: the compares, the write, and the read to
 /// execute if a compare does not hold. `None` for other requests.
 fn transaction_parts(request: &Request) -> Option<(Vec<Compare>, Operation, Option<Operation>)> {
@@ -600,31 +430,4 @@ fn compares_of(key: &Bytes, condition: &Condition) -> Vec<Compare> {
         });
     let predicates = if_match.into_iter().chain(if_none_match);
     predicates.map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate }).collect()
-}
-
-/// The conditions that a key has neither a lease nor a time to live. It can get either without a new
-/// revision.
-#[doc(hidden)]
-pub fn is_permanent(key: &Bytes) -> [Compare; 2] {
-    [Predicate::Number(RecordField::Lease, Relation::Equal, 0), Predicate::HasNoTtl]
-        .map(|predicate| Compare { keys: KeyOrRange::One(key.clone()), predicate })
-}
-
-impl Predicate {
-    /// The key exists.
-    pub const EXISTS: Predicate = Predicate::Number(RecordField::Version, Relation::Greater, 0);
-    /// The key does not exist.
-    pub const ABSENT: Predicate = Predicate::Number(RecordField::Version, Relation::Equal, 0);
-}
-
-impl Relation {
-    /// Whether the result of a comparison satisfies this relation.
-    pub fn holds(self, order: Ordering) -> bool {
-        match self {
-            Relation::Equal => order.is_eq(),
-            Relation::NotEqual => order.is_ne(),
-            Relation::Greater => order.is_gt(),
-            Relation::Less => order.is_lt(),
-        }
-    }
 }

@@ -12,16 +12,14 @@
 //! | 5 finish | upload, fingerprint, list of chunk counts, ranking, command |
 
 use bytes::Bytes;
-use raft_core::internal::set_values_of_command;
+use kv_api::transaction::Command;
 use raft_core::state_machine::Malformed;
-use raft_core::values::VALUE_BYTES_MAX;
-use raft_core::values::ValueStore;
+use raft_core::values::{VALUE_BYTES_MAX, ValueStore};
 
-use super::Layout;
+use super::{CommandValues, Layout};
 use crate::reader::{Reader, put_varint, varint_length};
 use crate::request::Request;
 use crate::store::LogCommand;
-use crate::store::command::Command;
 use crate::store::entry::Entry;
 use crate::store::moves::{MoveCommand, with_values_taken};
 
@@ -68,8 +66,8 @@ pub struct Finish {
 
 impl Layout {
     /// Lets `values` take a lost chunk from the commands in the log.
-    pub(crate) fn explain_log_to(self, values: &ValueStore) {
-        set_values_of_command(values, move |command| self.chunks_in(command));
+    pub fn explain_log_to(self, values: &ValueStore) {
+        values.set_values_of_command(move |command| self.chunks_in(command));
     }
 
     /// The chunks that a command of any kind may have put into files.

@@ -28,7 +28,6 @@ impl Conversion {
 
 impl Store {
     /// Whether [`FileCommand::Convert`](super::FileCommand::Convert) has something to do.
-    #[doc(hidden)]
     pub fn is_converting(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.conversion != Conversion::Done)
     }

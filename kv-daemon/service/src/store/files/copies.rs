@@ -1,11 +1,13 @@
 //! The answer that another node sends has copies of values. This node usually has the same values in
 //! its files, and then need not keep the copies while its client reads the answer.
 
+use kv_api::transaction::Query;
+
 use super::Value;
-use crate::reference::{REFERENCE_BIT, Records};
+use crate::reference::{REFERENCE_BIT, Records, Reference};
 use crate::request::{Answer, Request};
 use crate::store::Store;
-use crate::store::query::Query;
+use crate::store::command::CommandRules;
 use crate::store::transaction::RANGE_KEYS_MAX;
 
 /// Replaces the values above `length_max` in the answer to a transaction by the store's references,

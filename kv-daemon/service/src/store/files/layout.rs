@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use kv_api::keys::VALUE_BYTES_MAX;
 use raft_core::values::{self, ValueId};
 use serde::{Deserialize, Serialize};
 
 use crate::reference::length_of;
-use crate::request::VALUE_BYTES_MAX;
 
 /// Replicated, and never changed, so that equal values have equal references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@
 
 mod command;
 mod conversion;
-pub(crate) mod copies;
+pub mod copies;
 mod layout;
 mod ranking;
 mod staging;
@@ -17,24 +17,26 @@ use std::fmt;
 
 use bytes::Bytes;
 use carp::moves::MoveId;
-use raft_core::internal::is_value_wanted;
+use kv_api::keys::{EventId, TransactionResult};
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
-pub(super) use self::command::FILES_TAG;
-pub use self::command::{FileCommand, Finish};
 use self::conversion::Conversion;
-pub use self::layout::Layout;
-pub(crate) use self::layout::Value;
-pub(super) use self::ranking::Ranking;
-pub(crate) use self::staging::Prepared;
 use super::command::Reply;
 use super::ordered_map::OrderedMap;
 use super::record::StoredRecord;
 use super::{Store, codec};
 use crate::reference::{REFERENCE_BIT, length_of};
-use crate::request::{EventId, TransactionResult};
 use crate::rights::Principal;
+
+pub(super) use self::command::FILES_TAG;
+pub use self::command::{FileCommand, Finish};
+pub use self::layout::Layout;
+pub(crate) use self::layout::Value;
+pub(crate) use self::ranking::OrdersValues;
+pub(super) use self::ranking::Ranking;
+pub use self::staging::CommandValues;
+pub(crate) use self::staging::Prepared;
 
 /// The level that values in files need.
 pub const FILES_LEVEL: u32 = 3;
@@ -125,7 +127,6 @@ impl Files {
     }
 }
 
-#[doc(hidden)]
 impl Store {
     /// The layout, if the store keeps values in files.
     pub fn layout(&self) -> Option<Layout> {
@@ -186,11 +187,10 @@ impl Store {
     }
 
     /// The first key whose value is known to be damaged. Visits all keys, and reads no file.
-    pub(crate) fn first_damaged_key(&self) -> Option<Bytes> {
+    pub fn first_damaged_key(&self) -> Option<Bytes> {
         let values = &self.files.as_ref()?.values;
         let is_damaged = |stored: &StoredRecord| {
-            stored.is_reference()
-                && ValueId::list(&stored.value).any(|id| is_value_wanted(values, id))
+            stored.is_reference() && ValueId::list(&stored.value).any(|id| values.is_wanted(id))
         };
         self.map.iter().find(|(_, stored)| is_damaged(stored)).map(|(key, _)| key.to_bytes())
     }

@@ -7,13 +7,15 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use easy_ext::ext;
+use kv_api::failure::Reason;
+use kv_api::keys::{EventId, ListResult};
+use kv_api::transaction::{Command, KeyOrRange, Operation, Predicate, Query, Relation, SortBy};
 use raft_core::types::LogPosition;
 
 use super::{Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
-use crate::request::{EventId, ListResult, Reason};
-use crate::store::command::{Abort, Command, KeyOrRange, Operation, Predicate, Relation, Reply};
-use crate::store::query::{Query, SortBy};
+use crate::store::command::{Abort, CommandEncoding, Reply};
 use crate::store::transaction::RANGE_KEYS_MAX;
 use crate::store::{LogCommand, Store};
 
@@ -58,9 +60,10 @@ impl Ranking {
     }
 }
 
-impl Command {
+#[ext(OrdersValues)]
+pub(crate) impl Command {
     /// Whether the transaction depends on the order of values.
-    pub(crate) fn orders_values(&self) -> bool {
+    fn orders_values(&self) -> bool {
         self.compares.iter().any(|compare| ordered_against(&compare.predicate).is_some())
             || self.operations().any(|operation| match operation {
                 Operation::Query(query) => query.sort_by == SortBy::Value,
@@ -87,7 +90,6 @@ impl Store {
     }
 
     /// Executes a transaction that only reads. Waits for the disk if it orders values.
-    #[doc(hidden)]
     pub fn read_transaction(mut self, command: &Command) -> Result<Reply, Reason> {
         let mut prepared = Prepared::default();
         prepared.ranking = Ranking::decode(&self.read_ranking(command)?);
@@ -97,7 +99,6 @@ impl Store {
 
     /// Like [`Store::query`], but can sort values in files, for which it waits for the disk. The
     /// outer error is [`Reason::DamagedValue`].
-    #[doc(hidden)]
     pub fn read_query(
         &self,
         query: &Query,

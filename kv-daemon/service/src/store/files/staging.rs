@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use easy_ext::ext;
+use kv_api::transaction::{Command, Operation};
 use raft_core::types::LogPosition;
 
 use super::{Files, Finish, Ranking, Value};
 use crate::reference::length_of;
 use crate::rights::Principal;
-use crate::store::command::{Command, Operation, Reply};
+use crate::store::command::Reply;
 use crate::store::ownership::WrongCluster;
 use crate::store::{LogCommand, Store};
 
@@ -127,10 +129,11 @@ impl LogCommand {
     }
 }
 
-impl Command {
+/// The values that a transaction writes.
+#[ext(CommandValues)]
+pub impl Command {
     /// The values of all puts, in the order of their encoding.
-    #[doc(hidden)]
-    pub fn values_mut(&mut self) -> Vec<&mut Bytes> {
+    fn values_mut(&mut self) -> Vec<&mut Bytes> {
         let mut values = Vec::new();
         for operation in self.then.iter_mut().chain(&mut self.otherwise) {
             match operation {

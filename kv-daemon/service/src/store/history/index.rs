@@ -21,9 +21,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, iter};
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
+
 use super::{Change, History};
-use crate::key_range::KeyRange;
-use crate::request::EventId;
 use crate::store::ordered_map::OrderedMap;
 use crate::store::record::Key;
 

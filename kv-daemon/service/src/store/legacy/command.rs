@@ -15,14 +15,14 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use carp::ClusterName;
+use kv_api::keys::KEY_BYTES_MAX;
+use kv_api::transaction::{
+    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
+};
 use raft_core::state_machine::Malformed;
 
 use super::map::Report;
 use crate::reader::Reader;
-use crate::request::KEY_BYTES_MAX;
-use crate::store::command::{
-    Command, Compare, KeyOrRange, Operation, Predicate, RecordField, Relation,
-};
 use crate::store::ownership::{SET_MAP_TAG, SetMap};
 
 pub(super) const TRANSACTION_TAG: u8 = 1;

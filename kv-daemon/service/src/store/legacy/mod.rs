@@ -27,12 +27,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use carp::{MapRefused, ShardMap, ShardMapError};
+use kv_api::transaction::Command;
 use raft_core::state_machine::Malformed;
 
 use self::command::{ADOPT_TAG, OldCommand, TRANSACTION_TAG};
-pub(crate) use self::map::OldMap;
-pub(super) use self::snapshot::{Decoder, FORMAT_VERSION, encode_snapshot};
-use super::command::{Command, Reply};
+use super::command::Reply;
 use super::history::History;
 use super::level::LEVEL_MAX;
 use super::moves::Moves;
@@ -40,6 +39,9 @@ use super::ownership::{Access, SET_MAP_TAG, SetMap, WrongCluster, check_ownershi
 use super::snapshot::SnapshotDecoder;
 use super::{LogCommand, Store};
 use crate::legacy_map::is_map;
+
+pub(crate) use self::map::OldMap;
+pub(super) use self::snapshot::{Decoder, FORMAT_VERSION, encode_snapshot};
 
 /// Whether a command has a format that only ac9c422 wrote.
 #[inline]
@@ -154,13 +156,11 @@ impl Store {
     }
 
     /// How many slots ac9c422 had given to this cluster that their former owners had not released.
-    #[doc(hidden)]
     pub fn legacy_slots_arriving(&self) -> usize {
         self.old_map.as_ref().map_or(0, |map| map.arriving.len())
     }
 
     /// The command that puts a shard map of ac9c422 in force, if one is waiting for that.
-    #[doc(hidden)]
     pub fn legacy_map_command(&self) -> Option<Bytes> {
         let ownership = &self.old_map.as_ref().filter(|it| it.arriving.is_empty())?.ownership;
         let map_json = ownership.shard_map().to_json().into();
@@ -175,7 +175,6 @@ impl Store {
     /// cluster rises without the others.
     ///
     /// Only for a store that ac9c422 has written: any other may be an old copy of its directory.
-    #[doc(hidden)]
     pub fn legacy_keys_lost_under(&self, map: &ShardMap) -> usize {
         let Some(ownership) = &self.ownership else { return 0 };
         let cluster = ownership.cluster();

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use carp::ownership::OWNERSHIP_BYTES_MAX;
-use raft_core::buffer;
+use kv_api::keys::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use raft_core::internal::buffer;
 use raft_core::state_machine::{Malformed, SnapshotSource};
 use raft_core::yielding::yield_if_due;
 
 use super::OldMap;
-use crate::request::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::store::Store;
 use crate::store::ordered_map::Builder;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use carp::Slot;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::routing_key;
 use serde::{Deserialize, Serialize};
 
-use crate::key_range::KeyRange;
 use crate::store::Store;
-use crate::store::command::routing_key;
 
 /// The slots that have moved since the oldest revision of the history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use std::ops::Bound;
 use bytes::Bytes;
 use carp::moves::{CancelReason, ExportState, MoveId};
 use carp::{Ownership, Slot, SlotState};
+use kv_api::failure::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::ExportStep;
 use super::piece::{MovedRecord, Piece, Trailer};
-use crate::request::Reason;
 use crate::shard_messages::{Cursor, Position};
 use crate::store::ordered_map::OrderedMap;
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};

@@ -1,7 +1,7 @@
 //! Records the changes of the members after which a watch of several slots would lack something.
 //!
 //! - A cluster that leaves the map takes its history along. The others remember it as a *former member*,
-//!   so that a [merger](crate::watch::merger) that has never followed it can tell.
+//!   so that a [merger](kv_api::watch::merger) that has never followed it can tell.
 //! - At a *gap*, every such watch ends: keys were lost without events, or a name that positions
 //!   may hold has come to mean another history.
 //!
@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use carp::internal::cluster_id_in;
 use carp::{ClusterName, Ownership};
 use serde::{Deserialize, Serialize};
 
@@ -84,7 +83,7 @@ impl Store {
             .filter(|it| !is_listed(&it.id))
             .for_each(|it| gaps.add_former_member(&it.id, moved_at));
         let is_replaced = |name: &ClusterName| {
-            let id_in = |it: &Ownership| cluster_id_in(it.shard_map(), name);
+            let id_in = |it: &Ownership| it.shard_map().cluster_id(name);
             old.and_then(id_in).zip(id_in(next)).is_some_and(|(old, new)| old != new)
         };
         let has_replacement = next.shard_map().members().iter().any(|it| is_replaced(&it.id));

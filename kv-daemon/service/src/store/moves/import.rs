@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use carp::moves::{Import, MoveId};
 use carp::{Slot, SlotState};
-use raft_core::buffer;
+use raft_core::internal::buffer;
 use raft_core::types::Index;
 use serde::{Deserialize, Serialize};
 

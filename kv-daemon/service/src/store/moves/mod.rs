@@ -19,16 +19,15 @@ pub(crate) mod boundaries;
 mod export;
 mod gaps;
 mod import;
-pub(crate) mod leases;
+pub mod leases;
 mod piece;
-pub(crate) mod preview;
+pub mod preview;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use carp::internal::term_of;
 use carp::moves::{CancelReason, MoveId};
 use carp::{ClusterName, Epoch, Ownership, Slot, SlotState};
 use raft_core::state_machine::Malformed;
@@ -209,7 +208,7 @@ impl Store {
         let old_ownership = self.ownership.replace(Arc::new(next));
         let next = self.ownership.clone().expect("it was just set");
         // An empty cluster that is attached takes over the slots of a lost one.
-        let is_heir = term_of(next.shard_map()) != Epoch(0) && !self.has_history();
+        let is_heir = next.shard_map().term() != Epoch(0) && !self.has_history();
         let without_map = if is_heir { SlotState::Elsewhere } else { SlotState::Serving };
         let state_before =
             |slot| old_ownership.as_ref().map_or(without_map, |it| it.slot_state(slot));
@@ -257,7 +256,7 @@ impl Store {
     pub(super) fn set_ownership_by_map(&mut self, next: Ownership) {
         let import = self.ownership.as_ref().and_then(|it| it.import());
         let mut received = import.into_iter().flat_map(|it| it.received.iter().flatten());
-        let is_completed = term_of(next.shard_map()) != Epoch(0)
+        let is_completed = next.shard_map().term() != Epoch(0)
             && received.any(|(slot, _)| next.slot_state(*slot).serves_reads());
         let completed = self.moves.open_import.clone().filter(|_| is_completed);
         if is_completed {

@@ -17,12 +17,13 @@ use std::hash::Hasher;
 
 use bytes::Bytes;
 use carp::Slot;
+use kv_api::failure::Reason;
+use kv_api::keys::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use raft_core::values::ValueStore;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use crate::reference::{REFERENCE_BIT, read_value};
-use crate::request::{KEY_BYTES_MAX, Reason, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use crate::shard_messages::Cursor;
 use crate::store::answers::{AnswerList, is_valid_idempotency_key};
 use crate::store::leases::Lease;

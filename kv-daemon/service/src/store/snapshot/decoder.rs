@@ -10,7 +10,9 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
-use raft_core::buffer;
+use kv_api::keys::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_api::store_id::StoreId;
+use raft_core::internal::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX};
 use raft_core::types::Index;
 use raft_core::values::ValueStore;
@@ -21,8 +23,7 @@ use super::{
     CHANGE_HEAD_BYTES, DUMMY_CHANGE_NUMBER, Extras, HAD_TTL_SHIFT, HEADER_BYTES, RECORD_HEAD_BYTES,
     VERSION_WITH_LEVEL, VERSION_WITHOUT_LEVEL,
 };
-use crate::reference::Records;
-use crate::request::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::reference::{Records, Reference};
 use crate::store::answers::{AnswerList, SavedAnswers};
 use crate::store::control::CONTROL_LEVEL;
 use crate::store::files::{FILES_LEVEL, Files, Layout};
@@ -34,7 +35,6 @@ use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::place::{Place, Seat};
 use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
 use crate::store::reservations::RESERVATIONS_LEVEL;
-use crate::store::store_id::StoreId;
 use crate::store::{Store, codec, legacy, level};
 
 /// How many bytes the decoder reads before it lets other threads run. Reading them takes about

@@ -3,7 +3,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::request::EventId;
+use kv_api::keys::EventId;
+
 use crate::store::Store;
 use crate::store::record::{Key, StoredRecord};
 

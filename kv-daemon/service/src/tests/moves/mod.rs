@@ -9,16 +9,18 @@ mod scenarios;
 use std::time::Duration;
 
 use carp::{Change, Member, ShardMap, SlotBits, SlotState};
+use kv_api::keys::{EventId, Expiry, Record};
+use kv_api::transaction::Operation;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, Term, Time};
 
 use super::ownership::{set_map_command, to_cluster_name};
 use super::snapshot::{collect_pieces, position_at, restore};
 use super::*;
-use crate::request::{EventId, Expiry, Record};
 use crate::sharding::importer::{BatchSizes, Importer, Input, Step};
 use crate::sharding::{Report, ShardAnswer, ShardRequest};
-use crate::store::command::{Operation, encode_compact};
+use crate::store::command::CommandEncoding;
+use crate::store::command::encode_compact;
 use crate::store::moves::MoveCommand;
 use crate::store::shared::SharedStore;
 use crate::store::{LeaseCommand, Store};

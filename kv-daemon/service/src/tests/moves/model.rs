@@ -6,10 +6,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kv_api::keys::Event;
+use kv_api::transaction::KeyOrRange;
+
 use super::*;
-use crate::request::Event;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::KeyOrRange;
+use crate::store::command::CommandEncoding;
 use crate::store::moves::ImportError;
 
 /// Hash tags, the parts of keys in braces. Keys with the same tag are in the same slot. The lease

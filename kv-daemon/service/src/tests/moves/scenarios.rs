@@ -8,13 +8,15 @@ use std::collections::BTreeMap;
 
 use carp::Pace;
 use carp::moves::CancelReason;
+use kv_api::failure::{Outcome, Reason};
+use kv_api::transaction::KeyOrRange;
 
 use super::*;
 use crate::call::{self, LEADER_WAIT_MAX};
-use crate::request::{Outcome, Reason};
 use crate::store::Compacted;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key, retry_after_move};
-use crate::store::command::KeyOrRange;
+use crate::store::command::CommandEncoding;
+use crate::store::command::CommandRules;
 use crate::store::level::encode_raise;
 use crate::store::moves::ImportError;
 use crate::store::moves::leases::slots_held_back;

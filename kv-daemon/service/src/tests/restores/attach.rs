@@ -3,22 +3,25 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use carp::internal::{Participant, SlotCopy, begin_term, set_cluster_id};
+use carp::internal::{Participant, SlotCopy, begin_term};
 use carp::{Epoch, MemberState};
+use kv_api::failure::Failure;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 use serde_json::json;
 
 use super::*;
-use crate::internal::attach::{Address, Attach, Attached, Heard, Input, Operator, Step, Wish};
-use crate::internal::serving::Serving;
-use crate::internal::sharding::{Absence, ClientAccess, MapOrder, Promise, Role, Seat};
-use crate::request::Failure;
 use crate::rights::Principal;
+use crate::sharding::attach::{Address, Attach, Attached, Heard, Input, Operator, Step, Wish};
+use crate::sharding::serving::Serving;
+use crate::sharding::steps::{Absence, ClientAccess};
 use crate::store::command::Reply;
-use crate::store::level::{LEVEL_FLOOR, MEMBER_ID_LEVEL, encode_raise};
+use crate::store::level::{MEMBER_ID_LEVEL, encode_raise};
+use crate::store::map_order::{MapOrder, Promise, Role};
 use crate::store::order_check::check_order;
 use crate::store::ownership::SetMap;
+use crate::store::place::Seat;
 use crate::tests::snapshot::{collect_pieces, restore};
 
 /// The cluster ids are the first bytes of the names.
@@ -30,7 +33,7 @@ pub(super) fn member(own: &str, map: &ShardMap, level: u32) -> SharedStore {
     let mut store = SharedStore::new();
     store.apply(position_at(1), &encode_raise(level));
     let with_ids = edited(map, |it| {
-        ["a", "b", "c"].into_iter().for_each(|n| set_cluster_id(it, &name(n), id_of(n)))
+        ["a", "b", "c"].into_iter().for_each(|n| it.set_cluster_id(&name(n), id_of(n)))
     });
     store.apply(position_at(2), &set_map_command(own, &with_ids));
     store
@@ -114,13 +117,11 @@ fn an_order_for_another_raft_cluster_is_not_proposed() {
 fn a_file_brings_neither_ids_nor_a_term() {
     let MapOrder::Take(map, ..) = map_of_term(20, Role::Unchanged) else { unreachable!() };
     let read = ShardMap::create_from_json(map.to_json().as_bytes()).unwrap();
-    assert_eq!(read, carp::internal::without_ids(*map.clone()));
+    assert_eq!(read, (*map.clone()).without_ids());
     let first = edited(&read, |it| carp::internal::count_as_one_change(it, Epoch(0))).to_json();
     assert_eq!(map.update_from_json(first.as_bytes()).as_ref(), Ok(&*map));
     assert_eq!(
-        first_map()
-            .update_from_json(map.to_json().as_bytes())
-            .map(|it| carp::internal::term_of(&it)),
+        first_map().update_from_json(map.to_json().as_bytes()).map(|it| it.term()),
         Ok(Epoch(0))
     );
 }

@@ -6,16 +6,16 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use carp::Member;
+use kv_api::failure::Failure;
 use raft_core::internal::Deadlines;
 
 use super::attach::{id_of, member};
 use super::*;
-use crate::internal::attach::{Address, Attach, Heard, Input, Operator, Step, Wish};
-use crate::internal::serving::Serving;
-use crate::internal::sharding::Absence;
-use crate::request::Failure;
 use crate::rights::Principal;
 use crate::shard_messages::{Contents, Holdings};
+use crate::sharding::attach::{Address, Attach, Heard, Input, Operator, Step, Wish};
+use crate::sharding::serving::Serving;
+use crate::sharding::steps::Absence;
 use crate::store::level::MEMBER_ID_LEVEL;
 
 /// By host.

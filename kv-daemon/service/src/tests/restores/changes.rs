@@ -4,16 +4,15 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use carp::{Change, Member};
+use kv_api::failure::Failure;
 use raft_core::internal::Deadlines;
 use raft_core::types::Time;
 
 use super::*;
 use crate::admin::map_change::MapChange;
-use crate::internal::sharding::{
-    Absence, Changed, ClientAccess, Input, MapChanger, Requester, Step,
-};
-use crate::request::Failure;
+use crate::admin::map_changer::{Changed, MapChanger, Requester};
 use crate::rights::Principal;
+use crate::sharding::steps::{Absence, ClientAccess, Input, Step};
 use crate::store::level::{LEVEL_MAX, encode_raise};
 
 const NEW_URL: &str = "http://new:1";
@@ -144,7 +143,7 @@ fn a_slot_that_was_leaving_a_forgotten_member_goes_to_its_target() {
     for target in ["b", "c"].map(name) {
         let mut map = first_map();
         map.pin(key_of("a").as_bytes(), &target).unwrap();
-        carp::internal::drop_pins(&mut map);
+        map.drop_pins();
         map.forget_member(&name("a")).unwrap();
         assert_eq!(map.owner(slot_of("a")).unwrap().id, target);
     }
@@ -216,7 +215,7 @@ fn the_tokens_of_a_slow_member_count() {
 fn a_new_cluster_gets_the_map_with_its_id_last() {
     let done = run_with_late(add("new"), reporting("c", &first_map())).unwrap();
     assert_eq!(done.receivers, "new a bc new");
-    assert_eq!(carp::internal::cluster_id_in(&done.changed.map, &name("new")), Some(7));
+    assert_eq!(done.changed.map.cluster_id(&name("new")), Some(7));
 }
 
 #[test]

@@ -1,10 +1,12 @@
 //! The coordinator `a` meets a map that contradicts its own.
 
 use carp::{Epoch, SlotBits};
+use kv_api::store_id::StoreId;
 
 use super::*;
-use crate::internal::sharding::{ClientAccess, Input, MapSync, Step, StoreId};
 use crate::sharding::fork::{Fork, adopted_map};
+use crate::sharding::map_sync::MapSync;
+use crate::sharding::steps::{ClientAccess, Input, Step};
 
 fn fork(ours: &ShardMap, theirs: &ShardMap) -> Option<Fork> {
     Fork::of(&name("a"), ours, reporting("b", theirs).with_map().unwrap())

@@ -24,8 +24,9 @@ use super::map_sync::{reporting, silent};
 use super::ownership::{map_of, set_map_command, to_cluster_name as name};
 use super::snapshot::position_at;
 use super::{encode_as_command, put};
-use crate::internal::sharding::{Finding, REVISION_BUMP};
 use crate::sharding::Report;
+use crate::sharding::gate::REVISION_BUMP;
+use crate::sharding::steps::Finding;
 use crate::store::Store;
 use crate::store::shared::SharedStore;
 

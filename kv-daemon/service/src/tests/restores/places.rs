@@ -1,16 +1,17 @@
 //! What the calls of `b` do while it is not the member, or does not know.
 
-use carp::Epoch;
+use carp::{ClusterName, Epoch};
+use kv_api::failure::{Reason, Unready};
 use raft_core::types::NodeId;
 
 use super::*;
+use crate::call::admission::Admission;
+use crate::call::readiness::{Purpose, Readiness};
 use crate::call::{self, Call, Limits, LocalView, Phase};
-use crate::internal::serving::{State, Verdict};
-use crate::internal::sharding::{ClientAccess, Input, MapSync, Step};
-use crate::internal::{Admission, Purpose, Readiness, Unready};
 use crate::quota::Meter;
-use crate::request::Reason;
-use carp::ClusterName;
+use crate::sharding::map_sync::MapSync;
+use crate::sharding::serving::{State, Verdict};
+use crate::sharding::steps::{ClientAccess, Input, Step};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);

@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use kv_api::store_id::StoreId;
+
 use super::*;
-use crate::internal::rights::{PollTimer, ends_poll, renew_rights};
-use crate::internal::serving::{State, Verdict};
-use crate::internal::sharding::{ClientAccess, Input, MapSync, Step, StoreId};
+use crate::rights::{PollTimer, ends_poll};
+use crate::sharding::map_sync::MapSync;
+use crate::sharding::serving::{State, Verdict};
+use crate::sharding::steps::{ClientAccess, Input, Step};
 use crate::store::level::encode_raise;
+use crate::store::rights::renew_rights;
 
 fn vouching(map: &ShardMap) -> Finding {
     Finding { vouches_for: Duration::from_millis(600), ..reporting("a", map) }

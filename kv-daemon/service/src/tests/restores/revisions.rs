@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::internal::DataOrigin::{self, Backup, Recovery};
-use crate::internal::sharding::REVISION_BUMP;
+use crate::sharding::gate::REVISION_BUMP;
 use crate::store::Store;
+use crate::store::restored::DataOrigin::{self, Backup, Recovery};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 const CLOCK: u64 = NOW.as_secs() << 20;

@@ -1,13 +1,13 @@
 //! Whose rights a restored cluster awaits, and what ends that wait.
 
+use kv_api::failure::{Failure, Reason, Unready};
+
 use super::*;
-use crate::internal::rights::{
-    Rights, RightsCommand, awaits_rights, conclude_poll, import_rights, poll, renew_rights,
-};
-use crate::internal::{Purpose, Readiness, Unready};
-use crate::request::{Answer, Failure, Reason, Request};
-use crate::rights::RIGHTS_LEVEL;
+use crate::call::readiness::{Purpose, Readiness};
+use crate::request::{Answer, Request};
+use crate::rights::{RIGHTS_LEVEL, Rights, RightsCommand, conclude_poll, poll};
 use crate::store::level::encode_raise;
+use crate::store::rights::{awaits_rights, import_rights, renew_rights};
 
 fn raised(mut store: SharedStore) -> SharedStore {
     store.apply(position_at(2), &encode_raise(RIGHTS_LEVEL));

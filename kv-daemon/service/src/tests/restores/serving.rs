@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use carp::Epoch;
-use carp::internal::set_cluster_id;
+use kv_api::store_id::StoreId;
 
 use super::*;
-use crate::internal::serving::{Event, Input, Node, Record, Serving, State, Step};
-use crate::internal::sharding::StoreId;
-use crate::internal::{Purpose, Readiness};
+use crate::call::readiness::{Purpose, Readiness};
+use crate::sharding::serving::{Event, Input, Node, Record, Serving, State, Step};
 use crate::store::level::{MEMBER_ID_LEVEL, encode_raise};
 
 const LEADER: Node = Node { is_leader: true, cluster_id: 1 };
@@ -45,7 +44,7 @@ fn settle(serving: &mut Serving, store: &Store) -> State {
 fn with_id(map: &ShardMap, id: u64) -> Store {
     let mut store = SharedStore::new();
     store.apply(position_at(1), &encode_raise(MEMBER_ID_LEVEL));
-    let map = edited(map, |it| set_cluster_id(it, &name("b"), id));
+    let map = edited(map, |it| it.set_cluster_id(&name("b"), id));
     store.apply(position_at(2), &set_map_command("b", &map));
     store.view()
 }
@@ -141,7 +140,7 @@ fn what_did_not_serve_without_ids_does_not_begin_to_until_it_has_one() {
 #[test]
 fn a_newer_map_ousts_by_its_id_or_else_by_its_urls() {
     let at = |hosts| edited(&first_map(), |it| it.set_urls(&name("b"), urls(hosts)).unwrap());
-    let with = |id, map: ShardMap| edited(&map, |it| set_cluster_id(it, &name("b"), id));
+    let with = |id, map: ShardMap| edited(&map, |it| it.set_cluster_id(&name("b"), id));
     for (newer, state) in [
         (at(&["other"]), State::NotTheMember),
         (at(&["other", "b"]), State::Member),

@@ -1,9 +1,9 @@
 //! Which maps may give the slots of `a` another owner without a move.
 
+use kv_api::store_id::StoreId;
 use serde_json::json;
 
 use super::*;
-use crate::internal::sharding::StoreId;
 use crate::sharding::gate::check_new_map;
 
 fn with_unpublished(store: &SharedStore, from: &str, to: &str) -> Store {

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::StreamExt;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_service::codec::{EncodedMessage, decode_request, encode_result};
+use kv_service::frame::{append_answer_frame, read_request, take_frame};
 use log::debug;
 use raft_core::types::NodeId;
 use tokio::sync::Semaphore;
@@ -20,9 +23,6 @@ use crate::cluster::transport::headers::FRAMES_CONTENT_TYPE;
 use crate::cluster::transport::queue::{QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
 use crate::spawn;
-use kv_service::codec::{EncodedMessage, decode_request, encode_result};
-use kv_service::frame::{append_answer_frame, read_request, take_frame};
-use kv_service::request::{Failure, Outcome, Reason};
 
 /// How many requests of one connection may be in progress at a time. Further requests are answered
 /// with "busy".

@@ -15,6 +15,10 @@ use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Request as HttpRequest, StatusCode};
+use kv_service::call::ForwardResult;
+use kv_service::codec::{EncodedMessage, decode_result, encode_request};
+use kv_service::frame::{append_request_frame, read_answer, take_frame};
+use kv_service::rights::Envelope;
 use raft_core::transport::stream::PeerLink;
 use tokio::sync::oneshot;
 use tokio::time::{sleep_until, timeout};
@@ -26,10 +30,6 @@ use crate::cluster::transport::http1::{
 use crate::cluster::transport::peer::{Peer, PeerTask};
 use crate::cluster::transport::queue::{EncodeFn, QueueBody, SendQueue};
 use crate::cluster::transport::shared::{Shared, lock, warn_malformed};
-use kv_service::call::ForwardResult;
-use kv_service::codec::{EncodedMessage, decode_result, encode_request};
-use kv_service::frame::{append_request_frame, read_answer, take_frame};
-use kv_service::internal::rights::Envelope;
 
 /// A connection that loses packets can be silent for so long, and still deliver its answers.
 const SLOW_PEER_SILENCE: Duration = Duration::from_secs(4);

@@ -11,6 +11,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
+use kv_api::json::top::ClientLoad;
+use kv_api::keys::ReadLevel;
+use kv_proto::status::{Code, Status};
+use kv_proto::watch_request::RequestUnion;
+use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use self::watcher::{SendProgress, Watcher};
@@ -18,11 +23,6 @@ use super::call::Call;
 use super::context::REQUEST_TIMEOUT;
 use super::errors::canceled;
 use super::retries;
-use kv_client::internal::top::ClientLoad;
-use kv_proto::status::{Code, Status};
-use kv_proto::watch_request::RequestUnion;
-use kv_proto::{WatchCreateRequest, WatchRequest, WatchResponse};
-use kv_service::request::ReadLevel;
 
 /// The `watch_id` of a response that does not refer to one existing watch.
 const NO_WATCH: i64 = -1;

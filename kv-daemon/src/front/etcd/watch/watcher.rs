@@ -6,6 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, AbortHandle, BoxStream};
 use futures_util::{FutureExt, StreamExt};
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+use kv_proto::event::EventType;
+use kv_proto::status::{Code, Status};
+use kv_proto::watch_create_request::FilterType;
+use kv_proto::{KeyValue, WatchCreateRequest, WatchResponse};
+use kv_service::store::Compacted;
+use kv_service::watch::batching::Batching;
+use kv_service::watch::subscription::{WatchEnd, WatchOptions, WatchSource, WatchStep};
+use kv_service::watch::{Interruption, Watch};
 
 use crate::connection::allowance::Reservation;
 use crate::front::etcd::call::Call;
@@ -14,16 +25,6 @@ use crate::front::etcd::convert;
 use crate::front::etcd::errors::{canceled, status_from_failure, status_from_reason};
 use crate::node::access::Modes;
 use crate::node::watches::WatchDriver;
-use kv_proto::event::EventType;
-use kv_proto::status::{Code, Status};
-use kv_proto::watch_create_request::FilterType;
-use kv_proto::{KeyValue, WatchCreateRequest, WatchResponse};
-use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchSource, WatchStep};
-use kv_service::request::Failure;
-use kv_service::request::{Event, EventId, Reason};
-use kv_service::store::Compacted;
-use kv_service::store::command::routing_key;
-use kv_service::watch::{Interruption, Watch};
 
 /// A watch with `progress_notify` gets a progress report (a response with the current revision and
 /// no events) after this long without a response. Kubernetes' installer, kubeadm, configures etcd

@@ -2,8 +2,8 @@
 //! The shard map assigns each slot (group of keys) to a cluster.
 
 use carp::json::JSON_BYTES_MAX;
-use kv_client::headers::CLUSTER;
-use kv_client::json::map_changes::PlanRequest;
+use kv_api::headers::CLUSTER;
+use kv_api::json::map_changes::PlanRequest;
 use warp::http::HeaderValue;
 
 use super::require_shard_map;

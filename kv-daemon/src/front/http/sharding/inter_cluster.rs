@@ -8,6 +8,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use carp::ClusterName;
+use kv_api::failure::{Denial, Failure, Reason, Unready};
+use kv_api::headers::{CLUSTER, TIME_LEFT};
+use kv_api::keys::ReadLevel;
+use kv_service::codec::{decode_request, encode_result};
+use kv_service::request::{Answer, Request};
+use kv_service::sharding::gate::Verdict;
+use kv_service::sharding::serving::Event;
+use kv_service::sharding::{ShardAnswer, ShardRequest};
+use kv_service::store::command::TRANSACTION_BYTES_MAX;
+use raft_core::bootstrap::address::canonical_address;
+use raft_core::types::ClusterId;
 use warp::http::header::HOST;
 use warp::http::{HeaderMap, HeaderName, StatusCode};
 
@@ -25,16 +36,6 @@ use crate::sharding::remote::{
     NOT_MEMBER_HEADER, QUOTAS_HEADER, RAFT_CLUSTER_HEADER, RIGHTS_HEADER, VOUCHES_HEADER,
     add_access, add_checksum, add_store_id, caller_in, remove_checksum,
 };
-use kv_client::headers::{CLUSTER, TIME_LEFT};
-use kv_service::codec::{decode_request, encode_result};
-use kv_service::internal::rights::Denial;
-use kv_service::internal::serving::Event;
-use kv_service::internal::sharding::Verdict;
-use kv_service::request::{Answer, Failure, ReadLevel, Reason, Request, Unready};
-use kv_service::sharding::{ShardAnswer, ShardRequest};
-use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use raft_core::bootstrap::address::canonical_address;
-use raft_core::types::ClusterId;
 
 /// How much larger than the node's limit for one value (`value_bytes_max`) a request body may be.
 /// The extra room fits the largest transaction, plus 1 MiB for the other fields of the request.

@@ -16,7 +16,7 @@ pub mod show;
 use std::sync::Arc;
 
 use carp::Ownership;
-use kv_service::request::Failure;
+use kv_api::failure::Failure;
 use warp::http::StatusCode;
 
 use crate::front::http::reply::Problem;

@@ -4,10 +4,12 @@
 
 use carp::json::JSON_BYTES_MAX;
 use carp::{Change, ClusterName, Member, MemberState};
-use kv_client::internal::{AdoptMapRequest, AttachRequest, MoveTagRequest};
-use kv_client::json::map_changes::{AddClusterRequest, LimitRequest, UpdateClusterRequest};
+use kv_api::json::map_changes::{
+    AddClusterRequest, AdoptMapRequest, AttachRequest, LimitRequest, MoveTagRequest,
+    UpdateClusterRequest,
+};
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::attach::Wish;
+use kv_service::sharding::attach::Wish;
 use warp::http::StatusCode;
 
 use super::change::CHANGE_BYTES_MAX;
@@ -53,7 +55,7 @@ pub async fn remove_cluster(mut context: RequestContext<'_>) -> Result<Response,
         let Member { id, .. } = member_of_path(&context)?;
         return change_map_and_respond(context, MapChange::Members(Change::Remove(id))).await;
     }
-    let names = kv_service::params::decode_key(context.path_param).unwrap_or_default();
+    let names = kv_api::params::decode_key(context.path_param).unwrap_or_default();
     let lost = names.split(|it| *it == b',').map(|name| Ok(member_named(&context, name)?.id));
     let forgotten = lost.collect::<Result<_, HttpError>>()?;
     let wish = Wish { forgotten, accepts_data_loss, ..Wish::default() };
@@ -142,7 +144,7 @@ async fn change_map_and_respond(
 
 /// The cluster (member of the shard map) whose id is in the request path.
 fn member_of_path(context: &RequestContext<'_>) -> Result<Member, HttpError> {
-    member_named(context, &kv_service::params::decode_key(context.path_param).unwrap_or_default())
+    member_named(context, &kv_api::params::decode_key(context.path_param).unwrap_or_default())
 }
 
 fn member_named(context: &RequestContext<'_>, name: &[u8]) -> Result<Member, HttpError> {

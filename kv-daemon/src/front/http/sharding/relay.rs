@@ -1,16 +1,16 @@
 //! `?cluster=NAME`: a request about a whole cluster, which any node of the store passes on to that
 //! cluster. A request for the history or the size of one key or tag goes to its owner in the same way.
 
-use kv_client::ServerUrl;
-use kv_client::headers::{
+use kv_api::failure::{Failure, Reason};
+use kv_api::headers::{
     BACKUP_SET, CLUSTER, CUT_OFF, EPOCH, IDEMPOTENCY_KEY, PAUSED_AT, POSITION, REVISION,
 };
+use kv_api::key_range::KeyRange;
+use kv_api::params::Params;
+use kv_api::transaction::routing_key;
+use kv_client::ServerUrl;
 use kv_client::internal::is_part_from_old_node;
-use kv_client::pool::HttpRequest;
-use kv_service::key_range::KeyRange;
-use kv_service::params::Params;
-use kv_service::request::{Failure, Reason};
-use kv_service::store::command::routing_key;
+use kv_client::internal::pool::HttpRequest;
 use warp::Reply as _;
 use warp::http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER,
@@ -77,7 +77,7 @@ pub fn to_owner<'a>(
         return Ok(None);
     };
     let mut request = HttpRequest::get(format!("{path}?{query}"));
-    kv_client::internal::push_param(
+    kv_api::url::push_param(
         &mut request.path_and_query,
         "cluster",
         moved.owner.as_str().as_bytes(),

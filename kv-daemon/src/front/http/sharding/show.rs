@@ -3,6 +3,11 @@
 
 use carp::draft::table::{MembershipTable, TableMember};
 use carp::{MemberState, Ownership, ShardMap, Slot, SlotState};
+use kv_api::headers::CLUSTER;
+use kv_api::json::map_reports::{
+    ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
+};
+use kv_service::store::SlotLoad;
 use serde_json::value::RawValue;
 use warp::http::header::ETAG;
 use warp::http::{HeaderMap, HeaderValue, StatusCode};
@@ -13,11 +18,6 @@ use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::sharding::require_shard_map;
 use crate::node::admin::shard_map::map_digest;
 use crate::sharding::remote::add_store_id;
-use kv_client::headers::CLUSTER;
-use kv_client::json::map_reports::{
-    ClusterStats, MapChanges, MapMember, MapRanges, SlotOwner, SlotStats,
-};
-use kv_service::store::SlotLoad;
 
 /// How many slots `/carp/stats` lists without `?top=`.
 const TOP_SLOTS_DEFAULT: u64 = 10;

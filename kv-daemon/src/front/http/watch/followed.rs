@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use kv_client::internal::WithTtl;
-use kv_client::json::EventJson;
-use kv_service::request::Reason;
-use kv_service::store::command::routing_key;
+use kv_api::failure::Reason;
+use kv_api::json::EventJson;
+use kv_api::json::ttl::WithTtl;
+use kv_api::transaction::routing_key;
 use warp::sse;
 
 use super::plan::next_revisions;

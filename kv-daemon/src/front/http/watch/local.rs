@@ -3,14 +3,16 @@
 use std::time::{Duration, Instant};
 
 use carp::Moved;
-use kv_client::internal::WithTtl;
-use kv_client::json::EventJson;
-use kv_service::internal::merger::{format_id, id_before};
-use kv_service::internal::{Batching, WatchEnd, WatchOptions, WatchStep};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId, Reason};
+use kv_api::failure::{Failure, Reason};
+use kv_api::json::EventJson;
+use kv_api::json::ttl::WithTtl;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
+use kv_api::transaction::routing_key;
+use kv_api::watch::position::{format_id, id_before};
 use kv_service::store::Compacted;
-use kv_service::store::command::routing_key;
+use kv_service::watch::batching::Batching;
+use kv_service::watch::subscription::{WatchEnd, WatchOptions, WatchStep};
 use kv_service::watch::{Interruption, Watch};
 use warp::sse;
 
@@ -26,7 +28,6 @@ use crate::lifecycle::Stage;
 use crate::node::watches::{Start, Wanted, WatchDriver, position_before};
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
-use kv_service::request::Failure;
 
 /// How often an idle watch wakes up to check the client's token and to see if a `progress` event is
 /// due.

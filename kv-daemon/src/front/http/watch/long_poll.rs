@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_service::internal::{WatchEnd, WatchOptions};
-use kv_service::key_range::KeyRange;
-use kv_service::params::BadParam;
-use kv_service::request::{Answer, EventId, ListQuery, ListShape, ReadLevel, Reason, Request};
-use kv_service::units::parse_duration;
+use kv_api::failure::Reason;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListQuery, ListShape, ReadLevel};
+use kv_api::params::BadParam;
+use kv_api::units::parse_duration;
+use kv_service::request::{Answer, Request};
+use kv_service::watch::subscription::{WatchEnd, WatchOptions};
 use kv_service::watch::{Interruption, Watch};
 
 use super::local::{has_changes, moved_reason};

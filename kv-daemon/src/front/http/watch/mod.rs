@@ -21,12 +21,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
 use http_body_util::BodyExt;
-use kv_client::headers::{CLUSTER_ID, CUT_OFF, EPOCH, OWN_PART, REVISION};
-use kv_client::json::ValueEncoding;
-use kv_service::internal::several_clusters;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId, ReadLevel, Reason};
-use kv_service::store::command::routing_key;
+use kv_api::failure::Reason;
+use kv_api::headers::{CLUSTER_ID, CUT_OFF, EPOCH, OWN_PART, REVISION};
+use kv_api::json::ValueEncoding;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId, ReadLevel};
+use kv_api::transaction::routing_key;
+use kv_service::sharding::scatter::several_clusters;
 use serde_json::json;
 use tokio::time::timeout;
 use warp::http::{HeaderName, HeaderValue, StatusCode};
@@ -34,7 +35,6 @@ use warp::{Reply, sse};
 
 use self::followed::FollowedEvents;
 use self::local::LocalEvents;
-pub use self::long_poll::wait_for_change;
 use self::notices::with_notices;
 use self::plan::{Plan, Routing, parse_position, plan, revisions_in};
 use super::lists::take_key_or_range;
@@ -47,6 +47,8 @@ use crate::lifecycle::Stage;
 use crate::node::access::Modes;
 use crate::node::watches::{FollowedWatch, Start, Wanted};
 use crate::node::{KvNode, REQUEST_TIMEOUT_DEFAULT, RunningRaft};
+
+pub use self::long_poll::wait_for_change;
 
 /// How often an idle watch sends a `progress` event with the revision that the watch has reached.
 /// Sending also shows whether the connection still works.

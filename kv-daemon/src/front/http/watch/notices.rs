@@ -4,7 +4,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
-use kv_service::internal::merger::ShardNotices;
+use kv_service::watch::notice::ShardNotices;
 use warp::sse;
 
 use crate::node::KvNode;

@@ -1,11 +1,11 @@
 //! Decides where a watch begins, and whether this cluster can serve it alone. No IO.
 
 use carp::{ClusterName, Ownership};
-use kv_client::headers::position_after_event;
-use kv_service::internal::merger::{format_id, only_cluster};
-use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
-use kv_service::store::command::routing_key;
+use kv_api::headers::position_after_event;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
+use kv_api::transaction::routing_key;
+use kv_api::watch::position::{format_id, only_cluster};
 
 use crate::node::watches::Start;
 

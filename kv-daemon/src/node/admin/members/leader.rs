@@ -1,10 +1,10 @@
 //! Carries out a change of the members on the leader. [`Change`] chooses each step.
 
-use kv_client::json::members::{AddMemberRequest, UpdateMemberRequest};
+use kv_api::failure::Reason;
+use kv_api::json::members::{AddMemberRequest, UpdateMemberRequest};
 use kv_service::admin::AdminError;
 use kv_service::admin::members::{self, explain_error, explain_failure, parse_address};
-use kv_service::internal::Roster;
-use kv_service::request::Reason;
+use kv_service::admin::roster::Roster;
 use kv_service::store::reservations::Reservation;
 use raft_core::cluster::{Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, RaftView};
 use raft_core::consensus::event::MembershipChange::{self, Add, Promote, Remove, Update};

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
-use kv_client::json::members::{
+use kv_api::failure::Reason;
+use kv_api::json::members::{
     AddMemberRequest, TransferLeaderRequest, TransferredLeader, UpdateMemberRequest,
 };
-use kv_client::json::status::MemberStatus;
+use kv_api::json::status::MemberStatus;
 use kv_service::admin::{AdminError, members};
-use kv_service::request::Reason;
 use raft_core::cluster::{Contact, Input};
 use raft_core::types::NodeId;
 use tokio::time::{sleep, timeout_at};

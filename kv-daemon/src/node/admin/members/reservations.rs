@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use kv_service::admin::AdminError;
-use kv_service::internal::Roster;
+use kv_service::admin::roster::Roster;
 use kv_service::store::reservations::{ReservationCommand, ReservationStep};
 use raft_core::node::random_bits;
 

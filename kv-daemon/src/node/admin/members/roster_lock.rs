@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
+use kv_api::failure::Reason;
+use kv_service::admin::roster::Roster;
 use kv_service::admin::{AdminError, Refusal};
-use kv_service::internal::Roster;
-use kv_service::request::Reason;
 use kv_service::store::command::Reply;
 use kv_service::store::reservations::ReservationCommand;
 use raft_core::proposals::Outcome;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kv_client::json::status::MemberStatus;
+use kv_api::json::status::MemberStatus;
 use kv_service::admin::members::{node_id_hex, will_become_voter};
 use raft_core::consensus::event::{PeerStatus, RoleName, Status};
 use raft_core::membership::LearnerGoal;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use kv_client::pool::HttpRequest;
+use kv_client::internal::pool::HttpRequest;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use carp::{Change, ClusterName, Member, ShardMap, SlotBits};
-use kv_client::json::shard_map::MovesProgress;
-use kv_client::pool::HttpRequest;
+use kv_api::json::shard_map::MovesProgress;
+use kv_client::internal::pool::HttpRequest;
 use kv_client::{Client, MapChange};
 use tokio::time::sleep;
 

@@ -10,7 +10,7 @@ use kv_proto::{
     DeleteRangeRequest, DeleteRangeResponse, LockRequest, LockResponse, RangeRequest,
     RangeResponse, WatchResponse,
 };
-use kv_service::internal::rights::with_rights;
+use kv_service::store::rights::with_rights;
 use serde_json::json;
 
 use super::secure::{create_certificates, with_paths};

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::thread;
 
+use kv_api::failure::Unready;
 use kv_proto::status::{Code, Status};
 use kv_proto::{AuthEmptyRequest, WatchResponse};
-use kv_service::internal::Unready;
 
 use self::Allowed::*;
 use crate::support::http::Response;

@@ -3,13 +3,12 @@
 //!
 //! `kv` exits with code 7 if a node refuses its token, and with code 2 if it is used wrongly.
 
-use std::fs;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
-use kv_client::stream::Stream;
+use kv_client::internal::stream::Stream;
 use kv_client::tls::{ALPN_HTTP, ClientTls, TlsFiles};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -18,14 +17,13 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 
-use crate::support::budget;
 use crate::support::cluster::Cluster;
 use crate::support::daemon::Setup;
 use crate::support::kv::{kv, kv_command, kv_output, new_token};
 use crate::support::one_node::OneNode;
 use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
-use crate::support::{SetOnDrop, wait_for, wait_until};
+use crate::support::{SetOnDrop, budget, wait_for, wait_until};
 
 /// The method, target (path and query) and required role of the endpoints for keys, and of one
 /// other endpoint for each role. `rights_table` has all routes.

@@ -10,14 +10,13 @@ use std::thread;
 
 use bytes::Bytes;
 use carp::Change;
+use kv_api::keys::{LIST_ITEMS_MAX, ListQuery};
 use kv_client::{MapChange, Precondition};
-use kv_service::request::{LIST_ITEMS_MAX, ListQuery};
 
-use crate::support::budget;
 use crate::support::http::Request;
 use crate::support::kv::{kv, kv_ok};
 use crate::support::sharded_clusters::{NAMES, ShardedClusters, ShardingLayout, to_cluster_name};
-use crate::support::{SetOnDrop, number_from_env, wait_until};
+use crate::support::{SetOnDrop, budget, number_from_env, wait_until};
 
 const KEY_COUNT: usize = 300;
 const COUNTER_COUNT: u64 = 12;

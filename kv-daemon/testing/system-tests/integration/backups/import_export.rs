@@ -4,14 +4,13 @@ use std::io::Read;
 use std::process::Stdio;
 
 use carp::Change;
-use kv_client::json::parse_item;
+use kv_api::json::parse_item;
 
 use super::mirror::Mirror;
-use crate::support::budget;
 use crate::support::kv::{KvOutput, kv_command, kv_ok, kv_output, kv_with_stdin};
 use crate::support::one_node::OneNode;
 use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
-use crate::support::wait_until;
+use crate::support::{budget, wait_until};
 
 fn run(node: &OneNode, arguments: &[&str], stdin: &[u8]) -> KvOutput {
     let output = kv_with_stdin(&[&["-p", &node.port().to_string()], arguments].concat(), stdin);

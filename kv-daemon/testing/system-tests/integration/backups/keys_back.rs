@@ -122,7 +122,7 @@ fn a_deleted_prefix_comes_back_from_a_set_that_was_taken_during_a_move() {
         "{}",
         exported.stderr
     );
-    let item = |line| kv_client::json::parse_item(line).unwrap();
+    let item = |line| kv_api::json::parse_item(line).unwrap();
     let records = exported.text().lines().filter(|it| !it.contains("kv_export"));
     assert!(records.map(item).eq(original.lines().map(item)));
     let import = |export: &str, flags: &str| {

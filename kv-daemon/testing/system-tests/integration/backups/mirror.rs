@@ -65,7 +65,7 @@ fn expect(ports: &[u16], expected: &str) {
         poll(|| {
             let export = kv(&["-p", &port.to_string(), "export"]);
             let items = export.text().lines().map(|line| {
-                let (key, value) = kv_client::json::parse_item(line).unwrap();
+                let (key, value) = kv_api::json::parse_item(line).unwrap();
                 format!("{}={}", key.escape_ascii(), value.escape_ascii())
             });
             actual = items.collect::<Vec<_>>().join(" ");

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId};
 use kv_client::{Client, Error, Precondition, Settings, WatchOptions};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId};
 use tokio::runtime::Runtime;
 
 use crate::support::cluster::Cluster;

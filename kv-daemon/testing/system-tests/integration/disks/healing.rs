@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use raft_core::storage::disk::FileDisk;
-use raft_core::storage::encrypted::{HEADER_PAGE_BYTES, decrypt_file};
-use raft_core::storage::format::{
+use raft_core::internal::format::{
     PAGE, SegmentChecksum, SegmentHeader, encode_batch, read_batch_header, read_records,
 };
+use raft_core::storage::disk::FileDisk;
+use raft_core::storage::encrypted::{HEADER_PAGE_BYTES, decrypt_file};
 use raft_core::storage::trust::load_acknowledged;
 use raft_core::types::NodeId;
 

@@ -2,10 +2,12 @@
 //! makes sure that it runs each checker of the simulator. Those
 //! have their own tests in `sim-tests/tests/kv_checkers.rs`.
 
-use crate::support::load::check;
-use kv_service::request::{Answer, Condition, ReadLevel, Record, Request};
+use kv_api::keys::{ReadLevel, Record};
+use kv_service::request::{Answer, Condition, Request};
 use raft_core::types::{Index, Time};
-use sim_tests::kv::history::{Ending, History};
+use sim_tests::internal::kv::history::{Ending, History};
+
+use crate::support::load::check;
 
 // The names under which the checkers report a violation:
 // - `VALUES_CHECKER`: a read returned a value that nobody wrote.

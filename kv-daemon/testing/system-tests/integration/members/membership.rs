@@ -4,13 +4,8 @@
 use std::fs;
 use std::sync::Arc;
 
-use crate::support::cluster::Cluster;
-use crate::support::daemon::Exit;
-use crate::support::fake_server::{FakeServer, answer, closed_address};
-use crate::support::http::Request;
-use crate::support::kv::kv;
-use crate::support::{wait_for, wait_until};
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::node;
 use raft_core::storage::StorageOptions;
@@ -18,6 +13,13 @@ use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::DataDir;
 use raft_core::types::ClusterId;
 use serde_json::Value;
+
+use crate::support::cluster::Cluster;
+use crate::support::daemon::Exit;
+use crate::support::fake_server::{FakeServer, answer, closed_address};
+use crate::support::http::Request;
+use crate::support::kv::kv;
+use crate::support::{wait_for, wait_until};
 
 fn put_numbered_keys(cluster: &Cluster, node: usize, count: usize) {
     for n in 0..count {

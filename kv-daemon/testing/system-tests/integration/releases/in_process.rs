@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_api::transaction::Command;
 use kv_service::request::{Condition, Request};
 use kv_service::store::Store;
-use kv_service::store::command::Command;
+use kv_service::store::command::CommandRules;
 use kv_service::store::shared::SharedStore;
 use raft_core::membership::LearnerGoal;
 use raft_core::node::{Node, NodeOptions, OpenedNode, StoppedNode, create_recovered_node};

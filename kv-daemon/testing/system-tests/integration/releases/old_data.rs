@@ -4,8 +4,9 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use carp::Change;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_client::MapChange;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_service::store::level::LEVEL_MAX;
 
 use super::upgrade::{check_digests, kv_at, previous_release, use_new_program, wait_level};
 use crate::support::cluster::Cluster;

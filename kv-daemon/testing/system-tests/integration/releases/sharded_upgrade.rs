@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Command;
 
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::store::level::LEVEL_MAX;
 
 use super::old_data::leave_out;
 use super::upgrade::{

@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use carp::Change;
+use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_client::MapChange;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_service::store::level::LEVEL_MAX;
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::meta::Meta;
 use serde_json::Value;

@@ -9,22 +9,21 @@ use std::time::Duration;
 
 use carp::{Change, ShardMap, SlotBits};
 use futures_util::future::join_all;
-use kv_client::headers::CLUSTER;
+use kv_api::headers::CLUSTER;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId, Expiry, ReadLevel};
 use kv_client::{
     Client, Error, ListOptions, MapChange, Observer, Precondition, PutOptions, Settings,
     WatchOptions, Watcher,
 };
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Event, EventId, Expiry, ReadLevel};
 use tokio::time::timeout;
 
-use crate::support::budget;
 use crate::support::http::{Request, send_once};
 use crate::support::load::{self, ClientLoad};
 use crate::support::sharded_clusters::{
     ShardedClusters, ShardingLayout, find_moving_key, is_moving, to_cluster_name,
 };
-use crate::support::{SetOnDrop, TIMEOUT, wait_for, wait_until};
+use crate::support::{SetOnDrop, TIMEOUT, budget, wait_for, wait_until};
 
 /// The number of keys whose values never change. They are listed, counted and overwritten.
 const FIXED_KEY_COUNT: usize = 300;

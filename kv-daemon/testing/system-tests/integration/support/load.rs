@@ -11,11 +11,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_api::failure::Outcome;
+use kv_api::keys::{ReadLevel, Record};
 use kv_client::{Error, Precondition, PutResult};
-use kv_service::request::{Answer, Condition, Outcome, ReadLevel, Record, Request, RevisionMatch};
+use kv_service::request::{Answer, Condition, Request, RevisionMatch};
 use raft_core::types::{Index, Time};
-use sim_tests::kv::history::{Ending, History, Operation};
-use sim_tests::kv::{Inconsistency, black_box, values, white_box};
+use sim_tests::internal::kv::history::{Ending, History, Operation};
+use sim_tests::internal::kv::{Inconsistency, black_box, values, white_box};
 use tokio::runtime::Handle;
 
 use super::http::{self, CallError, ConnectionPool, Response};

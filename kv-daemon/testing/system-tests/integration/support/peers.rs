@@ -15,12 +15,13 @@ use hyper::body::Incoming;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use kv_client::stream::Stream;
+use kv_api::failure::Failure;
+use kv_client::internal::stream::Stream;
 use kv_daemon::cluster::transport::{
     LocalNode, PeerServer, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
 };
-use kv_service::internal::rights::Envelope;
-use kv_service::request::{Answer, Failure, Request};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Envelope;
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::membership::{Member, Membership};

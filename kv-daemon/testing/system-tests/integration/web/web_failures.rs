@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use kv_service::codec::encode_request;
-use kv_service::key_range::KeyRange;
-use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_service::store::command::CommandRules;
 
 use crate::support::browser::{Browser, Tab};
 use crate::support::forwarded_port::ForwardedPort;

@@ -9,7 +9,8 @@ mod steps;
 
 use std::collections::BTreeMap;
 
-use raft_core::consensus::{Raft, invariants};
+use raft_core::consensus::Raft;
+use raft_core::internal::invariants;
 use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term, Time};
 use raft_core::write::{RecoveredState, SnapshotWrite, Write};
@@ -327,16 +328,14 @@ impl<A: App> ClusterRules<A> {
             (
                 Fault::Wipe { .. }
                 | Fault::Crash { loss: CrashLoss::Garbage, .. }
-                | Fault::Rot { .. },
+                | Fault::Rot { .. }
+                | Fault::Triggered {
+                    effect:
+                        TriggeredFault::Rot(_) | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. },
+                    ..
+                },
                 Some(machine),
             ) => self.damaged_disks.insert(machine),
-            (Fault::Triggered { effect, .. }, Some(machine)) => {
-                if let TriggeredFault::Rot(_)
-                | TriggeredFault::Crash { loss: CrashLoss::Garbage, .. } = effect
-                {
-                    self.damaged_disks.insert(machine);
-                }
-            }
             (
                 Fault::DiskError { .. } | Fault::FullDisk { .. } | Fault::FillDisk { .. },
                 Some(machine),
@@ -456,7 +455,7 @@ mod tests {
             exempt_file_kind: None,
             lasts: Duration::from_secs(1),
         };
-        rules.record_disk_fault(&fault.into(), Some(one));
+        rules.record_disk_fault(&fault, Some(one));
         assert!(rules.check_exit(one, &exit, false).is_ok());
         assert_eq!(broken_rule(rules.check_exit(other, &exit, false)), Rule::I20);
     }

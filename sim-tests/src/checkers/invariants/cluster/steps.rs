@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use raft_core::consensus::Raft;
 use raft_core::consensus::event::RoleName;
-use raft_core::consensus::{Raft, invariants};
+use raft_core::internal::invariants;
 use raft_core::node::InboxLimits;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, NodeId, Time};

@@ -5,11 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::{ClusterName, Member};
+use kv_api::failure::Failure;
 use kv_service::admin::map_change::map_refused_failure;
-use kv_service::internal::attach::{Address, Attach, Attached, Heard, Input, Operator, Step, Wish};
-use kv_service::internal::rights::Principal;
-use kv_service::internal::sharding::Absence;
-use kv_service::request::{Answer, Failure, Request};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Principal;
+use kv_service::sharding::attach::{Address, Attach, Attached, Heard, Input, Operator, Step, Wish};
+use kv_service::sharding::steps::Absence;
 use kv_service::sharding::{Holdings, ShardAnswer, ShardRequest};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;

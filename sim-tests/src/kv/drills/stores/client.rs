@@ -6,10 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::request::{
-    Answer, Condition, Expiry, Failure, LeaseAction, Outcome, ReadLevel, Reason, Request,
-};
-use kv_service::store::command::{Command, Operation};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::{Expiry, ReadLevel};
+use kv_api::transaction::{Command, Operation};
+use kv_service::request::{Answer, Condition, LeaseAction, Request};
+use kv_service::store::command::CommandRules;
 use kv_service::store::moves::ImportError;
 
 use super::Store;

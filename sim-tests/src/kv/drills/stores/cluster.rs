@@ -8,24 +8,31 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{ClusterName, Epoch, Member, ShardMap};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::keys::ANSWERS_KEPT_FOR;
+use kv_api::store_id::StoreId;
+use kv_service::admin::map_change::MapChange;
+use kv_service::admin::map_changer::{MapChanger, Requester};
+use kv_service::call::admission::Admission;
+use kv_service::call::readiness::Readiness;
+use kv_service::call::rights::{request_to_forward, with_user};
 use kv_service::call::{self, Call, Limits, LocalView, Phase};
-use kv_service::internal::attach::Wish;
-use kv_service::internal::rights::{
-    PollTimer, Principal, conclude_poll, ends_poll, first_rights_for, must_ask_all, poll,
-    request_to_forward, with_user,
-};
-use kv_service::internal::serving::{Event, Record, Serving, State};
-use kv_service::internal::sharding::{
-    ClientAccess, Input, MapChanger, MapFile, MapSync, REVISION_BUMP, Requester, Step, StoreId,
-};
-use kv_service::internal::{Admission, Readiness};
 use kv_service::quota::Meter;
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::{
+    Envelope, PollTimer, Principal, conclude_poll, ends_poll, first_rights_for, must_ask_all, poll,
+};
+use kv_service::sharding::attach::Wish;
+use kv_service::sharding::gate::REVISION_BUMP;
 use kv_service::sharding::importer::{self, BatchSizes, Importer};
+use kv_service::sharding::map_sync::{MapFile, MapSync};
+use kv_service::sharding::serving::{Event, Record, Serving, State};
+use kv_service::sharding::steps::{ClientAccess, Input, Step};
 use kv_service::store::command::Reply;
 use kv_service::store::level::encode_raise;
 use kv_service::store::shared::SharedStore;
-use kv_service::upkeep::{ANSWERS_KEPT_FOR, FREEZE_TIMEOUT, Upkeep};
+use kv_service::store::store_id::StoreIdOf;
+use kv_service::upkeep::{FREEZE_TIMEOUT, Upkeep};
 use raft_core::internal::Deadlines;
 use raft_core::proposals;
 use raft_core::state_machine::StateMachine;
@@ -34,8 +41,6 @@ use raft_core::types::{Index, LogPosition, NodeId, Term, Time};
 use super::World;
 use super::executor::{Checked, unless};
 use super::restore::restore;
-use kv_service::admin::map_change::MapChange;
-use kv_service::internal::rights::Envelope;
 
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Within this time, a problem with the map is reported, or its report ends.

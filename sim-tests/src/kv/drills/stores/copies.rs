@@ -1,8 +1,10 @@
 //! A member's backup is restored beside the running store: as a copy, or alone. Neither passes for the member.
 
+use kv_api::store_id::{Sender, StoreId};
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::sharding::{Receiver, Sender, StoreId, Verdict};
 use kv_service::request::Request;
+use kv_service::sharding::gate::{Receiver, SenderRules, Verdict};
+use kv_service::store::store_id::StoreIdOf;
 
 use super::client::{KEY_COUNT, get, key};
 use super::cluster::Cluster;

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, Outcome, Reason};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
 use kv_service::store::level::LEVEL_MAX;
 
 use super::World;

@@ -5,10 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::{Change, ClusterName, Member, ShardMap};
-use kv_service::internal::sharding::{ClientAccess, MapFile, Sender, StoreId};
+use kv_api::store_id::{Sender, StoreId};
+use kv_api::transaction::Command;
 use kv_service::request::{Condition, Request};
-use kv_service::store::command::Command;
+use kv_service::sharding::gate::SenderRules;
+use kv_service::sharding::map_sync::MapFile;
+use kv_service::sharding::steps::ClientAccess;
+use kv_service::store::command::CommandRules;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::store_id::StoreIdOf;
 
 use super::client::{KEY_COUNT, key};
 use super::cluster::Cluster;

@@ -42,8 +42,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ShardMap;
-use kv_service::internal::rights::Principal;
-use kv_service::internal::sharding::ClientAccess;
+use kv_service::rights::Principal;
+use kv_service::sharding::steps::ClientAccess;
 use raft_core::types::Time;
 
 use self::cluster::Cluster;

@@ -3,23 +3,25 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use carp::internal::cluster_id_in;
 use carp::{Epoch, Member, ShardMap};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::store_id::{Sender, StoreId};
 use kv_service::call::ForwardResult;
-use kv_service::internal::has_history;
-use kv_service::internal::rights::{has_own_quotas, with_rights};
-use kv_service::internal::serving::Event;
-use kv_service::internal::sharding::{Absence, Finding, Receiver, Sender, StoreId, Verdict};
-use kv_service::request::{Answer, Failure, Outcome, Reason, Request};
+use kv_service::request::{Answer, Request};
+use kv_service::rights::Envelope;
+use kv_service::sharding::gate::{Receiver, SenderRules, Verdict};
+use kv_service::sharding::serving::Event;
+use kv_service::sharding::steps::{Absence, Finding};
 use kv_service::sharding::{ShardAnswer, ShardRequest};
+use kv_service::store::rights::{has_own_quotas, with_rights};
 use kv_service::store::shared::SharedStore;
+use kv_service::store::store_id::StoreIdOf;
 use raft_core::state_machine::StateMachine;
 
 use super::cluster::Cluster;
 use crate::app::App;
 use crate::kv::Kv;
 use crate::observers::marks::CoverageMark;
-use kv_service::internal::rights::Envelope;
 
 /// What a request says about its sender. With the default, it comes from no store.
 #[derive(Default)]
@@ -48,7 +50,7 @@ impl Headers {
         let sender = Sender { map_name: map.map(ShardMap::name), store_id: StoreId::of(store) };
         Headers {
             sender: sender.text(),
-            meant_id: map.and_then(|it| cluster_id_in(it, &to.id)),
+            meant_id: map.and_then(|it| it.cluster_id(&to.id)),
             caller: own.as_ref().and_then(|it| it.shard_map().member(it.cluster()).cloned()),
         }
     }
@@ -221,7 +223,7 @@ impl Cluster {
             encrypts: None,
             has_rights: with_rights(&self.store, |it| it.is_enabled()),
             has_own_quotas: has_own_quotas(&self.store),
-            has_history: has_history(&self.store),
+            has_history: self.store.has_history(),
             vouches_for: self.vouches_until.get().unwrap_or_default().since(self.world.now()),
         }
     }

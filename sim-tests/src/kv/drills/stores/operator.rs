@@ -4,14 +4,16 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use carp::internal::cluster_id_in;
 use carp::{Change, ClusterName, Member, ShardMap, SlotBits};
+use kv_api::failure::Failure;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::store_id::StoreId;
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::attach::Wish;
-use kv_service::internal::has_history;
-use kv_service::internal::sharding::{ClientAccess, MapFile, StoreId};
-use kv_service::request::Failure;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX, encode_raise};
+use kv_service::sharding::attach::Wish;
+use kv_service::sharding::map_sync::MapFile;
+use kv_service::sharding::steps::ClientAccess;
+use kv_service::store::level::{LEVEL_MAX, encode_raise};
+use kv_service::store::store_id::StoreIdOf;
 use raft_core::state_machine::StateMachine;
 
 use super::attach::{attaching, forgetting};
@@ -211,7 +213,7 @@ impl Store {
         let is_listed = |it: &Rc<Cluster>| {
             let own = it.store.ownership();
             it.store.cluster_level() < LEVEL_MAX
-                || own.is_some_and(|own| cluster_id_in(own.shard_map(), &it.name) == Some(it.id))
+                || own.is_some_and(|own| own.shard_map().cluster_id(&it.name) == Some(it.id))
         };
         self.expect("the map has the ids of all", || self.members().iter().all(is_listed)).await?;
         let (members, spares) = self.members_and_spares();
@@ -231,7 +233,7 @@ impl Store {
         let spare = world.pick(&self.members_and_spares().1);
         let intent = match (world.below(8), spare) {
             (0..3, Some(mut spare)) => {
-                if has_history(&spare.store) {
+                if spare.store.has_history() {
                     self.retire([&spare].into_iter());
                     let url = spare.address.borrow().clone();
                     spare = self.start_cluster(spare.name.clone(), url, LEVEL_MAX, false);

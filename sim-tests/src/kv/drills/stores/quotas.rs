@@ -6,13 +6,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_service::internal::history::{UndoPlan, UndoScope, summarize};
-use kv_service::internal::rights::{Change, Denial, awaits_rights, prefix_quotas};
-use kv_service::internal::size_of_range;
-use kv_service::key_range::KeyRange;
+use kv_api::failure::Denial;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, Operation};
 use kv_service::request::{Answer, Condition, Request};
-use kv_service::store::command::{Command, Operation};
+use kv_service::rights::Change;
+use kv_service::store::command::CommandRules;
+use kv_service::store::folders::size_of_range;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::prefix_usage::prefix_quotas;
+use kv_service::store::revisions::summarize;
+use kv_service::store::rights::awaits_rights;
+use kv_service::store::undo::UndoPlan;
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::client::{get, put};

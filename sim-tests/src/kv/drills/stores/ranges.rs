@@ -3,13 +3,16 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use bytes::Bytes;
-use kv_service::internal::{
+use kv_api::failure::{Failure, Outcome};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListResult, ListShape, ReadLevel};
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+use kv_service::request::Request;
+use kv_service::sharding::scatter::{
     ListStep, Listing, PageRequest, Position, RangeDelete, deleted_count_and_revision, judge_page,
     list_at_owner, page_of, page_of_owner, pause_before_restart,
 };
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Failure, ListQuery, ListResult, ListShape, Outcome, ReadLevel, Request};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_service::store::command::CommandRules;
 use raft_core::types::Time;
 
 use super::Store;

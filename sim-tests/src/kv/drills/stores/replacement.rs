@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::Change;
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::serving::State;
-use kv_service::internal::sharding::Seat;
+use kv_service::sharding::serving::State;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::place::Seat;
 use kv_service::store::shared::SharedStore;
 
 use super::attach::attaching;

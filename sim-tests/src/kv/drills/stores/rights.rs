@@ -5,18 +5,19 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::{Denial, Failure, Reason};
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{ListQuery, ListShape, ReadLevel};
+use kv_api::transaction::{Command, KeyOrRange, Operation};
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::rights::{
-    Announcement, Change, Denial, Modes, Principal, ROOT, RightsCommand, awaits_rights,
-    renew_rights, with_rights,
-};
-use kv_service::internal::{TokenGate, Viewer};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{
-    Condition, Failure, LeaseAction, ListQuery, ListShape, ReadLevel, Reason, Request,
-};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_service::admin::token_gate::TokenGate;
+use kv_service::call::view::Viewer;
+use kv_service::request::{Condition, LeaseAction, Request};
+use kv_service::rights::{Announcement, Change, Principal, ROOT, RightsCommand};
+use kv_service::store::command::CommandRules;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::rights::{awaits_rights, renew_rights, with_rights};
 use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::client::{KEY_COUNT, key};

@@ -4,13 +4,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::Epoch;
-use kv_service::internal::serving::{Event, Input, Node, State, Step, Verdict};
-use kv_service::internal::sharding::{MapOrder, REPORT_TIMEOUT};
+use kv_service::admin::map_change::MapChange;
 use kv_service::request::Request;
+use kv_service::sharding::serving::{Event, Input, Node, State, Step, Verdict};
+use kv_service::sharding::steps::REPORT_TIMEOUT;
+use kv_service::store::map_order::MapOrder;
 
 use super::cluster::Cluster;
 use super::executor::Checked;
-use kv_service::admin::map_change::MapChange;
 
 /// Nothing wakes a task of the drill.
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(100);

@@ -2,14 +2,15 @@
 //! shards has all changes of each key, wherever they were made.
 
 use bytes::Bytes;
-use kv_service::internal::history::{
-    Obstacle, Reversal, UndoPlan, UndoScope, UntouchedKeys, summarize,
-};
-use kv_service::internal::is_permanent;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Condition, Event, EventId, Record, Request};
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{Event, EventId, Record};
+use kv_api::transaction::{Command, is_permanent};
+use kv_service::request::{Answer, Condition, Request};
 use kv_service::store::Store as State;
-use kv_service::store::command::{Command, Reply};
+use kv_service::store::command::{CommandEncoding, CommandRules, Reply};
+use kv_service::store::revisions::summarize;
+use kv_service::store::undo::{Obstacle, Reversal, UndoPlan, UntouchedKeys};
 
 use super::Store;
 use super::client::{EXPIRING, put};

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::Change;
-use kv_service::internal::{Batching, Subscription, Viewer, WatchEnd, WatchOptions, WatchStep};
-use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
+use kv_service::call::view::Viewer;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::watch::batching::Batching;
+use kv_service::watch::subscription::{Subscription, WatchEnd, WatchOptions, WatchStep};
 use kv_service::watch::{Interruption, Watch};
 
 use super::client::put;

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use raft_core::internal::set_unreadable_pages;
 use raft_core::state_machine::StateMachine;
 use raft_core::values::ValueId;
 
@@ -77,7 +76,7 @@ impl<A: App> World<A> {
             let disk = &self.hosts[*machine].disk;
             for path in disk.pack_paths().into_iter().filter(|it| !it.ends_with(".segment")) {
                 disk.note_rot_in_pack(&path, 0..u64::MAX);
-                set_unreadable_pages(disk, &path, [0]);
+                disk.set_unreadable_pages(&path, [0]);
             }
         }
         self.start_all(members);
@@ -96,7 +95,7 @@ impl<A: App> World<A> {
         // The first page of an encrypted pack has no value, only the salt of all.
         let disk = &self.hosts[keeper].disk;
         if disk.header_bytes() == 0 {
-            disk.pack_paths().iter().for_each(|path| set_unreadable_pages(disk, path, []));
+            disk.pack_paths().iter().for_each(|path| disk.set_unreadable_pages(path, []));
         }
         self.expect("all have healed from packs that were unreadable", is_healed)?;
         self.take_snapshots(members)

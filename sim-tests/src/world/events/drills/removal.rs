@@ -3,10 +3,9 @@
 //! segment, in a log that a snapshot replaces, in an older pack, or in memory.
 
 use bytes::Bytes;
-use raft_core::internal::may_link_segments;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::values::ValueId;
+use raft_core::values::{ValueId, ValueStore};
 
 use crate::app::App;
 use crate::observers::marks::CoverageMark;
@@ -31,7 +30,7 @@ impl<A: App> World<A> {
     pub(super) fn drill_removal(&mut self) -> Option<()> {
         let (Some(settings), members) = (self.plan.values, self.members()) else { return Some(()) };
         if LARGE_VALUE_BYTES <= settings.chunk_bytes
-            && self.state_on(members[0]).value_store().is_some_and(may_link_segments)
+            && self.state_on(members[0]).value_store().is_some_and(ValueStore::may_link)
         {
             self.rot_before_linking(&members, settings.chunk_bytes)?;
         }

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::Change;
-use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
 use kv_service::watch::{Interruption, Watch};
 
 use super::reader::{Reader, Scene};
@@ -117,7 +117,8 @@ fn a_merged_watch_ends_if_a_change_of_the_members_hides_changes() -> Checked {
 #[test]
 fn a_merged_watch_takes_no_old_changes_of_a_cluster_that_has_not_heard_of_its_return() {
     use carp::{ClusterName, Epoch};
-    use kv_service::internal::merger::{BadStart, Members, Merger, ShardNotice, Start};
+    use kv_api::watch::merger::{BadStart, Merger, Start};
+    use kv_api::watch::notice::{Members, ShardNotice};
 
     let map = |epoch, names: &[&str]| Members {
         epoch: Epoch(epoch),
@@ -144,8 +145,9 @@ fn a_merged_watch_takes_no_old_changes_of_a_cluster_that_has_not_heard_of_its_re
 #[test]
 fn a_merged_watch_finishes_the_revision_of_a_cluster_that_is_forgotten() {
     use carp::{ClusterName, Epoch};
-    use kv_service::internal::merger::{Members, Merger, ShardNotice, Start};
-    use kv_service::request::Event;
+    use kv_api::keys::Event;
+    use kv_api::watch::merger::{Merger, Start};
+    use kv_api::watch::notice::{Members, ShardNotice};
 
     let name = |text: &str| ClusterName::new(text).unwrap();
     let map = |epoch, names: &[&'static str]| Members {

@@ -5,12 +5,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_service::internal::merger::{
-    Members, PartId, ShardNotice, ShardNotices, end_of_revision, id_before,
-};
-use kv_service::internal::{Subscription, Viewer, WatchEnd, WatchOptions, WatchStep};
-use kv_service::request::{Event, EventId};
+use kv_api::keys::{Event, EventId};
+use kv_api::watch::merger::PartId;
+use kv_api::watch::notice::{Members, ShardNotice};
+use kv_api::watch::position::{end_of_revision, id_before};
+use kv_service::call::view::Viewer;
 use kv_service::store::shared::SharedStore;
+use kv_service::watch::notice::ShardNotices;
+use kv_service::watch::subscription::{Subscription, WatchEnd, WatchOptions, WatchStep};
 use kv_service::watch::{Interruption, Watch};
 use raft_core::types::Time;
 

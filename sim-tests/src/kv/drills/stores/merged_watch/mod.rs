@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::Change;
-use kv_service::key_range::KeyRange;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, Operation};
 use kv_service::request::{Condition, Request};
-use kv_service::store::command::{Command, Operation};
+use kv_service::store::command::CommandRules;
 use kv_service::store::level::LEVEL_MAX;
 
 use self::reader::{Reader, Scene};

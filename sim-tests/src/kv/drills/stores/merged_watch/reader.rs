@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::ClusterName;
-use kv_service::internal::merger::{
-    BadStart, Change, Members, Merger, Start, end_of_revision, format_id, parse_id,
-};
-use kv_service::request::{Event, EventId};
+use kv_api::keys::{Event, EventId};
+use kv_api::watch::merger::{BadStart, Change, Merger, Start};
+use kv_api::watch::notice::Members;
+use kv_api::watch::position::{end_of_revision, format_id, parse_id};
 use kv_service::store::shared::SharedStore;
 
 use super::link::Link;

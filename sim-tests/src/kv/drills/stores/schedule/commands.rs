@@ -5,10 +5,11 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
-use kv_service::internal::attach::{Heard, Input, Step, Wish};
-use kv_service::internal::sharding::MapOrder;
-use kv_service::request::Failure;
+use kv_api::failure::Failure;
+use kv_service::admin::map_change::MapChange;
+use kv_service::sharding::attach::{Heard, Input, Step, Wish};
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::map_order::MapOrder;
 
 use super::Schedule;
 use super::judge::Takeover;
@@ -16,7 +17,6 @@ use crate::kv::drills::stores::attach::attaching;
 use crate::kv::drills::stores::cluster::{Cluster, lost_leader};
 use crate::kv::drills::stores::executor::unless;
 use crate::observers::marks::CoverageMark;
-use kv_service::admin::map_change::MapChange;
 
 impl Schedule {
     pub(super) fn begin_change(self: &Rc<Self>, via: &Rc<Cluster>, intent: MapChange) {

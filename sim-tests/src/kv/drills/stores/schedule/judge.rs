@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use carp::internal::{cluster_id_in, term_of};
 use carp::{ClusterName, Epoch, Ownership, ShardMap, Slot, SlotState};
-use kv_service::internal::attach::Wish;
-use kv_service::internal::sharding::{MapOrder, Seat};
+use kv_service::sharding::attach::Wish;
+use kv_service::store::map_order::MapOrder;
+use kv_service::store::place::Seat;
 use raft_core::types::Time;
 
 use super::{SLOT_BITS, index_of};
@@ -143,7 +143,7 @@ impl Judge {
         let (old, from) = (std::mem::take(&mut self.knows_from), self.world.now() + ROUND);
         let has_term = |it: &Cluster| {
             it.is_member()
-                && it.store.ownership().is_some_and(|it| term_of(it.shard_map()) == self.reign.1)
+                && it.store.ownership().is_some_and(|it| it.shard_map().term() == self.reign.1)
         };
         for (id, (cluster, own)) in
             self.clusters.iter().filter(|(id, _)| !self.present.contains(id))
@@ -219,8 +219,8 @@ impl Judge {
     }
 
     fn on_slots(&mut self, cluster: &Cluster, old: Option<&Ownership>, own: &Ownership) -> Checked {
-        let (map, old_term) = (own.shard_map(), old.map(|it| term_of(it.shard_map())));
-        let term = term_of(map);
+        let (map, old_term) = (own.shard_map(), old.map(|it| it.shard_map().term()));
+        let term = map.term();
         if old_term != Some(term) && term != Epoch(0) && own.is_member() {
             self.note(format!("{} has the term {term}", label(cluster)));
             self.check_consent(cluster, old, own)?;
@@ -234,8 +234,7 @@ impl Judge {
             let debt = &mut self.slots[index_of(slot)];
             if debt.holder == cluster.id && old.is_some_and(|it| it.slot_state(slot).serves_reads())
             {
-                debt.holder =
-                    cluster_id_in(map, &own.owner(slot).0.id).ok_or("a member has no id")?;
+                debt.holder = map.cluster_id(&own.owner(slot).0.id).ok_or("a member has no id")?;
             }
         }
         Ok(())
@@ -248,13 +247,13 @@ impl Judge {
         old: Option<&Ownership>,
         own: &Ownership,
     ) -> Checked {
-        let (old_term, term) = (old.map(|it| term_of(it.shard_map())), term_of(own.shard_map()));
+        let (old_term, term) = (old.map(|it| it.shard_map().term()), own.shard_map().term());
         for slot in SLOT_BITS.all_slots().filter(|it| own.slot_state(*it).serves_reads()) {
             let gives_slot = |(takeover, map): &(Takeover, ShardMap)| {
                 takeover.accepts_data_loss
                     && old_term < Some(takeover.term)
                     && takeover.term <= term
-                    && map.owner(slot).and_then(|it| cluster_id_in(map, &it.id)) == Some(cluster.id)
+                    && map.owner(slot).and_then(|it| map.cluster_id(&it.id)) == Some(cluster.id)
             };
             ensure!(
                 old.is_some_and(|it| holds(it, slot)) || self.takeovers.iter().any(gives_slot),
@@ -328,7 +327,7 @@ impl Judge {
 }
 
 fn ids_in(map: &ShardMap) -> impl Iterator<Item = u64> {
-    map.members().iter().filter_map(|it| cluster_id_in(map, &it.id))
+    map.members().iter().filter_map(|it| map.cluster_id(&it.id))
 }
 
 fn holds(own: &Ownership, slot: Slot) -> bool {

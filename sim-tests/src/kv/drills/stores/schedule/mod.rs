@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::{Change, ClusterName, ShardMap, Slot, SlotBits, SlotState};
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::attach::Wish;
-use kv_service::internal::sharding::ClientAccess;
+use kv_service::sharding::attach::Wish;
+use kv_service::sharding::steps::ClientAccess;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 

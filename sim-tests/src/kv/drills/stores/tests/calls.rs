@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{Change, Member, ShardMap, SlotBits};
+use kv_api::failure::{Failure, Reason};
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
+use kv_service::call::admission::Admission;
 use kv_service::call::{Call, Input, Limits, LocalView, Phase, Step};
-use kv_service::internal::Admission;
-use kv_service::request::{Answer, Failure, Reason, Request};
-use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
+use kv_service::request::{Answer, Request};
+use kv_service::store::command::{CommandEncoding, CommandRules};
 use kv_service::store::files::{FileCommand, Layout};
 use raft_core::proposals::Outcome;
 use raft_core::types::{NodeId, Term, Time};

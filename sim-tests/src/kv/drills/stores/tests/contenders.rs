@@ -1,8 +1,12 @@
 //! Calls for a lock that name no lease, or whose requests fail.
 
 use bytes::Bytes;
-use kv_service::internal::lock::{Contender, Input, LockError, Step, Turn, WITHDRAWAL_ATTEMPTS};
-use kv_service::request::{Failure, KEY_BYTES_MAX, LeaseAction, Reason};
+use kv_api::failure::{Failure, Reason};
+use kv_api::keys::KEY_BYTES_MAX;
+use kv_api::lock::Turn;
+use kv_service::lock::{Contender, Input, LockError, Step, WITHDRAWAL_ATTEMPTS};
+use kv_service::request::LeaseAction;
+use kv_service::store::command::CommandRules;
 use kv_service::store::level::LEVEL_MAX;
 
 use super::client::on_lease;

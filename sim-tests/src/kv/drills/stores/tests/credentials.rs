@@ -1,12 +1,15 @@
 //! Who gets in: with a token, a login or a certificate.
 
-use kv_service::internal::rights::{
-    Change, Modes, Principal, Proof, ROOT, RightsCommand, Token, TokenId, with_rights,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Expiry, LeaseAction};
-use kv_service::store::command::{Command, Operation};
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_api::json::rights::Modes;
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, Operation};
+use kv_service::request::{Answer, LeaseAction};
+use kv_service::rights::{Change, Principal, Proof, ROOT, RightsCommand, Token, TokenId};
+use kv_service::store::command::CommandRules;
+use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::rights::with_rights;
 use raft_core::state_machine::{SpacePriority, StateMachine};
 
 use super::client::{key, on_lease, put};

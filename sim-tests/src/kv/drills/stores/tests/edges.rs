@@ -5,21 +5,23 @@ use std::task::Waker;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::failure::Reason;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Operation, Query, SortBy};
+use kv_service::admin::roster::Roster;
+use kv_service::call::rights::{probe_to_forward, with_user};
+use kv_service::call::view::Viewer;
 use kv_service::call::{Call, Limits};
-use kv_service::internal::history::UndoScope;
-use kv_service::internal::rights::{
-    Change, Principal, ROOT, Rights, RightsCommand, Token, import_rights, probe_to_forward,
-    with_rights, with_user,
-};
-use kv_service::internal::{Roster, Viewer, WatchRegistration, WatchSource, Watches};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, LeaseAction, Reason};
+use kv_service::request::{Answer, LeaseAction};
 use kv_service::retention::Retention;
-use kv_service::store::command::Operation;
+use kv_service::rights::{Change, Principal, ROOT, Rights, RightsCommand, Token};
 use kv_service::store::control::Control;
 use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::level::LEVEL_MAX;
-use kv_service::store::query::{Query, SortBy};
+use kv_service::store::rights::{import_rights, with_rights};
+use kv_service::watch::registry::{WatchRegistration, Watches};
+use kv_service::watch::subscription::WatchSource;
 use raft_core::proposals::Outcome;
 use raft_core::state_machine::{SpacePriority, StateMachine};
 use raft_core::types::{Index, NodeId};

@@ -4,11 +4,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use carp::{Change, Member, ShardMap};
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::store_id::{Sender, StoreId};
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::LEADER_WAIT_MAX;
-use kv_service::internal::rights::{self, RightsCommand};
-use kv_service::internal::sharding::{Receiver, Sender, StoreId, Verdict};
-use kv_service::request::{Failure, Outcome, Reason};
+use kv_service::rights;
+use kv_service::rights::RightsCommand;
+use kv_service::sharding::gate::{Receiver, SenderRules, Verdict};
 use kv_service::store::level::LEVEL_MAX;
 
 use super::attach::attaching;

@@ -4,16 +4,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::{Change, ShardMap, SlotState};
+use kv_api::failure::{Denial, Failure, Reason};
+use kv_api::keys::Expiry;
+use kv_api::transaction::{Command, Operation};
 use kv_service::call::{Call, Limits};
-use kv_service::internal::rights::{
-    self, Denial, RightsCommand, awaits_rights, conclude_poll, renew_rights,
-};
-use kv_service::internal::sharding::{key_in_lease_id, lease_id_for};
-use kv_service::internal::{leases_blocking, planned_loads};
-use kv_service::request::{Expiry, Failure, LeaseAction, Reason, Request};
-use kv_service::store::command::{Command, Operation, Reply};
+use kv_service::request::{LeaseAction, Request};
+use kv_service::rights;
+use kv_service::rights::{RightsCommand, conclude_poll};
+use kv_service::sharding::lease_ids::{key_in_lease_id, lease_id_for};
+use kv_service::store::command::{CommandEncoding, CommandRules, Reply};
 use kv_service::store::files::{FileCommand, Layout};
+use kv_service::store::moves::leases::leases_blocking;
+use kv_service::store::moves::preview::planned_loads;
 use kv_service::store::ownership::WrongCluster;
+use kv_service::store::rights::{awaits_rights, renew_rights};
 
 use super::client::{KEY_COUNT, key, on_lease, put};
 use super::executor::Checked;

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::Change;
-use kv_service::internal::history::{
-    LeaderContact, Obstacle, RevisionTimes, UndoPlan, UndoScope, batch_request,
-};
-use kv_service::internal::rights::Principal;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Condition, Reason, Request};
-use kv_service::store::command::{Command, KeyOrRange, Operation};
+use kv_api::failure::Reason;
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::transaction::{Command, KeyOrRange, Operation};
+use kv_service::request::{Condition, Request};
+use kv_service::revision_times::{LeaderContact, RevisionTimes};
+use kv_service::rights::Principal;
+use kv_service::store::command::CommandRules;
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
+use kv_service::store::undo::{Obstacle, UndoPlan, batch_request};
 use raft_core::types::{Index, Time};
 
 use super::super::quotas::restart;

@@ -2,13 +2,16 @@
 
 use bytes::Bytes;
 use carp::{Change, ShardMap};
+use kv_api::json::history::UndoScope;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::ReadLevel;
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::{ForwardResult, Input, Step};
-use kv_service::internal::history::{Obstacle, UndoPlan, UndoScope, UntouchedKeys};
-use kv_service::internal::serving::Record;
-use kv_service::internal::sharding::REVISION_BUMP;
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Condition, LeaseAction, ReadLevel, Request};
+use kv_service::request::{Answer, Condition, LeaseAction, Request};
+use kv_service::sharding::gate::REVISION_BUMP;
+use kv_service::sharding::serving::Record;
+use kv_service::store::command::CommandRules;
+use kv_service::store::undo::{Obstacle, UndoPlan, UntouchedKeys};
 use raft_core::types::NodeId;
 use serde_json::{Map, Value};
 

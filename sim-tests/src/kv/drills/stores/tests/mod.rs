@@ -30,18 +30,18 @@ mod wakeups;
 use std::rc::Rc;
 
 use carp::Change;
-use kv_service::internal::sharding::ClientAccess;
+use kv_api::transaction::{Command, Operation};
 use kv_service::request::Request;
-use kv_service::store::command::{Command, Operation};
+use kv_service::sharding::steps::ClientAccess;
+use kv_service::store::command::CommandRules;
 use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::level::LEVEL_MAX;
 
-use super::attach;
 use super::client::{self, KEY_COUNT, key, put};
 use super::cluster::{self, Cluster};
 use super::executor::{self, Checked};
 use super::operator::{self, members, name};
-use super::{Store, World, expect_failure, restore, text};
+use super::{Store, World, attach, expect_failure, restore, text};
 
 fn in_world(test: impl AsyncFnOnce(&Rc<World>) -> Checked + 'static) -> Checked {
     run(World::new(0, false), test)

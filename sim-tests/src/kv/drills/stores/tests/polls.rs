@@ -3,15 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use carp::internal::set_cluster_id;
 use carp::{Member, ShardMap, SlotBits};
-use kv_service::internal::rights::{
-    Change, Principal, RightsCommand, awaits_rights, prefix_quotas, with_rights,
-};
-use kv_service::internal::serving::State;
-use kv_service::internal::sharding::{ClientAccess, MapOrder, StoreId};
+use kv_api::store_id::StoreId;
+use kv_service::rights::{Change, Principal, RightsCommand};
+use kv_service::sharding::serving::State;
+use kv_service::sharding::steps::ClientAccess;
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::map_order::MapOrder;
 use kv_service::store::ownership::SetMap;
+use kv_service::store::prefix_usage::prefix_quotas;
+use kv_service::store::rights::{awaits_rights, with_rights};
 
 use super::cluster::Cluster;
 use super::executor::Checked;
@@ -62,7 +63,7 @@ fn with_forty_in(
 /// Spares the clusters the rounds in which they all ask each other for their first map and their ids.
 fn give_map(store: &Store, clusters: &[Rc<Cluster>]) {
     let mut map = store.first_map.clone();
-    clusters.iter().for_each(|it| set_cluster_id(&mut map, &it.name, it.id));
+    clusters.iter().for_each(|it| map.set_cluster_id(&it.name, it.id));
     let map_json = MapOrder::follow(&map, Some(StoreId::new(1))).encode();
     for cluster in clusters {
         cluster

@@ -3,10 +3,12 @@
 use std::ops::ControlFlow::Break;
 
 use carp::Member;
+use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::ListQuery;
 use kv_service::call::ForwardResult;
-use kv_service::internal::{PageRequest, RangeDelete, judge_page, page_of_owner};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Answer, Failure, ListQuery, Outcome, Reason, Request};
+use kv_service::request::{Answer, Request};
+use kv_service::sharding::scatter::{PageRequest, RangeDelete, judge_page, page_of_owner};
 
 use super::{Checked, expect_failure, name, text, with_two_clusters};
 use crate::kv::drills::stores::ranges::{LEVEL, delete_range};

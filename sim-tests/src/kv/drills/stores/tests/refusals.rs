@@ -1,12 +1,13 @@
 //! Requests that a node has to refuse without a change.
 
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_api::transaction::Operation;
 use kv_service::admin::map_change::MapChange;
 use kv_service::call::Limits;
-use kv_service::internal::Purpose;
-use kv_service::internal::rights::{Access, Change, Principal};
+use kv_service::call::readiness::Purpose;
 use kv_service::request::{LeaseAction, Request};
-use kv_service::store::command::Operation;
-use kv_service::store::level::{LEVEL_FLOOR, LEVEL_MAX};
+use kv_service::rights::{Access, Change, Principal};
+use kv_service::store::level::LEVEL_MAX;
 
 use super::client::{key, on_lease, put};
 use super::cluster::Cluster;

@@ -3,13 +3,16 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kv_service::internal::Viewer;
-use kv_service::internal::history::{Obstacle, UndoPlan, UndoScope, batch_request};
-use kv_service::internal::rights::{Change, Modes, Principal, Proof, RightsCommand};
-use kv_service::key_range::KeyRange;
-use kv_service::request::{Expiry, LeaseAction, Request};
-use kv_service::store::command::{KeyOrRange, Operation};
+use kv_api::json::history::UndoScope;
+use kv_api::json::rights::Modes;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::Expiry;
+use kv_api::transaction::{KeyOrRange, Operation};
+use kv_service::call::view::Viewer;
+use kv_service::request::{LeaseAction, Request};
+use kv_service::rights::{Change, Principal, Proof, RightsCommand};
 use kv_service::store::level::LEVEL_MAX;
+use kv_service::store::undo::{Obstacle, UndoPlan, batch_request};
 
 use super::client::{KEY_COUNT, key, on_lease, put};
 use super::cluster::Cluster;

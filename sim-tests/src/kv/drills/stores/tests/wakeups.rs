@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Wake;
 
-use kv_service::internal::{
-    Batching, Subscription, Viewer, WatchDispatcher, WatchOptions, WatchRegistration, WatchStep,
-    Watches,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::request::EventId;
+use kv_api::key_range::KeyRange;
+use kv_api::keys::EventId;
+use kv_service::call::view::Viewer;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::watch::Watch;
+use kv_service::watch::batching::Batching;
+use kv_service::watch::registry::{WatchDispatcher, WatchRegistration, Watches};
+use kv_service::watch::subscription::{Subscription, WatchOptions, WatchStep};
 
 use super::client::{key, put};
 use super::cluster::Cluster;

@@ -1,8 +1,9 @@
 //! Members are away, forgotten, replaced twice or copied.
 
+use kv_api::store_id::StoreId;
 use kv_service::admin::map_change::MapChange;
-use kv_service::internal::serving::{Event, Serving, State};
-use kv_service::internal::sharding::StoreId;
+use kv_service::sharding::serving::{Event, Serving, State};
+use kv_service::store::store_id::StoreIdOf;
 
 use super::*;
 use crate::kv::drills::stores::cluster::lost_leader;

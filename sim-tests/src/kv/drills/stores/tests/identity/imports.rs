@@ -1,12 +1,13 @@
 //! A term begins while the import of a slot with a lease is ready.
 
 use carp::SlotState;
-use kv_service::request::{Expiry, LeaseAction, Request};
-use kv_service::store::command::Operation;
+use kv_api::keys::Expiry;
+use kv_api::transaction::Operation;
+use kv_service::admin::map_change::MapChange;
+use kv_service::request::{LeaseAction, Request};
 
 use super::super::transaction;
 use super::*;
-use kv_service::admin::map_change::MapChange;
 
 const LEASE: u64 = 7;
 

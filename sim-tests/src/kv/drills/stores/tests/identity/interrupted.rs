@@ -2,11 +2,11 @@
 
 use std::ops::ControlFlow;
 
-use kv_service::internal::attach::Step;
+use kv_service::admin::map_change::MapChange;
+use kv_service::sharding::attach::Step;
 
 use super::*;
 use crate::kv::drills::stores::executor::unless;
-use kv_service::admin::map_change::MapChange;
 
 /// Runs the command until it has sent this many rounds of orders: the promises of those that stay, those of the
 /// newcomers, and the map for those that stay.

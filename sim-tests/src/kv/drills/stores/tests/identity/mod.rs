@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use carp::Change;
-use kv_service::internal::attach::Wish;
-use kv_service::internal::sharding::ClientAccess;
 use kv_service::request::Answer;
+use kv_service::sharding::attach::Wish;
+use kv_service::sharding::steps::ClientAccess;
 use kv_service::store::level::LEVEL_MAX;
 use kv_service::store::shared::SharedStore;
 

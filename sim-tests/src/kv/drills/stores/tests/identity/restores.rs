@@ -1,6 +1,7 @@
 //! Clusters are restored, recovered or emptied. None serves before it is attached.
 
-use kv_service::internal::rights::{self, Principal};
+use kv_service::rights;
+use kv_service::rights::Principal;
 
 use super::super::with_certificates;
 use super::*;

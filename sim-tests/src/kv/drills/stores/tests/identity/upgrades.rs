@@ -1,9 +1,9 @@
 //! A store at level 10 has no ids in its map, and gets them at level 11.
 
-use carp::internal::cluster_id_in;
-use kv_service::internal::serving::Record;
-use kv_service::internal::sharding::REVISION_BUMP;
-use kv_service::store::level::{LEVEL_FLOOR, encode_raise};
+use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_service::sharding::gate::REVISION_BUMP;
+use kv_service::sharding::serving::Record;
+use kv_service::store::level::encode_raise;
 
 use super::*;
 use crate::kv::drills::stores::client::Client;
@@ -42,7 +42,7 @@ fn a_store_gets_its_ids_by_itself_while_clients_write_and_slots_move() -> Checke
             clusters.rotate_left(first as usize);
             for cluster in &clusters {
                 world.sleep(ROUND).await;
-                ensure_matches!("an early id", cluster_id_in(&store.map(), &name("a")), None);
+                ensure_matches!("an early id", store.map().cluster_id(&name("a")), None);
                 store.must(members(Change::Weight(cluster.name.clone(), 500))).await?;
                 raise(cluster);
             }
@@ -69,7 +69,7 @@ fn a_cluster_that_is_lost_halfway_through_the_upgrade_is_restored_or_forgotten()
                 }
                 attach(&clusters[1], wish).await?;
                 store.await_ids().await?;
-                ensure!(cluster_id_in(&store.map(), &name("b")).is_some(), "the map has no ids");
+                ensure!(store.map().cluster_id(&name("b")).is_some(), "the map has no ids");
                 expect_values(&clusters[1], |it| (!keys.contains(it)).then_some("old")).await
             })
         },

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{check_presence, is_wrong_place, set_unreadable_pages};
+use raft_core::internal::{check_presence, is_wrong_place};
 use raft_core::storage::disk::Disk;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, KEY_FILE, LOCK_FILE, META_FILE, Meta};
@@ -177,7 +177,7 @@ fn a_fence_that_cannot_be_read_does_not_count_as_none() -> Checked {
     Founding::Fenced(ClusterId(7)).store(disk).map_err(text)?;
     disk.fail_nth(OpKind::Read, 1);
     expect_failure(Founding::load(disk), "Read failed")?;
-    set_unreadable_pages(disk, "ALONE", [0]);
+    disk.set_unreadable_pages("ALONE", [0]);
     ensure_matches!("an unreadable fence", Founding::load(disk), Ok(Founding::Fenced(_)));
     Ok(())
 }
@@ -188,7 +188,7 @@ fn a_volume_serves_only_the_directory_that_it_belongs_to() -> Checked {
     plain_and_encrypted(|dir, _| {
         let plain = dir.copy();
         dir.mounts.set_volumes(vec!["wal"]);
-        set_unreadable_pages(&dir.disk, "VOLUMES", [0]);
+        dir.disk.set_unreadable_pages("VOLUMES", [0]);
         let mut node = dir.start()?;
         node.check_files()?;
         dir.mounts.renumber_folders();

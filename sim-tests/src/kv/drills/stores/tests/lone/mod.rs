@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::keys::{ListQuery, Record};
+use kv_api::transaction::Command;
 use kv_service::reference::Records;
-use kv_service::request::{ListQuery, Record};
-use kv_service::store::command::Command;
+use kv_service::store::command::CommandRules;
 use kv_service::store::files::{FileCommand, Layout};
 use kv_service::store::level::{LEVEL_MAX, encode_raise};
 use kv_service::store::shared::SharedStore;
 use raft_core::config::Config;
 use raft_core::consensus::event::ProposalRefusal;
-use raft_core::internal::{Setup, check_presence};
-use raft_core::log_writer::{LogWriter, SnapshotFileReader};
+use raft_core::internal::{LogWriter, Setup, SnapshotFileReader, SnapshotStore, check_presence};
 use raft_core::membership::{Member, Membership};
 use raft_core::node::form;
 use raft_core::replica::{Input, Replica, SnapshotJob, Work};
@@ -34,15 +34,15 @@ use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES};
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::DataDir;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::snapshot::SnapshotStore;
 use raft_core::storage::{FileRemover, Storage, StorageOptions};
 use raft_core::types::{AdminRequestId, NodeId, ProposalId, Time};
 
-pub(super) use self::values::load_with_damage;
 use super::client::{key, put};
 use super::executor::Checked;
 use super::{expect_failure, text};
 use crate::disk::mounts::{FOLDERS, Mounts};
+
+pub(super) use self::values::load_with_damage;
 
 const NAME: &str = "lone";
 const OPTIONS: StorageOptions =

@@ -3,9 +3,8 @@
 use std::sync::mpsc;
 
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::set_unreadable_pages;
+use raft_core::internal::SnapshotWriter;
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::snapshot::SnapshotWriter;
 
 use super::{Checked, Node, contents, expect_failure, membership, restored, text};
 
@@ -47,9 +46,9 @@ fn a_file_that_takes_the_name_of_an_unfinished_pack_stays() -> Checked {
 fn a_search_brings_only_two_packs_into_memory() -> Checked {
     let (dir, keys) = &restored()?;
     let packs = dir.paths_with(".pack");
-    packs.iter().for_each(|it| set_unreadable_pages(&dir.disk, it, 0..32));
+    packs.iter().for_each(|it| dir.disk.set_unreadable_pages(it, 0..32));
     let mut node = dir.load(SharedStore::new()).map_err(text)?;
-    packs.iter().for_each(|it| set_unreadable_pages(&dir.disk, it, []));
+    packs.iter().for_each(|it| dir.disk.set_unreadable_pages(it, []));
     let values = node.replica.state().values().clone();
     values.set_pack_bytes(19_000);
     node.run_until("it has found a value", |_, _| 0 < values.stats().unpacked_bytes)?;

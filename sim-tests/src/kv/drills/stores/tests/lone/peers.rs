@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_service::store::shared::SharedStore;
 use raft_core::cluster::Settings;
-use raft_core::integrity::{Acknowledged, Notice};
+use raft_core::internal::{Acknowledged, Notice};
 use raft_core::membership::{MEMBERS_MAX, Member, Membership};
 use raft_core::message::{Body, Message, Side};
 use raft_core::node::form;

@@ -3,7 +3,7 @@
 use kv_service::backup::{BackupEncoder, BackupInfo, restore_into};
 use kv_service::store::files::Layout;
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{Sources, set_replaced_dir, set_unreadable_pages};
+use raft_core::internal::{Sources, set_replaced_dir};
 use raft_core::node::{
     Node, RecoverError, StoppedNode, create_recovered_node, form_with_state, packs_for_new_cluster,
 };
@@ -168,7 +168,7 @@ fn other_types_are_refused_unless_their_record_is_lost() -> Checked {
         ensure_matches!(format!("a flip of bit {bit} of TYPES"), as_signed(), Ok(_));
         dir.disk.put_file("TYPES", &record);
     }
-    set_unreadable_pages(&dir.disk, "TYPES", [0]);
+    dir.disk.set_unreadable_pages("TYPES", [0]);
     ensure_matches!("a recovery with unreadable TYPES", as_signed(), Ok(_));
     dir.delete("TYPES");
     ensure_matches!("a recovery without TYPES", as_signed(), Ok(_));

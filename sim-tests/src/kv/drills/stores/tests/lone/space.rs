@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{
-    Shortage, enable_copy_on_write, enable_direct_io, has_refused_overwrite,
-};
+use raft_core::internal::Shortage;
 use raft_core::storage::simulated_disk::OpKind;
 
 use super::{Checked, Directory, Node, contents, expect_failure, restored, text};
@@ -41,11 +39,11 @@ fn a_torn_batch_is_erased_and_synced_before_another_takes_its_place() -> Checked
 #[test]
 fn a_batch_does_not_wait_for_room_for_zeroes() -> Checked {
     let (dir, keys) = &restored()?;
-    enable_direct_io(&dir.disk);
-    enable_copy_on_write(&dir.disk);
+    dir.disk.enable_direct_io();
+    dir.disk.enable_copy_on_write();
     let mut node = dir.load(SharedStore::new()).map_err(text)?;
     dir.disk.resize(16 << 10);
-    node.run_until("it has tried to zero its log", |_, _| has_refused_overwrite(&dir.disk))?;
+    node.run_until("it has tried to zero its log", |_, _| dir.disk.has_refused_overwrite())?;
     // A refused batch would be retried only after three passes.
     node.pass().map_err(text)?;
     let log = node.replica.raft().log();

@@ -4,17 +4,16 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use kv_service::backup::verify;
-use kv_service::internal::{
-    ResultOf, Viewer, first_damaged_key, limit_pinned_files, next_backup_piece, pinned_file_bytes,
-    replace_copies,
-};
-use kv_service::key_range::KeyRange;
-use kv_service::reference::Records;
-use kv_service::request::{Answer, EventId, ListQuery, ReadLevel, Request};
-use kv_service::store::command::{Command, Compare, KeyOrRange, Operation, Predicate};
+use kv_api::failure::{Failure, Reason};
+use kv_api::key_range::KeyRange;
+use kv_api::keys::{EventId, ListQuery, ReadLevel};
+use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate, Query, SortBy};
+use kv_service::backup::{next_backup_piece, verify};
+use kv_service::call::view::Viewer;
+use kv_service::reference::{Records, Reference, ResultOf};
+use kv_service::request::{Answer, Request};
+use kv_service::store::files::copies::replace_copies;
 use kv_service::store::level::LEVEL_MAX;
-use kv_service::store::query::{Query, SortBy};
 use kv_service::watch::Watch;
 use raft_core::node::StoppedNode;
 
@@ -25,7 +24,6 @@ use crate::kv::drills::stores::client::{key, put};
 use crate::kv::drills::stores::cluster::Cluster;
 use crate::kv::drills::stores::ranges::delete_range;
 use crate::kv::drills::stores::tests::{in_world, transaction, with_files};
-use kv_service::request::{Failure, Reason};
 
 const VALUE_BYTES: usize = 2000;
 
@@ -81,7 +79,7 @@ async fn read_damaged_value(world: &Rc<World>, damaged: Bytes) -> Checked {
         result,
         Err(Failure { reason: Reason::DamagedValue { .. }, .. })
     );
-    ensure_matches!("a search for damage", first_damaged_key(&store.view()), Some(it) if *it == damaged);
+    ensure_matches!("a search for damage", store.view().first_damaged_key(), Some(it) if *it == damaged);
 
     let mut backup = backup_of(store);
     let fault =
@@ -147,7 +145,7 @@ async fn pin_values(world: &Rc<World>, has_files: bool, excess: u64) -> Checked 
     for length in [small, limit - small + excess, 0, 0] {
         let write = put(key(0), vec![1; length as usize].into());
         cluster.must(write.with_idempotency_key(Some(key(store.revision())))).await?;
-        limit_pinned_files(store, &usage);
+        store.limit_pinned_files(&usage);
         let view = Viewer::default().view(store, KeyRange::default()).map_err(text)?;
         readers.push(view.without_history().pin(store.pins(), |it| it));
     }
@@ -156,7 +154,7 @@ async fn pin_values(world: &Rc<World>, has_files: bool, excess: u64) -> Checked 
     ensure!(go_on == [true, excess == 0, true, true], "{excess} bytes too many leave {go_on:?}");
     // No snapshot has packed the values, so they take memory too.
     let due = if excess == 0 { limit } else { small };
-    let pinned = (store.pins().bytes(), pinned_file_bytes(store));
+    let pinned = (store.pins().bytes(), store.pins().file_bytes());
     ensure!(pinned == (due, due * u64::from(has_files)), "{due} bytes count as {pinned:?}");
     Ok(())
 }
