@@ -7,10 +7,6 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use crate::node_support::{
-    CommandList, TIMEOUT, applied_commands, member, options, propose, propose_expecting_applied,
-    start, wait_until, wait_until_ready_leader,
-};
 use bytes::Bytes;
 use raft_core::consensus::event::{
     MembershipChange, MembershipRefusal, ProposalRefusal, ReadRefusal,
@@ -26,11 +22,20 @@ use raft_core::storage::simulated_disk::{OpKind, SimulatedDisk};
 use raft_core::transport::NoTransport;
 use raft_core::types::Payload;
 
+use crate::node_support::{
+    CommandList, TIMEOUT, applied_commands, member, one_segment_options, options, propose,
+    propose_expecting_applied, start, wait_until, wait_until_ready_leader,
+};
+
 /// A short wait for tests that check that something does *not* happen.
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 
 fn start_single(disk: &SimulatedDisk) -> Node<CommandList> {
-    let node = start(disk, 1, 1, options(), NoTransport);
+    start_single_with(disk, options())
+}
+
+fn start_single_with(disk: &SimulatedDisk, options: NodeOptions) -> Node<CommandList> {
+    let node = start(disk, 1, 1, options, NoTransport);
     wait_until_ready_leader(&node);
     node
 }
@@ -159,7 +164,7 @@ fn a_wrong_membership_and_invalid_options_are_refused() {
 #[test]
 fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
     let disk = SimulatedDisk::default();
-    let node = start_single(&disk);
+    let node = start_single_with(&disk, one_segment_options());
     propose_expecting_applied(&node, "a");
     disk.hold_syncs();
     let mut ticket = node.propose(Bytes::from_static(b"b"), None);
@@ -179,7 +184,7 @@ fn pitfall_32_nothing_is_acknowledged_before_its_sync() {
 fn proposals_that_wait_for_a_sync_share_the_next_one() {
     const COUNT: u64 = 200;
     let disk = SimulatedDisk::default();
-    let node = start_single(&disk);
+    let node = start_single_with(&disk, one_segment_options());
     let before = node.metrics();
     disk.hold_syncs();
     let first = node.propose(Bytes::from_static(b"first"), None);
@@ -204,12 +209,20 @@ fn pitfall_50_after_a_failed_sync_the_node_stops_and_refuses_all_requests() {
     let node = start_single(&disk);
     propose_expecting_applied(&node, "a");
     let events = node.events();
-    // The thread that prepares the next segment may take the fault, which loses nothing.
+    // The thread that prepares the next segment may take the fault. That loses nothing, but the node
+    // may count its disk as full until the next attempt.
     let mut outcomes = (0..10).map(|_| {
         disk.fail_nth(OpKind::Sync, 1);
         propose(&node, "b")
     });
-    let outcome = outcomes.find(|outcome| !matches!(outcome, Outcome::Applied { .. }));
+    let outcome = outcomes.find(|outcome| {
+        let is_full = *outcome == Outcome::Refused(ProposalRefusal::NoSpace);
+        if is_full {
+            disk.clear_faults();
+            wait_until(&node, |status| status.disk_has_room);
+        }
+        !is_full && !matches!(outcome, Outcome::Applied { .. })
+    });
     assert_eq!(outcome, Some(Outcome::Unknown(UnknownOutcomeCause::Failed)));
     let last_event = std::iter::from_fn(|| events.recv()).last();
     assert!(

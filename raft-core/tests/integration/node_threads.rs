@@ -10,8 +10,8 @@ use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use crate::node_support::{
-    CommandList, ELECTION_TIMEOUT, TIMEOUT, apply_on_leader, options, quick_election_options,
-    start, start_with, wait_for_leader, wait_until,
+    CommandList, ELECTION_TIMEOUT, TIMEOUT, apply_on_leader, one_segment_options, options,
+    quick_election_options, start, start_with, wait_for_leader, wait_until,
 };
 use bytes::Bytes;
 use raft_core::message::Message;
@@ -111,12 +111,9 @@ fn many_threads_propose_and_read_with_a_separate_thread_for_appends() {
     propose_and_read_on_every_node(&handles(&cluster.nodes));
 }
 
-/// Starts a cluster whose logs stay in their first segment, so that writing them syncs no other
-/// file. Also returns the index of a follower.
+/// Also returns the index of a follower.
 fn start_with_follower() -> (AppendThreadCluster, usize) {
-    let mut options = options();
-    (options.storage.segment_bytes_first, options.storage.segment_bytes_max) = (1 << 20, 1 << 20);
-    let cluster = AppendThreadCluster::start(&options);
+    let cluster = AppendThreadCluster::start(&one_segment_options());
     let leader = wait_for_leader(&handles(&cluster.nodes)).id();
     let follower = usize::from(leader == NodeId(1));
     wait_until(&cluster.nodes[follower], |status| status.leader() == Some(leader));

@@ -72,6 +72,14 @@ pub fn options() -> NodeOptions {
     options
 }
 
+/// Like [`options`], with a log that stays in its first segment. A test that holds the syncs of a disk
+/// needs this: the sync of a new segment would keep the log from ever being synced.
+pub fn one_segment_options() -> NodeOptions {
+    let mut options = options();
+    (options.storage.segment_bytes_first, options.storage.segment_bytes_max) = (1 << 20, 1 << 20);
+    options
+}
+
 /// Like [`options`], for tests that tolerate an election at any time.
 pub fn quick_election_options() -> NodeOptions {
     let mut options = options();
