@@ -20,10 +20,10 @@ use carp::ClusterName;
 use kv_api::units::format_size;
 use kv_service::retention::{Retention, SMALL_HISTORY_BYTES};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use raft_core::bootstrap::address::split_address;
-use raft_core::bootstrap::{PeerSpec, default_formation_delay};
+use raft_core::internal::bootstrap::address::split_address;
+use raft_core::internal::bootstrap::{PeerSpec, default_formation_delay};
+use raft_core::internal::packs::PACK_DIR;
 use raft_core::membership::NAME_BYTES_MAX;
-use raft_core::storage::packs::PACK_DIR;
 use raft_core::types::NodeId;
 use serde_json::{Value, json};
 

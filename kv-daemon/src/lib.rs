@@ -35,11 +35,6 @@ pub mod run;
 mod sharding;
 mod spawn;
 mod telemetry;
-
-/// Communication with the other nodes of this node's cluster.
-pub mod cluster {
-    pub mod discovery;
-    pub mod transport;
-}
+pub mod transport;
 
 pub use kv_service::version;

@@ -44,6 +44,22 @@ pub use crate::typed::shape::StoredTypes;
 pub use crate::value_job::ValueJob;
 use crate::values::ValueStore;
 
+pub mod bootstrap {
+    pub use crate::bootstrap::*;
+}
+
+pub mod repair {
+    pub use crate::repair::*;
+}
+
+pub mod packs {
+    pub use crate::storage::packs::*;
+}
+
+pub mod trust {
+    pub use crate::storage::trust::*;
+}
+
 pub mod buffer {
     pub use crate::buffer::*;
 }

@@ -29,8 +29,7 @@
 //! transport, needs these modules: [`replica`], [`consensus`], [`cluster`], [`proposals`],
 //! [`message`], [`codec`] and [`write`](mod@write).
 
-#[doc(hidden)]
-pub mod bootstrap;
+mod bootstrap;
 mod buffer;
 pub mod cluster;
 pub mod codec;
@@ -51,8 +50,7 @@ pub mod proposals;
 #[cfg(test)]
 #[path = "../tests/wire/recording.rs"]
 mod recording;
-#[doc(hidden)]
-pub mod repair;
+mod repair;
 pub mod replica;
 pub mod session;
 mod side_message;

@@ -17,19 +17,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::internal::format::{PAGE, SECTOR};
+use raft_core::internal::packs::PACK_DIR;
 use raft_core::storage::disk::Disk;
 use raft_core::storage::encrypted::{EncryptedDisk, HEADER_PAGE_BYTES, decrypt_file, encrypt_file};
 use raft_core::storage::error::StorageError;
-use raft_core::storage::packs::PACK_DIR;
-pub use raft_core::storage::simulated_disk::{
-    BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
-};
 use raft_core::storage::simulated_disk::{FileEncoding, SimulatedDisk};
 use raft_core::values::{ValueId, ValueMessage};
 
 use self::mounts::Mounts;
 use crate::plan::{DiskError, DiskLatency, WrongFileOrigin};
 use crate::rng::Rng;
+
+pub use raft_core::storage::simulated_disk::{
+    BitRot, Crash, CrashEffects, DamagedFile, FileKind, OpKind,
+};
 
 /// A disk. Clones are handles to the same disk: two machines swap disks by swapping their handles.
 #[derive(Clone)]

@@ -31,9 +31,9 @@ use kv_service::store::ownership::SetMap;
 use kv_service::store::reservations::ReservationCommand;
 use kv_service::store::{LeaseCommand, LogCommand};
 use kv_service::upload::Proposal;
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::codec::encode_frame;
 use raft_core::internal::SnapshotStore;
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::internal::format::{
     PAGE, SegmentChecksum, SegmentHeader, read_batch_header, read_records,
 };
@@ -168,11 +168,7 @@ fn message_seeds() -> Vec<Seed> {
         ("requests", "put", encode_request(&put).to_bytes().to_vec()),
         ("requests", "list", encode_request(&list).to_bytes().to_vec()),
         ("requests", "lease", encode_request(&lease).to_bytes().to_vec()),
-        (
-            "requests",
-            "transaction",
-            encode_request(&transaction().into_request()).to_bytes().into(),
-        ),
+        ("requests", "transaction", encode_request(transaction().into_request()).to_bytes().into()),
         ("results", "got", encode_result(&get_result).to_bytes().to_vec()),
         (
             "results",
@@ -232,7 +228,7 @@ fn move_seeds() -> Vec<Seed> {
     let store_of = |snapshot: &Bytes| restore([snapshot.clone()]).unwrap().view();
     let ownership_json = |snapshot| store_of(snapshot).ownership().unwrap().to_json().into_bytes();
     let encoded_request =
-        |request: &ShardRequest| encode_request(&request.clone().into()).to_bytes().into();
+        |request: &ShardRequest| encode_request(Request::from(request.clone())).to_bytes().into();
     let encoded_result = |request: &ShardRequest, snapshot| {
         let answer = Answer::Shard(request.read(&store_of(snapshot)).unwrap());
         encode_result(&Ok(answer)).to_bytes().into()

@@ -64,7 +64,7 @@ const LAYERS: [Layers; 4] = [
             ("spawn", 0),
             ("telemetry", 1),
             ("connection", 2),
-            ("cluster", 3),
+            ("transport", 3),
             ("sharding", 3),
             ("node", 4),
             ("node::admin", 5),
@@ -78,7 +78,7 @@ const LAYERS: [Layers; 4] = [
             ("main", 12),
             ("bin", 12),
         ],
-        independent_pairs: &[("cluster", "sharding")],
+        independent_pairs: &[("transport", "sharding")],
     },
     Layers {
         source_dir: "kv-daemon/service/src",
@@ -262,7 +262,7 @@ fn fronts_use_neither_each_other_nor_other_nodes() {
             let is_other_front =
                 used_module.strip_prefix("front::").is_some_and(|it| !allowed.contains(&it));
             assert!(
-                !is_other_front && !used_module.starts_with("cluster::"),
+                !is_other_front && !used_module.starts_with("transport::"),
                 "{}: must not use {used_module}",
                 file.display()
             );

@@ -3,8 +3,6 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
-
 use crate::keys::KEY_BYTES_MAX;
 
 const ROUNDED_NUMBER_ADVICE: &str = "which may be rounded: send all digits. If the client cannot, \

@@ -2,15 +2,13 @@
 //! clusters. A member of the map is a whole cluster. Any node of any member accepts these requests;
 //! the servers decide whether a change is possible.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use carp::{Change, ClusterName, Member, MemberState, ShardMap};
 use hyper::Method;
 use kv_api::json::blocking_leases::BlockingLeases;
 use kv_api::json::map_changes::{
     AddClusterRequest, AdoptMapRequest, AttachRequest, ClusterWeight, LimitRequest, MapAttached,
-    MapChanged, MapTaken, MoveTagRequest, PlanRequest, UpdateClusterRequest,
+    MapTaken, MoveTagRequest, PlanRequest, UpdateClusterRequest,
 };
 use kv_api::json::shard_map::{MovesProgress, PlannedChange};
 use kv_api::json::status::ClusterStatus;

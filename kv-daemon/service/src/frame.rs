@@ -158,7 +158,7 @@ mod tests {
 
     fn request_frame() -> BytesMut {
         let mut buffer = BytesMut::new();
-        let encoded_request = encode_request(&put(b"value"));
+        let encoded_request = encode_request(put(b"value"));
         append_request_frame(
             &mut buffer,
             link(),

@@ -1,7 +1,6 @@
 //! A [`Contender`] for a [`Place`] in the queue of a lock or an election is one call to etcd's `Lock` or `Campaign`. It
 //! sends the requests that `etcdctl lock` and `elect` send themselves, so both can share a queue.
 
-use std::cmp::Reverse;
 use std::mem;
 use std::time::Duration;
 
@@ -9,13 +8,11 @@ use bytes::Bytes;
 use kv_api::failure::{Failure, Outcome, Reason};
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{
-    Expiry, KEY_BYTES_MAX, ListShape, OperationResult, ReadLevel, Record, TransactionResult,
+    KEY_BYTES_MAX, ListShape, OperationResult, ReadLevel, Record, TransactionResult,
 };
 use kv_api::lock::{Place, Turn, delete_if, equals, put};
-use kv_api::transaction::RecordField::{self, CreateRevision, ModRevision};
-use kv_api::transaction::{
-    Command, Compare, KeyOrRange, Operation, Predicate, Query, Relation, SortBy,
-};
+use kv_api::transaction::RecordField::ModRevision;
+use kv_api::transaction::{Command, Operation, Query, SortBy};
 
 use crate::request::{Answer, LeaseAction, Request};
 

@@ -8,7 +8,6 @@
 //! which assigns each *slot* (a group of keys) to one of them.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use carp::ClusterName;
 use carp::json::JSON_BYTES_MAX;
-use kv_api::key_range::KeyRange;
 use kv_api::keys::{
     IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, LeaseInfo, ListQuery, ListResult, ReadLevel, Record,
     TTL_MS_RANGE, TransactionResult,

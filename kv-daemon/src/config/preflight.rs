@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
-use raft_core::bootstrap::PeerSpec;
-use raft_core::bootstrap::address::{is_loopback, split_address};
+use raft_core::internal::bootstrap::PeerSpec;
+use raft_core::internal::bootstrap::address::{is_loopback, split_address};
 
 /// The address at which other nodes reach this one: `--advertise` if given, otherwise
 /// `--host:--port`.

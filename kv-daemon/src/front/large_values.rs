@@ -17,7 +17,7 @@ use raft_core::node::random_bits;
 
 use super::shared::cancelled;
 use crate::connection::body::SMALL_BODY_BYTES;
-use crate::node::value_reader::ValueReader;
+use crate::node::requests::value_reader::ValueReader;
 use crate::node::{KvNode, RunningRaft};
 
 /// No piece of a value is longer than this when it is encoded. Values up to this size are loaded.

@@ -21,11 +21,11 @@ use crate::config::HttpLimits;
 use crate::connection::body::MemoryBudget;
 use crate::connection::list_threads;
 use crate::node::KvNode;
+use crate::node::access::client::Client;
+use crate::node::access::rights::unix_time;
 use crate::node::admin::backup;
 use crate::node::admin::passwords::Passwords;
-use crate::node::client::Client;
 use crate::node::observe::etcd_calls::EtcdCallMetrics;
-use crate::node::rights::unix_time;
 use crate::spawn;
 use crate::telemetry::prometheus::MetricsWriter;
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use kv_service::revision_times::{LeaderContact, RevisionTimes};
 
-use super::apply_lag::known_commit_index;
-use super::rights::unix_time;
+use super::access::rights::unix_time;
+use super::gauges::apply_lag::known_commit_index;
 use super::ticks::next_tick;
 use super::{KvNode, RunningRaft};
 

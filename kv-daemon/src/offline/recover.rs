@@ -13,8 +13,8 @@ use kv_cli::recover::{DirectorySummary, StartCommands, StoppedCluster};
 use kv_service::store::restored::DataOrigin;
 use kv_service::store::rights::renew_rights;
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::address::{is_loopback, split_address};
-use raft_core::bootstrap::{Hello, Identity, NodeState};
+use raft_core::internal::bootstrap::address::{is_loopback, split_address};
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState};
 use raft_core::internal::{Deadlines, Merge, Survivors};
 use raft_core::membership::Member;
 use raft_core::node::{
@@ -26,10 +26,10 @@ use raft_core::types::{ClusterId, LogPosition};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::cluster::discovery;
 use crate::config::data_dir_opener::DataDirOpener;
-use crate::node::legacy;
-use crate::node::rights::{random_secret, store_state};
+use crate::node::access::rights::{random_secret, store_state};
+use crate::node::standing::legacy;
+use crate::transport::discovery;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -34,9 +34,9 @@ use super::data_dir::parent_of;
 use super::exit::{Exit, ExitCause, storage_error_exit};
 use super::origin::BEGAN_EMPTY_FILE;
 use crate::config::data_dir_opener::{DataDirOpener, load_meta};
-use crate::node::legacy::ORIGIN_FILE;
-use crate::node::rights::{ON_FILE, UNKNOWN_FILE};
-use crate::node::token_gate::{ASKING_FILE, CLOSED_FILE};
+use crate::node::access::rights::{ON_FILE, UNKNOWN_FILE};
+use crate::node::access::token_gate::{ASKING_FILE, CLOSED_FILE};
+use crate::node::standing::legacy::ORIGIN_FILE;
 use crate::sharding::serving::UNCHECKED_FILE;
 
 /// Inside a data directory that cannot be renamed: where the damaged files go, and the name of the

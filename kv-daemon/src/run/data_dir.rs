@@ -62,7 +62,7 @@ pub fn other_nodes_hint(config: &Config) -> String {
     })
 }
 
-/// See [`Surroundings::arguments_for_data_dir`](crate::node::surroundings::Surroundings::arguments_for_data_dir).
+/// See [`Surroundings::arguments_for_data_dir`](crate::node::gauges::surroundings::Surroundings::arguments_for_data_dir).
 pub fn arguments_for_data_dir(config: &Config) -> String {
     let key_file = config.security.encryption_key_file.as_ref();
     let key_flag = key_file.map(|it| format!(" --encryption-key-file {}", shell_word(it)));

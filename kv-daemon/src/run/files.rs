@@ -10,7 +10,7 @@ use super::exit::Exit;
 use crate::config::Config;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::connection::tls::{ConnectionSecurity, read_outgoing_node_tls};
-use crate::node::token_file::Tokens;
+use crate::node::access::token_file::Tokens;
 use crate::sharding::initial_map;
 
 /// The contents of the files. The backup named by `--restore` may be large, and is read later.

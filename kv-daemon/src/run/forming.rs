@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::bootstrap::{BootstrapDecision, Formation};
 use raft_core::cluster::{Driver, Settings};
+use raft_core::internal::bootstrap::{BootstrapDecision, Formation};
 use raft_core::node as raft;
 use raft_core::storage::LevelMark;
 use raft_core::storage::meta::DataDir;

@@ -7,29 +7,32 @@ use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::sharding::serving::Event;
 use kv_service::store::legacy::MapState;
 use kv_service::store::shared::SharedStore;
-use raft_core::internal::{begin_aside, begin_empty, call_state_in_passes, set_replaced_dir};
+use raft_core::internal::{
+    begin_aside, begin_empty, call_state_in_passes, set_replaced_dir, trust,
+};
 use raft_core::node as raft;
 use raft_core::node::{Node, NodeEvent, NodeOptions, OpenedNode};
+use raft_core::storage::StorageOptions;
 use raft_core::storage::meta::DataDir;
-use raft_core::storage::{StorageOptions, trust};
 
 use super::damaged_dir::open_kept_dir;
 use super::data_dir::load_cluster;
 use super::exit::{Exit, ExitCause, node_failure_exit, open_error_exit, storage_error_exit};
 use super::{DamagedDir, SharedRaftNode, moved_dir, origin, repair, run_blocking};
-use crate::cluster::transport::levels::Program;
-use crate::cluster::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 use crate::config::Config;
 use crate::config::data_dir_opener::DataDirOpener;
 use crate::node::admin::join;
+use crate::node::standing::legacy;
 use crate::node::tasks::rise::{self, Founder};
 use crate::node::tasks::{
     compare, damaged_keys, disk_reports, import, joining, map_sync, membership, peer_settings,
     rights, serving, stuck_moves, upkeep,
 };
-use crate::node::{ForwardedRequests, KvNode, RunningRaft, legacy};
+use crate::node::{ForwardedRequests, KvNode, RunningRaft};
 use crate::spawn;
 use crate::telemetry::log_lines::node_names;
+use crate::transport::levels::Program;
+use crate::transport::{PeerServer, PeerThreads, Peers, PeersConfig};
 
 /// The task that starts the Raft node after the server has started to listen, and then waits until
 /// the Raft node fails.

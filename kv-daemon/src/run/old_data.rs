@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service::admin::rise::{Answer, Answers, check_start, is_old_data, may_stand};
-use raft_core::bootstrap::NodeState;
+use raft_core::internal::bootstrap::NodeState;
 use raft_core::membership::Membership;
 use raft_core::storage::Storage;
 use raft_core::storage::meta::DataDir;
@@ -15,8 +15,8 @@ use raft_core::storage::meta::DataDir;
 use super::exit::ExitCause;
 use super::node_task::NodeTask;
 use super::run_blocking;
-use crate::cluster::discovery::fetch_hello;
 use crate::node::admin::upgrade::ask_node;
+use crate::transport::discovery::fetch_hello;
 
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -4,7 +4,7 @@
 //! The log shows how a cluster began only until it is compacted, so a file keeps that fact. Nothing is concluded from
 //! its absence.
 
-use raft_core::bootstrap::{cluster_formed_by, identities_of};
+use raft_core::internal::bootstrap::{cluster_formed_by, identities_of};
 use raft_core::node::OpenedNode;
 use raft_core::storage::Founding;
 use raft_core::storage::disk::{Disk, FileDisk};

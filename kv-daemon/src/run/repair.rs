@@ -1,4 +1,4 @@
-//! Carries the requests of [`raft_core::repair`] between nodes.
+//! Carries the requests of [`raft_core::internal::repair`] between nodes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,17 +8,17 @@ use hyper::{HeaderMap, Method, StatusCode};
 use kv_service::rights::Principal;
 use raft_core::cluster::Settings;
 use raft_core::internal::Witness;
+use raft_core::internal::repair::{Repair, Source};
 use raft_core::node::RepairPeers;
-use raft_core::repair::{Repair, Source};
 use raft_core::storage::disk::Disk;
 use tokio::runtime;
 
 use super::node_task::NodeTask;
-use crate::cluster::discovery::send_as;
-use crate::cluster::transport::PeerServer;
-use crate::cluster::transport::headers::problem_detail;
 use crate::node::KvNode;
 use crate::spawn;
+use crate::transport::PeerServer;
+use crate::transport::discovery::send_as;
+use crate::transport::headers::problem_detail;
 
 /// For use on a blocking thread.
 pub struct Peers {

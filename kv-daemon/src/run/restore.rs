@@ -18,12 +18,12 @@ use kv_service::store::level::{LEVEL_MAX, MEMBER_ID_LEVEL, encode_raise};
 use kv_service::store::restored::DataOrigin;
 use kv_service::store::rights::{renew_rights, with_rights};
 use kv_service::store::shared::SharedStore;
-use raft_core::bootstrap::{Formation, Identity, cluster_formed_by};
+use raft_core::internal::bootstrap::{Formation, Identity, cluster_formed_by};
+use raft_core::internal::packs::PACK_DIR;
 use raft_core::internal::{form_from_backup, packs_for_backup};
 use raft_core::node::random_bits;
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::meta::DataDir;
-use raft_core::storage::packs::PACK_DIR;
 use raft_core::storage::{LevelMark, StorageOptions};
 use raft_core::types::{Index, LogPosition, Term};
 use twox_hash::XxHash64;
@@ -32,8 +32,8 @@ use self::etcd::EtcdSnapshot;
 use super::StartupFiles;
 use super::exit::{Exit, ExitCause, open_error_exit, storage_error_exit};
 use crate::config::{Config, Flags};
-use crate::node::quota::Quota;
-use crate::node::rights::{random_secret, store_state};
+use crate::node::access::rights::{random_secret, store_state};
+use crate::node::gauges::quota::Quota;
 
 /// The log of a cluster with etcd's data begins after this entry, which no founder has.
 const LAST_ENTRY_OF_ETCD: LogPosition = LogPosition { index: Index(2), term: Term(1) };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use raft_core::bootstrap::Identity;
 use raft_core::internal::Deadlines;
+use raft_core::internal::bootstrap::Identity;
 use tokio::runtime;
 use tokio::task::JoinSet;
 use warp::Filter;
@@ -16,8 +16,6 @@ use super::exit::{ExitCause, storage_error_exit};
 use super::forming::cluster_settings;
 use super::node_task::NodeTask;
 use super::{DamagedDir, Exit, Server, SharedRaftNode, StartupFiles, forgotten_id};
-use crate::cluster::discovery;
-use crate::cluster::transport::{PeerServer, PeerThreads, routes as peer_routes};
 use crate::config::{Config, format_host_port};
 use crate::connection::accept::{AcceptLoop, listen};
 use crate::connection::list_threads::ListThreads;
@@ -29,13 +27,14 @@ use crate::front::etcd;
 use crate::front::http::request::HttpApi;
 use crate::front::http::{dispatch, metrics_port};
 use crate::front::shared::Shared;
-use crate::node::outsiders::OwnNames;
-use crate::node::tasks::first_clients;
-use crate::node::tasks::{machine, problem_log, slowness};
+use crate::node::access::outsiders::OwnNames;
+use crate::node::access::token_gate;
+use crate::node::tasks::{first_clients, machine, problem_log, slowness};
 use crate::node::ticks::{announce_ticks, next_tick};
-use crate::node::{KvNode, NodeTls, token_gate};
+use crate::node::{KvNode, NodeTls};
 use crate::sharding::ShardingState;
 use crate::spawn;
+use crate::transport::{PeerServer, PeerThreads, discovery, routes as peer_routes};
 
 /// How often the files with certificates and tokens are checked for changes.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use kv_api::units::parse_duration;
 use kv_daemon::config::HttpLimits;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
 use kv_service::store::level::LEVEL_MAX;
-use kv_service::{call, request, retention, store, upkeep};
+use kv_service::{call, retention, store};
 use raft_core::membership::MEMBERS_MAX;
 
 use crate::support::budget;

@@ -3,10 +3,11 @@
 
 use std::net::IpAddr;
 
+use kv_daemon::config::preflight::{check_reachability, own_address};
+use raft_core::internal::bootstrap::PeerSpec;
+
 use crate::support::daemon::{Exit, Setup};
 use crate::support::sandbox::Sandbox;
-use kv_daemon::config::preflight::{check_reachability, own_address};
-use raft_core::bootstrap::PeerSpec;
 
 fn parse_peers(list: &str) -> Vec<PeerSpec> {
     list.split(',').filter(|one| !one.is_empty()).map(|one| one.parse().expect(one)).collect()

@@ -33,8 +33,7 @@ pub(crate) mod founding;
 mod level_mark;
 pub mod meta;
 pub(crate) mod ownership;
-#[doc(hidden)]
-pub mod packs;
+pub(crate) mod packs;
 pub(crate) mod presence;
 mod rebuild;
 mod records;
@@ -47,8 +46,7 @@ mod shortage;
 pub mod simulated_disk;
 pub(crate) mod snapshot;
 mod space;
-#[doc(hidden)]
-pub mod trust;
+pub(crate) mod trust;
 pub(crate) mod types_file;
 mod wal;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState};
 use raft_core::cluster::{Action, Driver, Input, Settings};
+use raft_core::internal::bootstrap::{BootstrapDecision, Hello, Identity, NodeState};
 use raft_core::types::{NodeId, Time};
 
 struct Founder {

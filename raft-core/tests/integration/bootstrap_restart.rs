@@ -1,7 +1,9 @@
 //! Tests how a node that restarts with existing data compares `--peers`, `--join` and its own
 //! address with the membership on its disk.
 
-use raft_core::bootstrap::{Identity, OptionNames, PeerSpec, RestartCheck, check_restart};
+use raft_core::internal::bootstrap::{
+    Identity, OptionNames, PeerSpec, RestartCheck, check_restart,
+};
 use raft_core::membership::{Member, Membership};
 use raft_core::types::NodeId;
 

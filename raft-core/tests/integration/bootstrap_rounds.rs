@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use raft_core::bootstrap::{
+use raft_core::internal::bootstrap::{
     Bootstrap, BootstrapDecision, Formation, Hello, Identity, NodeState, PROTOCOL_VERSION,
     PeerSpec, cluster_formed_by,
 };

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{BootstrapDecision, Hello, Identity, NodeState, cluster_formed_by};
 use raft_core::cluster::{Action, Contact, Driver, Input, RaftView, Settings, Standing};
+use raft_core::internal::bootstrap::{
+    BootstrapDecision, Hello, Identity, NodeState, cluster_formed_by,
+};
 use raft_core::membership::Membership;
 use raft_core::storage::Founding;
 use raft_core::types::{ClusterId, NodeId, Time};

@@ -1,7 +1,7 @@
 //! Which of several clusters that list each other may serve.
 
-use raft_core::bootstrap::{Hello, Identity, cluster_formed_by};
 use raft_core::cluster::{Driver, Input, Restraint, Settings};
+use raft_core::internal::bootstrap::{Hello, Identity, cluster_formed_by};
 use raft_core::membership::Membership;
 use raft_core::storage::Founding;
 use raft_core::types::{ClusterId, NodeId, Time};

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use raft_core::internal::trust::load_acknowledged;
 use raft_core::message::Message;
 use raft_core::node::{Discovery, RemoveError};
 use raft_core::prelude::*;
 use raft_core::storage::simulated_disk::SimulatedDisk;
-use raft_core::storage::trust::load_acknowledged;
 use raft_core::transport::{Endpoint, InMemoryTransport, MemberTransport, RequestError, Transport};
 
 use crate::node_support::{CommandList, TIMEOUT, applied_commands, options, wait_until};

@@ -15,8 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kv_api::keys::{self, Record};
 use kv_api::transaction::{self, Command, KeyOrRange, RecordField, Relation};
-use kv_service::request::{self, Answer, Condition, Request, RevisionMatch};
-use kv_service::store::command;
+use kv_service::request::{Answer, Condition, Request, RevisionMatch};
 
 use super::Inconsistency;
 use super::history::{History, Operation, revision_of};

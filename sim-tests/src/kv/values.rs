@@ -8,7 +8,6 @@ use bytes::Bytes;
 use kv_api::keys::{ListResult, ListShape, OperationResult};
 use kv_api::transaction::{self, Command};
 use kv_service::request::{Answer, Request};
-use kv_service::store::command;
 use twox_hash::XxHash64;
 
 use super::Inconsistency;

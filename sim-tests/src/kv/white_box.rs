@@ -25,7 +25,7 @@ use kv_api::keys::{Event, OperationResult, TransactionResult};
 use kv_api::transaction::{self, Command, KeyOrRange, RecordField, Relation};
 use kv_service::request::{Answer, Condition, LeaseAction, Request, RevisionMatch};
 use kv_service::retention::is_revision_step;
-use kv_service::store::command::{self, CommandEncoding};
+use kv_service::store::command::CommandEncoding;
 use kv_service::store::control::Control;
 use kv_service::store::level::decode_raise;
 use kv_service::store::{LeaseCommand, LogCommand};

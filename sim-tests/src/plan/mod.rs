@@ -129,7 +129,7 @@ pub enum Start {
     /// Every disk already holds its cluster's membership as the first log entry.
     Formed,
     /// The disks are empty, and the nodes find each other as in the daemon
-    /// (`raft_core::bootstrap`).
+    /// (`raft_core::internal::bootstrap`).
     Forming,
 }
 

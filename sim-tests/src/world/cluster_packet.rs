@@ -1,9 +1,9 @@
 //! The requests and answers of [`raft_core::cluster`]. What waits for an answer travels with the
 //! request, and is dropped if its process has ended by the time that it returns.
 
-use raft_core::bootstrap::{Hello, Identity};
 use raft_core::cluster::{Call, Change, ChangeInput, ChangeRequest, Contact, Input};
 use raft_core::consensus::event::MembershipChange;
+use raft_core::internal::bootstrap::{Hello, Identity};
 use raft_core::level::LevelReport;
 use raft_core::types::NodeId;
 

@@ -15,10 +15,11 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::bootstrap::BootstrapDecision;
 use raft_core::cluster::Driver;
 use raft_core::codec::FrameDecoder;
 use raft_core::consensus::event::{ChunkRequest, RoleName};
+use raft_core::internal::bootstrap::BootstrapDecision;
+use raft_core::internal::repair::{Repair, Step};
 use raft_core::internal::{
     LogWriter, SnapshotFileReader, SnapshotStore, SnapshotWriter, StateJob, ValueJob,
     persist_decision_with_state,
@@ -26,7 +27,6 @@ use raft_core::internal::{
 use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::{OpenError, persist_decision};
-use raft_core::repair::{Repair, Step};
 use raft_core::replica::{Input, PieceRequest, Replica, Work};
 use raft_core::state_machine::{SnapshotSource, StateMachine, next_valid_piece};
 use raft_core::storage::error::StorageError;

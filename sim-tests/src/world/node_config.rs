@@ -1,7 +1,7 @@
 //! Names, addresses and settings of nodes, as an operator would give them on the command line.
 
-use raft_core::bootstrap::Identity;
 use raft_core::config::Config;
+use raft_core::internal::bootstrap::Identity;
 use raft_core::storage::StorageOptions;
 use raft_core::types::NodeId;
 

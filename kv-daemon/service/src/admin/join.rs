@@ -1,7 +1,7 @@
 //! When a running node may give up its own cluster to join another. The errors are for operators.
 
-use raft_core::bootstrap::address::canonical_address;
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec};
+use raft_core::internal::bootstrap::address::canonical_address;
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION, PeerSpec};
 use raft_core::membership::Membership;
 use raft_core::types::ClusterId;
 

@@ -11,8 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use carp::{ClusterName, Epoch, Member, MemberState, ShardMap};
+use carp::{ClusterName, Epoch, Member, ShardMap};
 use kv_api::failure::{Denial, Failure, Outcome, Reason, Unready};
 use kv_api::store_id::StoreId;
 use raft_core::internal::Deadlines;
@@ -21,7 +20,7 @@ use raft_core::types::Time;
 use super::map_change::{MapChange, check_scheme, judge_removal, map_refused_failure};
 use crate::rights::Principal;
 use crate::sharding::Report;
-use crate::sharding::fork::{Fork, adopted_map, count_dropped_keys};
+use crate::sharding::fork::{Fork, count_dropped_keys};
 use crate::sharding::gate::{check_access, check_new_map, check_quotas, check_rights};
 use crate::sharding::membership::has_other_urls;
 use crate::sharding::steps::{Absence, ClientAccess, Finding, Input, REPORT_TIMEOUT, Step};

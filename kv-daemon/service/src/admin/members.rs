@@ -1,9 +1,9 @@
 //! Finds the member that an operator means, and explains why the members cannot be changed.
 
 use kv_api::failure::{Outcome, Reason};
-use raft_core::bootstrap::PeerSpec;
 use raft_core::cluster::ChangeError;
 use raft_core::consensus::event::MembershipRefusal;
+use raft_core::internal::bootstrap::PeerSpec;
 use raft_core::membership::{LearnerGoal, Membership};
 use raft_core::replica::MembershipFailure;
 use raft_core::types::NodeId;

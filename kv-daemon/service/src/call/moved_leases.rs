@@ -51,7 +51,7 @@ pub(super) fn advance(
     let result = match call.advance(now, view, input) {
         Intent::Other(Step::Answer(result)) if is_lookup => result,
         Intent::Read if is_lookup => match call.read(now, store) {
-            Some(result) => result.map_err(Failure::from),
+            Some(result) => result,
             None => return advance(call, (now, view, Input::WrongCluster), store),
         },
         intent => return unless_id_is_used(call, intent, (now, view), store),

@@ -1,7 +1,5 @@
 //! What one client may do, whether a line of `--auth-file` says so or the rights in the store.
 
-use std::ops::BitOr;
-
 use bytes::Bytes;
 use kv_api::failure::Denial;
 use kv_api::json::rights::Modes;

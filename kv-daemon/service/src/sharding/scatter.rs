@@ -522,7 +522,7 @@ impl RangeDelete {
             before if before == self.slot_digests => {
                 ControlFlow::Break((self.deleted_count, self.revision))
             }
-            Some(_) if self.is_retry => return Err(retry_after_move().into()),
+            Some(_) if self.is_retry => return Err(retry_after_move()),
             // Slots have moved, so some keys may have escaped: they left one cluster before its delete
             // and reached another cluster after its delete. So delete again. Drop the idempotency key
             // (`Idempotency-Key`), or the clusters would only repeat their earlier answers.
@@ -595,7 +595,7 @@ impl RangeDelete {
     /// to the answer may hide a move.
     pub fn on_old_page(result: Result<ListResult, Failure>) -> Result<(), Failure> {
         result.map(drop).map_err(|failure| match failure {
-            Failure { reason: Reason::Compacted { .. }, .. } => retry_after_move().into(),
+            Failure { reason: Reason::Compacted { .. }, .. } => retry_after_move(),
             failure => failure.with_outcome(Some(Outcome::Unknown)),
         })
     }

@@ -314,7 +314,7 @@ impl Store {
             // that too, but a slot may have moved since.
             LogCommand::Transaction(command, length) => {
                 match self.check_transaction_ownership(&command) {
-                    Ok(()) => return self.execute(command, length, prepared),
+                    Ok(()) => self.execute(command, length, prepared),
                     Err(wrong_cluster) => Reply::WrongCluster(wrong_cluster),
                 }
             }

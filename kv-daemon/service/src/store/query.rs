@@ -2,10 +2,8 @@
 //! is not paginated. In key order it stops at its limit; any other order visits the whole range.
 
 use std::cmp::Ordering;
-use std::ops::RangeInclusive;
 
 use easy_ext::ext;
-use kv_api::key_range::KeyRange;
 use kv_api::keys::{EventId, ListResult, ListShape};
 use kv_api::transaction::{Query, SortBy};
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::bootstrap::address::canonical_address;
+use raft_core::internal::bootstrap::address::canonical_address;
 use raft_core::membership::{LearnerGoal, MEMBERS_MAX, Membership};
 use raft_core::state_machine::Malformed;
 use raft_core::types::NodeId;

@@ -4,9 +4,6 @@
 //! A cluster gets the id from the first shard map that brings one, in the extra field `store_id` of its
 //! JSON. Only `kv carp attach --new-store` gives it another.
 
-use std::fmt;
-use std::num::NonZeroU64;
-
 use carp::ShardMap;
 use easy_ext::ext;
 use kv_api::store_id::StoreId;

@@ -32,13 +32,13 @@ fn encoding_and_decoding_do_not_copy_a_value() {
 /// one message.
 #[test]
 fn invalid_requests_are_refused() {
-    let valid_delete = encode_request(&delete("k")).to_bytes();
+    let valid_delete = encode_request(delete("k")).to_bytes();
     let with_byte = |offset: usize, byte: u8| {
         let mut changed = valid_delete.to_vec();
         changed[offset] = byte;
         Bytes::from(changed)
     };
-    let put = encode_request(&put("k", "value")).to_bytes();
+    let put = encode_request(put("k", "value")).to_bytes();
     let cases = [
         (Bytes::new(), "no bytes"),
         (with_byte(0, 1), "version 1, expected 5"),
@@ -52,8 +52,8 @@ fn invalid_requests_are_refused() {
         (with_byte(12, 0xff), "invalid request: "),
         ([&valid_delete[..], b"k"].concat().into(), "1 bytes after the end"),
         (put.slice(..put.len() - 1), "a value of 5 bytes, 4 left"),
-        (encode_request(&delete("")).to_bytes(), "a key must not be empty"),
-        (encode_request(&delete(&"k".repeat(4097))).to_bytes(), "a key is at most 4096 bytes long"),
+        (encode_request(delete("")).to_bytes(), "a key must not be empty"),
+        (encode_request(delete(&"k".repeat(4097))).to_bytes(), "a key is at most 4096 bytes long"),
     ];
     for (bytes, expected_error) in cases {
         let error = decode_request(&bytes).expect_err(expected_error);

@@ -5,7 +5,6 @@ use raft_core::state_machine::{RestoreStep, StateMachine};
 
 use super::snapshot::{collect_pieces, position_at};
 use super::*;
-use crate::call::entrance::*;
 use crate::call::entrance::{Applicant, Entrance, EntryStep, Exemption, Waits};
 use crate::call::readiness::Readiness;
 use crate::request::Answer;
@@ -13,7 +12,7 @@ use crate::rights::*;
 use crate::store::command::CommandEncoding;
 use crate::store::command::CommandRules;
 use crate::store::level::encode_raise;
-use crate::store::rights::{renew_rights, with_rights};
+use crate::store::rights::with_rights;
 use crate::store::shared::SharedStore;
 use crate::store::snapshot::SnapshotEncoder;
 

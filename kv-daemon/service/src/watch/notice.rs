@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use carp::{ClusterName, Epoch, ShardMap};
+use carp::Epoch;
 use kv_api::key_range::KeyRange;
 use kv_api::watch::notice::ShardNotice;
-use serde::{Deserialize, Serialize};
 
 use super::subscription::WatchEnd;
 use crate::store::shared::SharedStore;

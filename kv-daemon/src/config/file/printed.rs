@@ -3,7 +3,7 @@
 
 use clap::ArgMatches;
 use kv_api::text::{at_line, bare_address, parse_bool, without_secrets};
-use raft_core::bootstrap::address::split_address;
+use raft_core::internal::bootstrap::address::split_address;
 use serde_json::Value;
 
 use super::formats::Setting;

@@ -24,9 +24,9 @@ use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{canceled, status_from_denial, status_from_failure, status_from_reason};
 use crate::lifecycle::Stage;
+use crate::node::access::rights::{random_secret, unix_time};
 use crate::node::admin::passwords::decode_hash;
 use crate::node::admin::rights::change;
-use crate::node::rights::{random_secret, unix_time};
 
 type Done = Result<HeaderResponse, Status>;
 

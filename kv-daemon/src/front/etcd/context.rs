@@ -35,9 +35,9 @@ use crate::connection::tls::Caller;
 use crate::front::large_values::{Form, LargeValues};
 use crate::front::shared::Shared;
 use crate::lifecycle::Stage;
+use crate::node::access::client::Client;
 use crate::node::access::{Denied, Exemption, Modes, Outsider, Role, Sender};
 use crate::node::admin::{Admin, Arrival};
-use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::telemetry::load::Source;
 

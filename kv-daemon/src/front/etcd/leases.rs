@@ -28,7 +28,7 @@ use tokio::time::sleep;
 use super::call::Call;
 use super::context::{Context, REQUEST_TIMEOUT};
 use super::errors::{status_from_failure, status_from_reason, unexpected_answer};
-use crate::node::leases::LeaseError;
+use crate::node::requests::leases::LeaseError;
 
 /// How many leases of one keep-alive stream are renewed at a time. For a renewal, the leader must
 /// confirm with a round of heartbeats that it still leads. Concurrent renewals share one round.

@@ -187,7 +187,7 @@ async fn carry_out(
             let origin = RequestOrigin { takes_references: true, ..context.origin() };
             // The contender needs no value here, so damage only makes it query again.
             let result = serve(Arc::clone(context), origin, request).await?;
-            return Ok(Input::Answered(result.map_err(Into::into)));
+            return Ok(Input::Answered(result));
         }
         (Step::Execute(command), _) => return execute(context, command).await.map(Input::Answered),
         (Step::Watch(key), _) => *watched = Some(watch(context, KeyRange::of_key(&key))),
@@ -207,8 +207,8 @@ async fn execute(context: &Arc<Context>, command: Command) -> Served {
     // A query runs on the thread that serves it, and visits the whole queue.
     let is_slow = command.only_reads();
     let request = request_for_whole_store(context, command)?;
-    let serving = serve(Arc::clone(context), context.origin(), request);
-    match context.run_in_background_if(is_slow, serving).await? {
+    let answering = serve(Arc::clone(context), context.origin(), request);
+    match context.run_in_background_if(is_slow, answering).await? {
         Ok(answer) => Ok(Ok(answer)),
         Err(damage @ Failure { reason: Reason::DamagedValue { .. }, .. }) => {
             Err(status_from_failure(damage))

@@ -26,7 +26,7 @@ use super::relay::ask_leader;
 use crate::node::access::Role;
 use crate::node::admin::backup::take_snapshot;
 use crate::node::observe::etcd_version::EtcdVersion;
-use crate::node::value_reader::ValueReader;
+use crate::node::requests::value_reader::ValueReader;
 
 /// The most bytes of a backup that one response carries in its `blob` field. The whole response
 /// should fit into `SHORT_MESSAGE_BYTES_MAX`, because a larger response has to be encoded on a

@@ -19,7 +19,7 @@ use kv_proto::{
 };
 use kv_service::admin::members::node_id_hex;
 use kv_service::admin::{AdminError, Refusal};
-use raft_core::bootstrap::hex_id;
+use raft_core::internal::bootstrap::hex_id;
 use raft_core::types::NodeId;
 
 use super::context::{Context, REQUEST_TIMEOUT};

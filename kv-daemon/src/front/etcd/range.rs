@@ -29,7 +29,7 @@ use super::{convert, scatter};
 use crate::connection::allowance::Reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces, is_large};
 use crate::front::shared::cancelled;
-use crate::node::merged_revision::revisions_in;
+use crate::node::requests::merged_revision::revisions_in;
 
 /// A part ends with the item that brings it to this size.
 pub const PART_BYTES: usize = 256 << 10;

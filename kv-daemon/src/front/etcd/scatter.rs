@@ -15,8 +15,8 @@ use super::convert;
 use super::errors::status_from_failure;
 use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
-use crate::node::merged_revision::MERGED_REVISION;
-use crate::node::scatter::Scatter;
+use crate::node::requests::merged_revision::MERGED_REVISION;
+use crate::node::requests::scatter::Scatter;
 
 pub async fn range(
     context: &Context,

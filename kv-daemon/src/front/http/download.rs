@@ -21,7 +21,7 @@ use super::reply::{self, Problem, ProblemContext, Response};
 use super::request::{HttpError, RequestContext};
 use crate::connection::body::{Cancellation, SMALL_BODY_BYTES, with_reservation};
 use crate::front::shared::{Shared, unreadable};
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 
 /// `is_remote` says that the value has come from another node.
 pub async fn respond(

@@ -22,7 +22,7 @@ use crate::connection::browsers::event_stream;
 use crate::connection::pool::{Pool, Pools, Share};
 use crate::lifecycle::Stage;
 use crate::node::KvNode;
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 use crate::node::observe::leader_status::LeaderStatusCache;
 use crate::node::observe::{log_entries, status};
 use crate::spawn;

@@ -21,7 +21,7 @@ use super::lists::{take_key_or_range, take_limit};
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param};
 use crate::front::large_values::LargeValues;
-use crate::node::undo::{OwnerAnswer, Undo};
+use crate::node::requests::undo::{OwnerAnswer, Undo};
 use crate::spawn;
 
 const REVISIONS_DEFAULT: u32 = 100;

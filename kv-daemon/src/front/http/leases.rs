@@ -20,8 +20,8 @@ use super::keys::parse_ttl;
 use super::reply::{self, Problem, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error, parse_json};
 use crate::node::KvNode;
-use crate::node::client::Client;
-use crate::node::leases::LeaseError;
+use crate::node::access::client::Client;
+use crate::node::requests::leases::LeaseError;
 
 /// The size limit for the body of `POST /leases`.
 const BODY_BYTES_MAX: u64 = 64 << 10;

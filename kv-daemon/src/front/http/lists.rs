@@ -33,7 +33,7 @@ use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::large_values::LargeValues;
 use crate::node::access::Modes;
-use crate::node::scatter::{Page, Scatter, Selection};
+use crate::node::requests::scatter::{Page, Scatter, Selection};
 use crate::node::{KvNode, RequestOrigin};
 
 /// Which state a list shows.

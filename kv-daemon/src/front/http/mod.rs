@@ -8,6 +8,7 @@ mod digest;
 pub mod dispatch;
 mod download;
 mod events;
+mod failures;
 mod history;
 pub mod json_body;
 mod keys;

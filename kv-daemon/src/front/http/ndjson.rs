@@ -27,8 +27,8 @@ use crate::connection::body::with_reservation;
 use crate::front::large_values::{LargeValues, Pieces};
 use crate::front::shared::{Shared, cancelled, unreadable};
 use crate::node::RequestOrigin;
-use crate::node::client::Client;
-use crate::node::scatter::{Page, Scatter, Selection};
+use crate::node::access::client::Client;
+use crate::node::requests::scatter::{Page, Scatter, Selection};
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 use crate::spawn;
 
@@ -147,8 +147,8 @@ impl Lines {
                     let reading = spawn::task(async move {
                         Scatter::new(&node, deadline, origin).await?.page(&selection).await
                     });
-                    *page = reading.await?.map_err(|fault| {
-                        let why = format!("a list breaks off: {:?}", Failure::from(fault).reason);
+                    *page = reading.await?.map_err(|failure| {
+                        let why = format!("a list breaks off: {:?}", failure.reason);
                         log::warn!("{why}");
                         io::Error::other(why)
                     })?;

@@ -37,9 +37,9 @@ use crate::connection::body::{self, Body, BodyStream};
 use crate::connection::pool::Pool;
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
+use crate::node::access::client::Client;
 use crate::node::access::{Access, Modes};
 use crate::node::admin::{Admin, Arrival};
-use crate::node::client::Client;
 use crate::node::{KvNode, RequestOrigin, RunningRaft};
 use crate::sharding::written_in::WrittenIn;
 

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kv_api::failure::{Denial, Failure};
-use kv_api::json::rights::Modes;
 use kv_api::json::rights::{
-    AuthStatus, Grant, Keys, NewToken, NewUser, RightsChanged, Role, RoleUpdate, User, UserToken,
-    UserUpdate,
+    AuthStatus, Grant, Keys, Modes, NewToken, NewUser, RightsChanged, Role, RoleUpdate, User,
+    UserToken, UserUpdate,
 };
 use kv_api::key_range::KeyRange;
 use kv_api::params::{BadParam, percent_decode};
 use kv_api::units::parse_duration;
-use kv_service::rights;
-use kv_service::rights::{Change, KeySet, Principal, ROOT, Rights, TokenId, check_name};
+use kv_service::rights::{self, Change, KeySet, Principal, ROOT, Rights, TokenId, check_name};
 use serde::de::DeserializeOwned;
 use warp::http::header::CACHE_CONTROL;
 use warp::http::{HeaderValue, StatusCode};
@@ -21,8 +19,8 @@ use warp::http::{HeaderValue, StatusCode};
 use super::reply::{self, Response};
 use super::request::{HttpError, RequestContext, bad_param, parse_json};
 use crate::front::shared::Shared;
+use crate::node::access::rights::{digest_of, random_secret};
 use crate::node::admin::rights::{Changed, change, new_token};
-use crate::node::rights::{digest_of, random_secret};
 
 const BODY_BYTES_MAX: u64 = 1 << 20;
 

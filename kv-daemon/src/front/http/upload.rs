@@ -21,7 +21,7 @@ use crate::connection::body::{Body, BodyError, declared_length, read_part};
 use crate::front::shared::Shared;
 use crate::node::RequestOrigin;
 use crate::node::access::Modes;
-use crate::node::uploads::PART_BYTES;
+use crate::node::requests::uploads::PART_BYTES;
 
 /// Whether to stream the body.
 pub fn is_streamed(context: &RequestContext<'_>, key: &[u8]) -> bool {

@@ -26,7 +26,7 @@ use super::settings::fetch_settings;
 use super::shard_map::explain;
 use super::upgrade::{self, FINISH_PATH};
 use super::{Admin, Arrival, not_applied};
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::remote::RemoteClusters;
 use crate::spawn;
@@ -217,7 +217,7 @@ impl Driver<'_> {
         let Admin { node, deadline, .. } = self.admin;
         let Address::At(name, urls) = address else {
             let origin = RequestOrigin::of(Client::new(user.clone(), None));
-            return Ok(node.serve_request(request, deadline, origin).await.map(drop)?);
+            return node.serve_request(request, deadline, origin).await.map(drop);
         };
         // A node that hangs must not take all the time.
         let deadline = deadline.min(Instant::now() + node.deadlines().work);

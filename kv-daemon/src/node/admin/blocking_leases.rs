@@ -17,7 +17,7 @@ use kv_service::store::moves::preview::planned_loads;
 use super::forward::problem_in;
 use super::map_change::first_map;
 use super::{Admin, compute};
-use crate::cluster::discovery::NodeAnswer;
+use crate::transport::discovery::NodeAnswer;
 
 const LISTED_LEASES_MAX: usize = 100;
 

@@ -15,8 +15,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{Admin, Arrival};
-use crate::cluster::discovery::{NodeAnswer, SendError, send_as};
 use crate::node::FORWARD_GRACE;
+use crate::transport::discovery::{NodeAnswer, SendError, send_as};
 
 impl Admin<'_> {
     /// Returns the leader's successful answer to `target`, a path with an optional query. Returns

@@ -10,16 +10,16 @@ use kv_service::admin::members::parse_address;
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::store::Store;
 use kv_service::store::rights::with_rights;
-use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::cluster::Restraint;
+use raft_core::internal::bootstrap::{Hello, NodeState};
 use raft_core::membership::MEMBERS_MAX;
 
 use super::key_check::KeyCheck;
-use crate::cluster::discovery::fetch_hello;
 use crate::node::access::Role;
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 use crate::node::ticks::next_tick;
 use crate::node::{JoinOrder, KvNode, RunningRaft};
+use crate::transport::discovery::fetch_hello;
 
 const FLAG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -8,8 +8,9 @@ use kv_service::request::Request;
 use kv_service::sharding::steps::{Input, Step};
 
 use super::attach::fill_ids;
-use crate::node::client::Client;
-use crate::node::{KvNode, RequestOrigin, clusters};
+use crate::node::access::client::Client;
+use crate::node::requests::clusters;
+use crate::node::{KvNode, RequestOrigin};
 
 /// `own` is the name of this cluster, which the node may not know before its first map.
 pub async fn carry_out(node: &KvNode, own: &ClusterName, step: Step) -> Input {
@@ -29,7 +30,7 @@ pub async fn carry_out(node: &KvNode, own: &ClusterName, step: Step) -> Input {
                         .map(drop);
                 }
                 let origin = RequestOrigin::of(Client::new(user.clone(), None));
-                Ok(node.serve_request(request, deadline, origin).await.map(drop)?)
+                node.serve_request(request, deadline, origin).await.map(drop)
             });
             Input::Sent(join_all(Vec::from_iter(sends)).await)
         }

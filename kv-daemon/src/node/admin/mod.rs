@@ -30,7 +30,7 @@ use kv_service::rights::Role;
 use kv_service::store::Store;
 use raft_core::internal::Deadlines;
 
-use crate::node::client::Client;
+use super::access::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 

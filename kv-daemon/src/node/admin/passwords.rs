@@ -11,7 +11,7 @@ use kv_api::failure::{Denial, Reason};
 use kv_service::rights::Secret;
 use tokio::sync::{Mutex, oneshot};
 
-use crate::node::rights::random_secret;
+use crate::node::access::rights::random_secret;
 
 /// As in etcd.
 const COST: u32 = 10;

@@ -10,9 +10,10 @@ use kv_api::text::tokens::TOKEN_PREFIX;
 use kv_service::rights::{Announcement, Change, RightsCommand, Token};
 use tokio::time::{sleep, timeout_at};
 
-use crate::node::client::Client;
-use crate::node::rights::{digest_of, random_secret, unix_time};
-use crate::node::{KvNode, RequestOrigin, clusters};
+use crate::node::access::client::Client;
+use crate::node::access::rights::{digest_of, random_secret, unix_time};
+use crate::node::requests::clusters;
+use crate::node::{KvNode, RequestOrigin};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 

@@ -6,8 +6,8 @@ use kv_api::json::status::ClusterReport;
 use kv_service::rights::Principal;
 use serde_json::Value;
 
-use crate::cluster::discovery::send_as;
 use crate::node::KvNode;
+use crate::transport::discovery::send_as;
 
 pub async fn fetch_settings(node: &KvNode, address: &str) -> Option<Value> {
     let (tls, request) = (node.tls.between_nodes.as_deref(), (Method::POST, "/raft/settings"));

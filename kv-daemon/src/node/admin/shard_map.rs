@@ -25,8 +25,8 @@ use twox_hash::XxHash64;
 
 use super::map_change::{change_map, first_map};
 use super::{Admin, compute};
-use crate::node::client::Client;
-use crate::node::clusters::{self, survey};
+use crate::node::access::client::Client;
+use crate::node::requests::clusters::{self, survey};
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::acceptance::check_with_other_clusters;
 
@@ -82,7 +82,7 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     match admin.node.serve_request(request, admin.deadline, origin).await {
         Ok(Answer::MapSet { epoch, changed }) => Ok(MapChanged { epoch, changed, slots_left }),
         Ok(_) => Err(AdminError::bug()),
-        Err(fault) => Err(explain(fault.into())),
+        Err(failure) => Err(explain(failure)),
     }
 }
 

@@ -10,7 +10,7 @@ use kv_api::headers::{CLUSTER_ID, FORWARDED, cluster_id_value};
 use kv_api::json::top::TopReport;
 
 use super::Admin;
-use crate::cluster::discovery::send_as;
+use crate::transport::discovery::send_as;
 
 /// A report for each other member; none if a member asks.
 pub async fn of_other_members(admin: Admin<'_>) -> Vec<TopReport> {

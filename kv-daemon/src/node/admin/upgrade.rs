@@ -14,9 +14,9 @@ use kv_service::admin::rise::{Answers, RiseStep, can_talk_to, next_rise, too_old
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::rights::Principal;
 use kv_service::store::level::{LEVEL_MAX, encode_raise_with_random_bits};
-use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::consensus::event::ProposalRefusal;
 use raft_core::internal::Deadlines;
+use raft_core::internal::bootstrap::{Hello, NodeState};
 use raft_core::level::{UpgradeStep, next_step};
 use raft_core::membership::Membership;
 use raft_core::node::random_bits;
@@ -25,11 +25,11 @@ use raft_core::types::NodeId;
 
 use super::Admin;
 use super::forward::{decode, encode};
-use crate::cluster::discovery::{NodeAnswer, fetch_hello, send_as};
-use crate::cluster::transport::headers::problem_detail;
-use crate::cluster::transport::http1::unexpected_status_message;
-use crate::cluster::transport::levels::{NodeLevels, PrepareLevel};
 use crate::node::{KvNode, RunningRaft};
+use crate::transport::discovery::{NodeAnswer, fetch_hello, send_as};
+use crate::transport::headers::problem_detail;
+use crate::transport::http1::unexpected_status_message;
+use crate::transport::levels::{NodeLevels, PrepareLevel};
 
 pub(super) const FINISH_PATH: &str = "/cluster/upgrade/finish";
 

@@ -13,8 +13,8 @@ use raft_core::types::{self, LogPosition, Payload};
 use serde_json::{Map, Value};
 
 use crate::node::KvNode;
+use crate::node::access::client::Client;
 use crate::node::access::{Access, Modes};
-use crate::node::client::Client;
 
 /// Commands above this size are not decoded, because decoding them would delay the other clients
 /// that this thread serves.

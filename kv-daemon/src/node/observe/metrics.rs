@@ -5,17 +5,17 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use carp::SlotState;
+use kv_service::admin::members::node_id_hex;
+use kv_service::store::Store;
 use raft_core::consensus::event::{PeerStatus, Status};
 use raft_core::node::{NodeStatus, SYNC_BUCKETS_MICROS};
 use raft_core::types::{NodeId, Time};
 use rustix::process::{Resource, getrlimit};
 
-use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, RunningRaft, name_of};
 use crate::telemetry::log_lines;
 use crate::telemetry::prometheus::{BUCKET_BOUNDS_MICROS, MetricsWriter};
-use kv_service::admin::members::node_id_hex;
-use kv_service::store::Store;
+use crate::transport::PeerStats;
 
 /// Adds all metrics of the node to `text`.
 pub fn write(node: &KvNode, text: &mut MetricsWriter) {

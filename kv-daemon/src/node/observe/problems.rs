@@ -14,8 +14,8 @@ use kv_service::store::prefix_usage::PrefixQuota;
 use super::{damage, disk, quotas, slowness, status};
 use crate::config::memory::resident_bytes;
 use crate::connection::pool::{Holder, Pool};
+use crate::node::access::client::Client;
 use crate::node::admin::members::status::member_statuses;
-use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::telemetry::prometheus::MetricsWriter;
 

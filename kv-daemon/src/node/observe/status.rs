@@ -387,7 +387,7 @@ mod tests {
     use kv_api::failure::Reason;
     use kv_api::keys::ReadLevel;
     use kv_service::request::Request;
-    use raft_core::bootstrap::Identity;
+    use raft_core::internal::bootstrap::Identity;
     use raft_core::types::ClusterId;
 
     use super::*;
@@ -428,8 +428,7 @@ mod tests {
             let answer =
                 node.serve_request(get, node.started_at, RequestOrigin::of_node()).now_or_never();
             let health = health(&node, &[], &problems::list(&node)).health;
-            let failure =
-                kv_api::failure::Failure::from(answer.expect("refused at once").unwrap_err());
+            let failure = answer.expect("refused at once").unwrap_err();
             (failure.reason, health.role, health.cluster)
         };
         assert_eq!(refusal_and_health(), (Reason::Forming, "forming".into(), None));

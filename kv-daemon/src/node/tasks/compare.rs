@@ -16,12 +16,12 @@ use raft_core::transport::stream::PeerLink;
 use raft_core::types::NodeId;
 use tokio::time::sleep;
 
-use crate::cluster::discovery::send_as;
-use crate::cluster::transport::PeerServer;
-use crate::cluster::transport::headers::insert_peer_headers;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use crate::transport::PeerServer;
+use crate::transport::discovery::send_as;
+use crate::transport::headers::insert_peer_headers;
 
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member is asked that has not finished yet.

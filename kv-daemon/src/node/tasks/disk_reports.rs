@@ -9,11 +9,11 @@ use kv_service::retention::concerns_leader;
 use kv_service::rights::Principal;
 use raft_core::transport::stream::PeerLink;
 
-use crate::cluster::discovery::send_as;
-use crate::cluster::transport::PeerServer;
-use crate::cluster::transport::headers::insert_peer_headers;
 use crate::node::KvNode;
 use crate::node::ticks::next_tick;
+use crate::transport::PeerServer;
+use crate::transport::discovery::send_as;
+use crate::transport::headers::insert_peer_headers;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 

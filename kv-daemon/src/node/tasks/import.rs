@@ -15,13 +15,13 @@ use kv_service::sharding::ShardRequest;
 use kv_service::sharding::importer::{BatchSizes, Importer, Input, Step};
 use kv_service::sharding::serving::State;
 use kv_service::store::Store;
-use kv_service::store::command::Reply;
 use kv_service::store::files::Layout;
 use kv_service::store::moves::{ExportStep, ImportError, MoveCommand};
 use raft_core::proposals::Outcome;
 
+use crate::node::requests::clusters;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, RunningRaft, clusters};
+use crate::node::{KvNode, RunningRaft};
 
 /// Only a leader with a shard map can import. Every other node checks at this interval whether it
 /// has become such a leader.

@@ -5,17 +5,17 @@ use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_client::ServerUrl;
-use raft_core::bootstrap::{Hello, NodeState};
 use raft_core::cluster::{Action, Driver, Input, Standing};
+use raft_core::internal::bootstrap::{Hello, NodeState};
 use raft_core::storage::Founding;
 use raft_core::storage::disk::Disk;
 
-use crate::cluster::discovery::{announce_address, fetch_hello, fetch_stake, request_admission};
-use crate::cluster::transport::PeerServer;
 use crate::node::admin::key_check::KeyCheck;
 use crate::node::admin::upgrade::check_program;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
+use crate::transport::PeerServer;
+use crate::transport::discovery::{announce_address, fetch_hello, fetch_stake, request_admission};
 
 /// Drives a running node until it stops.
 pub async fn run(node: Arc<KvNode>, peer_server: PeerServer, disk: Arc<dyn Disk>) {

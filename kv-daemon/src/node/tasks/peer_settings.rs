@@ -9,9 +9,10 @@ use kv_service::admin::token_gate::TokenGate;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
+use crate::node::KvNode;
+use crate::node::access::token_gate;
 use crate::node::admin::settings::fetch_settings;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, token_gate};
 use crate::spawn;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);

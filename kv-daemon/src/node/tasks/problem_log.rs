@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::KvNode;
-use crate::node::client::without_prefix;
+use crate::node::access::client::without_prefix;
 use crate::node::observe::problems::{self, Code};
 use crate::node::ticks::next_tick;
 

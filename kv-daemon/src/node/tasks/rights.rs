@@ -8,11 +8,11 @@ use std::time::Duration;
 use kv_service::rights::PollTimer;
 use raft_core::storage::disk::Disk;
 
-use crate::cluster::transport::PeerServer;
 use crate::node::KvNode;
-use crate::node::rights::store_state;
+use crate::node::access::rights::store_state;
 use crate::node::ticks::next_tick;
 use crate::spawn;
+use crate::transport::PeerServer;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// While clients wait.

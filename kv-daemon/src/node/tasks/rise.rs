@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::admin::AdminError;
 use kv_service::admin::rise::{RiseStep, explain_wait, is_old_data, may_stand};
-use raft_core::bootstrap::BootstrapDecision;
+use raft_core::internal::bootstrap::BootstrapDecision;
 use raft_core::level::UpgradeStep;
 use raft_core::state_machine::StateMachine;
 

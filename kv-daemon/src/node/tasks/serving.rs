@@ -14,16 +14,16 @@ use kv_service::store::map_order::MapOrder;
 use raft_core::storage::disk::Disk;
 use serde_json::Value;
 
-use crate::cluster::discovery::fetch_hello;
+use crate::node::access::client::Client;
 use crate::node::admin::map_change::change_map;
 use crate::node::admin::{Admin, Arrival};
-use crate::node::client::Client;
-use crate::node::clusters::survey_maps;
 use crate::node::events::members_event;
+use crate::node::requests::clusters::survey_maps;
 use crate::node::ticks::next_tick;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::serving::store;
 use crate::spawn;
+use crate::transport::discovery::fetch_hello;
 
 const FOLLOW_TASK: &str = "list the new nodes in the shard map";
 

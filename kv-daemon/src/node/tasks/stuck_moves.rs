@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use kv_service::rights::Principal;
 
+use crate::node::KvNode;
+use crate::node::requests::clusters;
 use crate::node::ticks::next_tick;
-use crate::node::{KvNode, clusters};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 

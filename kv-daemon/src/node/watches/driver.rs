@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use super::WatchRegistration;
 use crate::connection::allowance::Reservation;
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 use crate::node::{KvNode, RunningRaft};
 use crate::spawn;
 

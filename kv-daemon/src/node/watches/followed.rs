@@ -29,7 +29,7 @@ use crate::connection::pool::Share;
 use crate::connection::user_header;
 use crate::lifecycle::Stage;
 use crate::node::KvNode;
-use crate::node::client::Client;
+use crate::node::access::client::Client;
 use crate::sharding::remote::add_store_id;
 
 /// How often an idle watch checks the rights of its client.

@@ -15,7 +15,7 @@ use kv_service::store::shared::SharedStore;
 
 use crate::config::Flags;
 use crate::front::etcd::auth::{modes_of, range_of};
-use crate::node::rights::random_secret;
+use crate::node::access::rights::random_secret;
 
 /// How many keys or users a message names.
 const NAMES_MAX: usize = 20;

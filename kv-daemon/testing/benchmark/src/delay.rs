@@ -12,6 +12,7 @@ use crate::sockets;
 
 /// Accepts connections until it is dropped. Each ends when one of its two sides does.
 pub struct Relay {
+    /// Where it listens.
     pub address: SocketAddr,
     is_open: Option<Arc<()>>,
     slowdown: Arc<OnceLock<Slowdown>>,
@@ -19,6 +20,7 @@ pub struct Relay {
 
 /// A further delay in each direction.
 pub struct Slowdown {
+    /// How much longer the link takes.
     pub delay: Duration,
     /// Limits it to the connections that this process has opened. That needs Linux.
     pub opener: Option<u32>,

@@ -18,9 +18,8 @@ use kv_service::store::reservations::{RESERVATIONS_LEVEL, ReservationCommand};
 use kv_service::store::shared::SharedStore;
 use kv_service::store::{LeaseCommand, LogCommand, Store};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
-use raft_core::internal::Notice;
+use raft_core::internal::{Notice, repair};
 use raft_core::message::{Body, Side};
-use raft_core::repair;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{Index, LogPosition, Term};
 

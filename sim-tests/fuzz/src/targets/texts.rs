@@ -16,7 +16,7 @@ use kv_api::url::key_path;
 use kv_client::internal::token::Credentials;
 use kv_service::store::LogCommand;
 use kv_service::store::command::CommandEncoding;
-use raft_core::bootstrap::{Hello, PeerSpec, admit, hex_id};
+use raft_core::internal::bootstrap::{Hello, PeerSpec, admit, hex_id};
 use raft_core::membership::Membership;
 use raft_core::types::ClusterId;
 use serde::Serialize;

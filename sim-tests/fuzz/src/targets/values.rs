@@ -8,8 +8,8 @@ use kv_service::store::files::{FILES_LEVEL, FileCommand, Layout};
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::Proposal;
 use raft_core::internal::ManifestDecoder;
+use raft_core::internal::packs::Packs;
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::packs::Packs;
 use raft_core::storage::simulated_disk::SimulatedDisk;
 use raft_core::values::{ValueId, ValueMessage, ValueStore};
 

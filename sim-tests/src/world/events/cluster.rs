@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{Hello, Identity, NodeState};
 use raft_core::cluster::{
     Action, Change, ChangeError, ChangeInput, ChangeRequest, ChangeStep, Contact, Input, RaftView,
 };
 use raft_core::consensus::event::MembershipChange;
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState};
 use raft_core::level::LevelReport;
 use raft_core::membership::{LearnerGoal, Member};
 use raft_core::replica;

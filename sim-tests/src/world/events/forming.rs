@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use raft_core::bootstrap::{BootstrapDecision, NodeState};
 use raft_core::cluster::{Input, Standing};
+use raft_core::internal::bootstrap::{BootstrapDecision, NodeState};
 use raft_core::membership::Membership;
 use raft_core::node::OpenError;
 use raft_core::types::Time;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::internal::{SnapshotStore, check_presence};
-use raft_core::repair::{Answer, Query, Repair, Source, Step};
+use raft_core::internal::repair::{Answer, Query, Repair, Source, Step};
+use raft_core::internal::{SnapshotStore, check_presence, trust};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, Meta};
-use raft_core::storage::{Scrubber, Storage, trust};
+use raft_core::storage::{Scrubber, Storage};
 
 use crate::app::App;
 use crate::observers::marks::CoverageMark;

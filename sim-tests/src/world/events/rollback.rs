@@ -3,9 +3,8 @@
 
 use bytes::BytesMut;
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder, encode_frame};
-use raft_core::internal::{Notice, Witness};
+use raft_core::internal::{Notice, Witness, trust};
 use raft_core::message::Message;
-use raft_core::storage::trust;
 
 use crate::app::App;
 use crate::observers::trace::Exit;

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::bootstrap::{PeerSpec, default_formation_delay};
 use raft_core::cluster::{Driver, Input, Settings};
 use raft_core::codec::{FRAME_BYTES_MAX, FrameDecoder};
 use raft_core::consensus::event::RoleName;
-use raft_core::internal::{FIRST_STATE_FILE, Setup, SnapshotFileReader, keep_first_state};
+use raft_core::internal::bootstrap::{PeerSpec, default_formation_delay};
+use raft_core::internal::{FIRST_STATE_FILE, Setup, SnapshotFileReader, keep_first_state, trust};
 use raft_core::state_machine::StateMachine;
 use raft_core::storage::error::StorageError;
 use raft_core::storage::meta::{DataDir, META_FILE};
-use raft_core::storage::{FileRemover, Founding, Storage, trust};
+use raft_core::storage::{FileRemover, Founding, Storage};
 use raft_core::types::{Index, LogPosition, Term, Time};
 use raft_core::write::RecoveredState;
 

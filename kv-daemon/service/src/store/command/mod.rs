@@ -9,7 +9,6 @@
 
 mod encoding;
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -17,14 +16,11 @@ use carp::Ownership;
 use carp::moves::ExportState;
 use carp::ownership::MapRefused;
 use carp::shard_map::Epoch;
-use carp::slots::hashed_part;
 use easy_ext::ext;
 use kv_api::failure::{Denial, Reason};
-use kv_api::key_range::KeyRange;
-use kv_api::keys::{Expiry, KEY_BYTES_MAX, ListQuery, TTL_MS_RANGE, TransactionResult};
+use kv_api::keys::{Expiry, KEY_BYTES_MAX, TTL_MS_RANGE, TransactionResult};
 use kv_api::transaction::{
-    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, Query, RecordField,
-    Relation, routing_key,
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, routing_key,
 };
 use raft_core::state_machine::Malformed;
 

@@ -7,7 +7,6 @@ use super::Value;
 use crate::reference::{REFERENCE_BIT, Records, Reference};
 use crate::request::{Answer, Request};
 use crate::store::Store;
-use crate::store::command::CommandRules;
 use crate::store::transaction::RANGE_KEYS_MAX;
 
 /// Replaces the values above `length_max` in the answer to a transaction by the store's references,

@@ -206,7 +206,7 @@ impl Store {
         let succeeded = if let FileCommand::Start(_) = command { can_start } else { had_files };
         match (command, &mut self.files) {
             (FileCommand::Finish(finish), _) => {
-                return self.finish_upload(position, finish, guard).into();
+                return self.finish_upload(position, finish, guard);
             }
             (FileCommand::Start(layout), files) if can_start => {
                 let conversion = Conversion::of_keys(self.map.len());

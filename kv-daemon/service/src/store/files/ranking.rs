@@ -115,7 +115,7 @@ impl Store {
         command: &Command,
         prepared: &Prepared,
     ) -> Result<(), Reply> {
-        let values = self.values_to_rank(command, prepared).map_err(|why| Reply::Aborted(why))?;
+        let values = self.values_to_rank(command, prepared).map_err(Reply::Aborted)?;
         let is_ranked = |value| prepared.ranking.rank(self, value).is_some();
         if values.into_iter().all(is_ranked) { Ok(()) } else { Err(Reply::Unprepared) }
     }

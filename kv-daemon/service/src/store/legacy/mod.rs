@@ -218,7 +218,7 @@ impl Store {
         self.revision = self.old_revision();
         let reply = self.execute(command, length, super::files::Prepared::NOTHING);
         self.set_old_revision(self.revision);
-        reply.into()
+        reply
     }
 
     /// Puts `old_map` in force once a key has been written, and forgets it when `ownership` says

@@ -17,7 +17,7 @@ use kv_service::sharding::gate::Verdict;
 use kv_service::sharding::serving::Event;
 use kv_service::sharding::{ShardAnswer, ShardRequest};
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
-use raft_core::bootstrap::address::canonical_address;
+use raft_core::internal::bootstrap::address::canonical_address;
 use raft_core::types::ClusterId;
 use warp::http::header::HOST;
 use warp::http::{HeaderMap, HeaderName, StatusCode};

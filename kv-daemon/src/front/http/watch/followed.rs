@@ -14,7 +14,7 @@ use super::{
     Opened, PROGRESS_INTERVAL, Source, Step, WatchRequest, change_event, compacted_event,
     progress_event,
 };
-use crate::node::merged_revision::MERGED_REVISION;
+use crate::node::requests::merged_revision::MERGED_REVISION;
 use crate::node::watches::{Change, FollowedWatch};
 
 pub struct FollowedEvents {

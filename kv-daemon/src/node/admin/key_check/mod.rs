@@ -11,14 +11,14 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kv_service::admin::members::node_id_hex;
-use raft_core::bootstrap::{Hello, Identity, NodeState};
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState};
 use raft_core::membership::Membership;
 use raft_core::types::{ClusterId, NodeId};
 
 use self::rule::{Verdict, Voter};
 use super::settings::{fetch_settings, fetch_status};
-use crate::cluster::discovery::fetch_hello;
 use crate::node::KvNode;
+use crate::transport::discovery::fetch_hello;
 
 /// What a node has found out while it looks for its cluster.
 #[derive(Default)]

@@ -13,10 +13,10 @@ use raft_core::proposals::Outcome;
 use raft_core::types::NodeId;
 
 use super::roster_lock::LockedRoster;
-use crate::cluster::discovery::fetch_hello;
 use crate::node::admin::{Admin, key_check, upgrade};
 use crate::node::name_of;
 use crate::telemetry::log_lines::node_names;
+use crate::transport::discovery::fetch_hello;
 
 pub async fn add(admin: Admin<'_>, request: AddMemberRequest) -> Result<NodeId, AdminError> {
     let AddMemberRequest { address, id: expected, voter: wants_to_vote } = request;

@@ -23,8 +23,8 @@ use tokio::time::{sleep, timeout_at};
 use self::status::member_status;
 use super::Admin;
 use super::forward::{decode, encode};
-use crate::cluster::discovery::NodeAnswer;
 use crate::node::name_of;
+use crate::transport::discovery::NodeAnswer;
 
 /// How often a call that waits checks whether the change is complete.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(25);

@@ -9,8 +9,8 @@ use raft_core::node::random_bits;
 
 use super::leader;
 use super::roster_lock::LockedRoster;
+use crate::node::access::client::Client;
 use crate::node::admin::{Admin, Arrival};
-use crate::node::client::Client;
 use crate::node::{KvNode, RunningRaft};
 
 pub fn roster(raft: &RunningRaft) -> Roster {

@@ -11,8 +11,8 @@ use raft_core::membership::LearnerGoal;
 use raft_core::node::NodeStatus;
 use raft_core::types::{NodeId, Time};
 
-use crate::cluster::transport::PeerStats;
 use crate::node::{KvNode, RunningRaft, name_of};
+use crate::transport::PeerStats;
 
 /// All members, in the order of their names.
 pub fn member_statuses(node: &KvNode, raft: &RunningRaft) -> Vec<MemberStatus> {

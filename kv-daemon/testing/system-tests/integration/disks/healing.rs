@@ -7,19 +7,18 @@ use std::path::{Path, PathBuf};
 use raft_core::internal::format::{
     PAGE, SegmentChecksum, SegmentHeader, encode_batch, read_batch_header, read_records,
 };
+use raft_core::internal::trust::load_acknowledged;
 use raft_core::storage::disk::FileDisk;
 use raft_core::storage::encrypted::{HEADER_PAGE_BYTES, decrypt_file};
-use raft_core::storage::trust::load_acknowledged;
 use raft_core::types::NodeId;
 
 use crate::access::secure::{create_certificates, with_paths};
-use crate::support::budget;
 use crate::support::cluster::{Cluster, SHORT_ELECTION_TIMEOUT};
 use crate::support::daemon::Setup;
 use crate::support::files::{FilePosition, SECTOR_BYTES, copy_dir, find_in_log, read_all};
 use crate::support::http::Request;
 use crate::support::kv::{KvOutput, kv, new_token};
-use crate::support::{wait_for, wait_until};
+use crate::support::{budget, wait_for, wait_until};
 
 const SECRET: [u8; 32] = [7; 32];
 const SMALL_SEGMENTS: [&str; 2] = ["--segment-bytes", "64KiB"];

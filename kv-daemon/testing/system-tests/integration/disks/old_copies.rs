@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use raft_core::internal::trust::load_acknowledged;
 use raft_core::storage::disk::FileDisk;
-use raft_core::storage::trust::load_acknowledged;
 use raft_core::types::{Index, NodeId, Term};
 
 use super::healing::{assert_all_have, dir_of, flip, recover_from, reported, write};

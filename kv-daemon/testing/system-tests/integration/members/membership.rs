@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_service::store::level::LEVEL_MAX;
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::node;
 use raft_core::storage::StorageOptions;
 use raft_core::storage::disk::FileDisk;

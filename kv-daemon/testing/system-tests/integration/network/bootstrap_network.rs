@@ -1,11 +1,12 @@
 //! *Hello* requests over real sockets. They ask the node at an address who it is and whether it
 //! belongs to a cluster.
 
-use crate::support::peers::{self, bind_listeners};
-use kv_daemon::cluster::discovery::fetch_hello;
-use kv_daemon::cluster::transport::PeerServer;
+use kv_daemon::transport::PeerServer;
+use kv_daemon::transport::discovery::fetch_hello;
 use raft_core::internal::Deadlines;
 use raft_core::types::NodeId;
+
+use crate::support::peers::{self, bind_listeners};
 
 #[test]
 fn a_node_without_a_cluster_answers_only_hello() {

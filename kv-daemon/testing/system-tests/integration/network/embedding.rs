@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_daemon::cluster::transport::{LocalNode, PeerServer, PeerThreads, Peers, PeersConfig};
+use kv_daemon::transport::{LocalNode, PeerServer, PeerThreads, Peers, PeersConfig};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::Message;
 use raft_core::prelude::*;

@@ -5,15 +5,16 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
+use kv_daemon::transport::PeersConfig;
+use kv_service::call::ForwardResult;
+use kv_service::request::Answer;
+use raft_core::types::{ClusterId, NodeId};
+
 use crate::support::peers::{
     CLUSTER, Node, answer_with_success, bind_listeners, heartbeat, membership_at, message, put,
     send_http, start_pair,
 };
 use crate::support::wait_until;
-use kv_daemon::cluster::transport::PeersConfig;
-use kv_service::call::ForwardResult;
-use kv_service::request::Answer;
-use raft_core::types::{ClusterId, NodeId};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 

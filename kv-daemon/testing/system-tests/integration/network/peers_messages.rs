@@ -6,19 +6,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::peers::{
-    CLUSTER, Node, answer_with_success, append, bind_listeners, heartbeat, membership_at, message,
-    send_http, start_nodes, start_pair,
-};
-use crate::support::wait_until;
 use bytes::BytesMut;
-use kv_daemon::cluster::transport::{LocalNode, PeersConfig};
+use kv_daemon::transport::{LocalNode, PeersConfig};
 use raft_core::codec::encode_frame;
 use raft_core::membership::Membership;
 use raft_core::message::Body;
 use raft_core::types::{ClusterId, Index, LogPosition, NodeId, Term};
 use raft_core::values::ValueMessage;
 use raft_core::write::SnapshotMeta;
+
+use crate::support::peers::{
+    CLUSTER, Node, answer_with_success, append, bind_listeners, heartbeat, membership_at, message,
+    send_http, start_nodes, start_pair,
+};
+use crate::support::wait_until;
 
 fn last_position() -> LogPosition {
     LogPosition::new(Index(5), Term(2))

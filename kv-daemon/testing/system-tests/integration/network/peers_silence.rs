@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use kv_daemon::transport::PeersConfig;
+use kv_service::call::ForwardResult;
+use raft_core::message::Body;
+use raft_core::types::NodeId;
+
 use crate::support::peers::{
     CLUSTER, Node, answer_with_success, append, bind_listeners, heartbeat, membership_at, message,
     put,
 };
 use crate::support::wait_until;
-use kv_daemon::cluster::transport::PeersConfig;
-use kv_service::call::ForwardResult;
-use raft_core::message::Body;
-use raft_core::types::NodeId;
 
 /// A TCP proxy in front of a node. The proxy numbers its connections. Those with a number below
 /// `first_live_connection` are *dead*: they stay open, but everything sent on them is lost.

@@ -17,13 +17,13 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use kv_api::failure::Failure;
 use kv_client::internal::stream::Stream;
-use kv_daemon::cluster::transport::{
+use kv_daemon::transport::{
     LocalNode, PeerServer, PeerThreads, Peers, PeersConfig, PeersTransport, Service, routes,
 };
 use kv_service::request::{Answer, Request};
 use kv_service::rights::Envelope;
 use kv_service::store::level::LEVEL_MAX;
-use raft_core::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
+use raft_core::internal::bootstrap::{Hello, Identity, NodeState, PROTOCOL_VERSION};
 use raft_core::membership::{Member, Membership};
 use raft_core::message::{AppendResult, Body, Message};
 use raft_core::transport::Transport;

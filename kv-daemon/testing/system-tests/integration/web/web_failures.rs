@@ -15,7 +15,7 @@ use crate::support::sharded_clusters::{ShardedClusters, ShardingLayout};
 /// Whether a node asks another cluster to delete the folder `cut/`.
 fn has_delete(bytes: &[u8]) -> bool {
     let then = vec![Operation::Delete(KeyOrRange::Range(KeyRange::with_prefix(b"cut/")))];
-    let delete = encode_request(&Command { then, ..Command::default() }.into_request()).head;
+    let delete = encode_request(Command { then, ..Command::default() }.into_request()).head;
     bytes.windows(delete.len()).any(|it| it == &delete[..])
 }
 

@@ -54,7 +54,7 @@ impl Store {
 
     async fn compare_delete(&self, via: &Cluster, range: KeyRange) -> Checked {
         let request = delete_range(range.clone());
-        match self.delete(via, request.clone()).await.map_err(Failure::from) {
+        match self.delete(via, request.clone()).await {
             Ok(count) => {
                 let answer = self.oracle.must(request).await?;
                 let expected = deleted_count_and_revision(&answer).map(|it| it.0);
@@ -92,7 +92,7 @@ impl Store {
                 }
                 if let Some(page) = delete.check_answer(remote, &via.store)? {
                     let page = self.fetch_page(via, page, self.world.now() + REQUEST_TIMEOUT / 10);
-                    RangeDelete::on_old_page(page.await.map_err(Failure::from))?;
+                    RangeDelete::on_old_page(page.await)?;
                 }
             }
         }

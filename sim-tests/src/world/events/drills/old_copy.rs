@@ -2,7 +2,7 @@
 //! acknowledged later entries. The copy has to be distrusted once it can reach one of them, whatever it has
 //! done meanwhile, and whoever has restarted. Nothing of it may get into a repair or a recovery.
 
-use raft_core::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
+use raft_core::internal::trust::{ACKED_FILE, DISTRUSTED_FILE};
 
 use crate::app::{App, whole_state_digest};
 use crate::observers::marks::CoverageMark;

@@ -1,8 +1,8 @@
 //! The choices of `kv recover`, on images of the disks.
 
 use raft_core::internal::Sources;
+use raft_core::internal::trust::DISTRUSTED_FILE;
 use raft_core::node::{RecoverError, StoppedNode};
-use raft_core::storage::trust::DISTRUSTED_FILE;
 
 use crate::app::{App, whole_state_digest};
 use crate::observers::marks::CoverageMark;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use kv_service::store::shared::SharedStore;
 use raft_core::cluster::Settings;
+use raft_core::internal::repair::{Repair, Source, Step};
 use raft_core::internal::{Acknowledged, Notice};
 use raft_core::membership::{MEMBERS_MAX, Member, Membership};
 use raft_core::message::{Body, Message, Side};
 use raft_core::node::form;
-use raft_core::repair::{Repair, Source, Step};
 use raft_core::replica::Input;
 use raft_core::types::{LogPosition, NodeId, Term, Time};
 

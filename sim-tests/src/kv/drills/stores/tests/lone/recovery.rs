@@ -3,13 +3,13 @@
 use kv_service::backup::{BackupEncoder, BackupInfo, restore_into};
 use kv_service::store::files::Layout;
 use kv_service::store::shared::SharedStore;
+use raft_core::internal::trust::DISTRUSTED_FILE;
 use raft_core::internal::{Sources, set_replaced_dir};
 use raft_core::node::{
     Node, RecoverError, StoppedNode, create_recovered_node, form_with_state, packs_for_new_cluster,
 };
 use raft_core::storage::meta::META_FILE;
 use raft_core::storage::simulated_disk::OpKind;
-use raft_core::storage::trust::DISTRUSTED_FILE;
 use raft_core::typed::{Typed, TypedState};
 use raft_core::types::{Index, LogPosition, Term};
 use serde::de::DeserializeOwned;
