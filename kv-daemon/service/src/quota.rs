@@ -411,8 +411,8 @@ pub(crate) fn charges(key: &[u8], value_length: usize) -> [u64; 3] {
 pub fn written_bytes_max(request: &Request) -> u64 {
     match request {
         Request::Put { value, .. } => value.len() as u64,
-        Request::Transaction { command, .. } => command.encoded_length() as u64,
-        Request::Upload { part, .. } => part.encoded_length() as u64,
+        Request::Transaction { command, .. } => command.bytes().len() as u64,
+        Request::Upload { part, .. } => part.bytes().len() as u64,
         _ => 0,
     }
 }
@@ -438,7 +438,7 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
             store.with_store(|store| store.growth(&[put_operation(key, value)], 0, measure))
         }
         Request::Upload { part, .. } if let FileCommand::Stage { .. } = **part => {
-            Some(measure.of_value(part.encoded_length(), store.layout()))
+            Some(measure.of_value(part.bytes().len(), store.layout()))
         }
         Request::Transaction { .. } | Request::Upload { .. } => store.with_store(|store| {
             let (command, staged) = store.command_of(request)?;

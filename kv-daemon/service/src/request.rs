@@ -7,6 +7,8 @@
 //! The store's *revision* is a counter of its changes. Several clusters can share a *shard map*,
 //! which assigns each *slot* (a group of keys) to one of them.
 
+mod encoded;
+
 use std::borrow::Cow;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -22,6 +24,7 @@ use kv_api::keys::{
 use kv_api::transaction::Command;
 use serde::{Deserialize, Serialize};
 
+pub use self::encoded::Encoded;
 use crate::legacy_map;
 use crate::rights::RightsCommand;
 use crate::shard_messages::{ShardAnswer, ShardRequest};
@@ -58,14 +61,14 @@ pub enum Request {
     /// Reads and writes several keys in one atomic step. One that only reads needs no log entry.
     Transaction {
         /// The transaction.
-        command: Arc<Command>,
+        command: Encoded<Command>,
         /// See [`Condition::idempotency_key`].
         idempotency_key: Option<Bytes>,
     },
     /// Brings a part of a streamed put to the leader.
     Upload {
         /// Chunks, or what ends the upload.
-        part: Arc<FileCommand>,
+        part: Encoded<FileCommand>,
         /// That of the put, with its last part.
         idempotency_key: Option<Bytes>,
     },

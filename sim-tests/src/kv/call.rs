@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_api::failure::{Failure, Reason};
 use kv_api::keys::ReadLevel;
+use kv_api::transaction::Command;
 use kv_service::call::read::failure_of_loading;
 use kv_service::call::rights::{request_to_forward, with_user};
 use kv_service::call::view::barrier;
@@ -15,6 +16,7 @@ use kv_service::quota::Meter;
 use kv_service::reference::Records;
 use kv_service::request::Request;
 use kv_service::rights::{Envelope, Principal};
+use kv_service::store::command::CommandRules;
 use kv_service::store::files::CommandValues;
 use kv_service::store::shared::SharedStore;
 use kv_service::upload::StreamedPut;
@@ -198,10 +200,13 @@ impl KvCall {
             {
                 std::mem::take(value)
             }
-            Request::Transaction { command, .. }
+            Request::Transaction { command, idempotency_key }
                 if store.ownership().is_none() && command.otherwise.is_empty() =>
             {
-                std::mem::take(Arc::make_mut(command).values_mut().pop()?)
+                let mut transaction = Command::clone(command);
+                let value = std::mem::take(transaction.values_mut().pop()?);
+                request = transaction.into_request().with_idempotency_key(idempotency_key.clone());
+                value
             }
             _ => return None,
         };

@@ -42,7 +42,7 @@ pub(super) fn draw(seed: u64, seen_revision: u64) -> Command {
     loop {
         let command = generator.transaction(0);
         // Many drawn transactions put a key twice. Send only a few of them.
-        if command.validate().is_ok() || generator.rng.below(16) == 0 {
+        if command.validate(0).is_ok() || generator.rng.below(16) == 0 {
             return command;
         }
     }

@@ -46,7 +46,7 @@ struct FakeCluster {
 
 impl FakeCluster {
     fn apply(&self, command: &Command) -> TransactionResult {
-        command.validate().unwrap();
+        command.validate(command.encode().len()).unwrap();
         match self.store.borrow_mut().apply(&command.encode()) {
             Reply::Transaction(result) => result,
             reply => panic!("{reply:?}"),

@@ -28,8 +28,8 @@ impl Call {
                 _ => unreachable!("only writes are proposed"),
             },
             // The last part has its idempotency key inside.
-            Request::Upload { part, .. } => return part.encode(),
-            Request::Transaction { command, .. } => command.encode(),
+            Request::Upload { part, .. } => return part.bytes().clone(),
+            Request::Transaction { command, .. } => command.bytes().clone(),
             Request::Rights(command) => command.encode(),
             Request::Compact { revision } => encode_compact(*revision),
             Request::Lease { action: LeaseAction::Grant { id, ttl_ms }, key, .. } => {

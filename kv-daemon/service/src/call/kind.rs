@@ -20,7 +20,7 @@ impl Call {
             Request::Put { value, .. } => value.len(),
             Request::Upload { part, .. } => return upload::validate(part),
             Request::Transaction { command, .. } => {
-                command.validate()?;
+                command.validate(command.bytes().len())?;
                 self.orders_values = command.orders_values();
                 command.largest_value_bytes()
             }

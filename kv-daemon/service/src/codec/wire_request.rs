@@ -8,7 +8,7 @@ use raft_core::state_machine::Malformed;
 use serde::{Deserialize, Serialize};
 
 use super::malformed;
-use crate::request::{Condition, LeaseAction, Request};
+use crate::request::{Condition, Encoded, LeaseAction, Request};
 use crate::rights::RightsCommand;
 use crate::shard_messages::ShardRequest;
 use crate::store::command::{CommandEncoding, CommandRules};
@@ -74,9 +74,11 @@ impl WireRequest {
             Request::Put { key, value, condition } => WireRequest::Put { key, value, condition },
             Request::Delete { key, condition } => WireRequest::Delete { key, condition },
             Request::Transaction { command, idempotency_key } => {
-                carrying(command.encode(), idempotency_key)
+                carrying(command.bytes().clone(), idempotency_key)
             }
-            Request::Upload { part, idempotency_key } => carrying(part.encode(), idempotency_key),
+            Request::Upload { part, idempotency_key } => {
+                carrying(part.bytes().clone(), idempotency_key)
+            }
             Request::Rights(command) => carrying(command.encode(), None),
             Request::Lease { action, key, mut idempotency_key } => {
                 if let LeaseAction::Renew { with_keys: false, .. } = action {
@@ -100,11 +102,12 @@ impl WireRequest {
             WireRequest::Delete { key, condition } => Request::Delete { key, condition },
             WireRequest::Transaction { command, only_reads, idempotency_key } => {
                 let request = if let Some(part) = FileCommand::decode(&command) {
-                    part?.into_request()
+                    Request::Upload { part: Encoded::new(part?, command), idempotency_key }
                 } else if let Some(command) = RightsCommand::decode(&command) {
                     command?.into_request()
                 } else {
-                    Command::decode(&command)?.into_request()
+                    let command = Encoded::new(Command::decode(&command)?, command);
+                    Request::Transaction { command, idempotency_key }
                 };
                 if request.is_write() == only_reads {
                     return Err(malformed(
@@ -112,7 +115,7 @@ impl WireRequest {
                         "its read-only flag does not match its operations",
                     ));
                 }
-                request.with_idempotency_key(idempotency_key)
+                request
             }
             WireRequest::Lease { mut action, key, mut idempotency_key } => {
                 if let LeaseAction::Renew { with_keys, .. } = &mut action {

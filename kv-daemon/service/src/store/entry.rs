@@ -18,7 +18,8 @@ use crate::rights::{GUARD_TAG, Principal, RIGHTS_LEVEL, RightsCommand};
 pub enum Entry {
     /// A command of release ac9c422, which only the store can decode.
     Legacy,
-    /// One of the commands that need no level.
+    /// One of the commands that need no level. Only these can stand inside another command, so they have a
+    /// type and a decoder of their own, and no bytes make the decoder recurse without an end.
     Command(LogCommand),
     /// Raises the level.
     Raise {

@@ -7,6 +7,7 @@ use carp::shard_map::Epoch;
 use carp::{ClusterName, Moved, Slot};
 use kv_api::failure::{Failure, Outcome, Reason};
 use kv_api::keys::{LeaseInfo, ListQuery, ListResult, ReadLevel, Record, TTL_MS_RANGE};
+use kv_api::transaction::Operation;
 use proptest::prelude::*;
 
 use super::*;
@@ -308,4 +309,19 @@ proptest! {
             }
         }
     }
+}
+
+/// Regression: the values of a request and those of its entry were two copies.
+#[test]
+fn a_transaction_and_its_entry_share_their_values() {
+    let put = Operation::Put { key: bytes("k"), value: vec![7; 4096].into() };
+    let request = Command { then: vec![put], ..Command::default() }.into_request();
+    let frame = encode_request(&request).to_bytes();
+    let forwarded = decode_request(&frame).unwrap().request;
+    for request in [&request, &forwarded] {
+        let Request::Transaction { command, .. } = request else { panic!("{request:?}") };
+        let [Operation::Put { value, .. }] = &command.then[..] else { panic!("{command:?}") };
+        assert!(command.bytes().as_ptr_range().contains(&value.as_ptr()));
+    }
+    assert!(frame.as_ptr_range().contains(&encode_request(forwarded).values.as_ptr()));
 }

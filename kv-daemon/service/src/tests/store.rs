@@ -222,7 +222,7 @@ fn a_transaction_with_too_large_results_changes_nothing() {
 
 #[test]
 fn the_rules_for_transactions_are_checked() {
-    let check = |command: &Command| command.validate();
+    let check = |command: &Command| command.validate(command.encode().len());
     let many_puts =
         unconditional_transaction((0..10_000).map(|n| op_put(&format!("k{n}"), "v")).collect());
     assert_eq!(check(&many_puts), Ok(()));

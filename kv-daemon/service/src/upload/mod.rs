@@ -18,15 +18,16 @@ pub use self::proposal::Proposal;
 pub use self::streamed::StreamedPut;
 use kv_api::failure::Reason;
 
+use crate::request::Encoded;
 use crate::store::command::CommandRules;
 use crate::store::files::FileCommand;
 
 /// Checks a command that another node has sent for its [`StreamedPut`].
-pub(crate) fn validate(part: &FileCommand) -> Result<(), Reason> {
-    if let FileCommand::Stage { .. } | FileCommand::Abandon(_) = part {
+pub(crate) fn validate(part: &Encoded<FileCommand>) -> Result<(), Reason> {
+    if let FileCommand::Stage { .. } | FileCommand::Abandon(_) = **part {
         return Ok(());
     }
     let command =
         part.transaction().ok_or_else(|| Reason::invalid("the request is no part of an upload"))?;
-    command.validate_as(part.encoded_length())
+    command.validate(part.bytes().len())
 }

@@ -50,8 +50,8 @@ impl StreamedPut {
             Request::Transaction { command, .. } => Command::clone(command),
             request => Command::from_request(request)?,
         };
-        transaction.validate().ok()?;
         let command = transaction.encode();
+        transaction.validate(command.len()).ok()?;
         if transaction.orders_values()
             || !matches!(&transaction.values_mut()[..], [it] if it.is_empty())
         {

@@ -112,11 +112,6 @@ pub impl Command {
         encode_lists(&self.compares, &self.then, &self.otherwise)
     }
 
-    /// The length of what [`encode`](Command::encode) returns.
-    fn encoded_length(&self) -> usize {
-        1 + lists_length(&self.compares, &self.then, &self.otherwise)
-    }
-
     /// Decodes what [`encode`](Command::encode) returned. Keys and values are slices of `bytes`.
     fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
         let mut reader = Reader::new("command", bytes);

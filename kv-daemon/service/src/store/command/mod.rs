@@ -24,7 +24,7 @@ use kv_api::transaction::{
 };
 use raft_core::state_machine::Malformed;
 
-use crate::request::{Condition, Request, RevisionMatch};
+use crate::request::{Condition, Encoded, Request, RevisionMatch};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
 
@@ -194,7 +194,10 @@ pub impl Command {
 
     /// The request that executes this transaction.
     fn into_request(self) -> Request {
-        Request::Transaction { command: self.into(), idempotency_key: None }
+        let bytes = self.encode();
+        // What cannot be decoded does not pass `validate`.
+        let command = Encoded::new(Command::decode(&bytes).unwrap_or(self), bytes);
+        Request::Transaction { command, idempotency_key: None }
     }
 
     /// Whether either branch of the transaction gives a key a time to live or a lease.
@@ -220,12 +223,8 @@ pub impl Command {
     }
 
     /// Checks a client's transaction against the limits that are the same on every node.
-    fn validate(&self) -> Result<(), Reason> {
-        self.validate_as(self.encoded_length())
-    }
-
-    /// The same for a transaction whose entry has this length.
-    fn validate_as(&self, encoded_bytes: usize) -> Result<(), Reason> {
+    /// `encoded_bytes` is the length of its entry.
+    fn validate(&self, encoded_bytes: usize) -> Result<(), Reason> {
         let size = self.estimate_size();
         let counted_bytes = encoded_bytes.max(size.estimated_bytes) - size.largest_value_bytes;
         if TRANSACTION_BYTES_MAX < counted_bytes {

@@ -17,8 +17,8 @@ use raft_core::state_machine::Malformed;
 use raft_core::values::{VALUE_BYTES_MAX, ValueStore};
 
 use super::{CommandValues, Layout};
-use crate::reader::{Reader, put_varint, varint_length};
-use crate::request::Request;
+use crate::reader::{Reader, put_varint};
+use crate::request::{Encoded, Request};
 use crate::store::LogCommand;
 use crate::store::entry::Entry;
 use crate::store::moves::{MoveCommand, with_values_taken};
@@ -113,50 +113,39 @@ impl FileCommand {
         LogCommand::decode(&finish.command).ok()?.transaction_mut().map(std::mem::take)
     }
 
-    /// The length of what [`encode`](FileCommand::encode) returns.
-    pub(crate) fn encoded_length(&self) -> usize {
-        let (_, numbers, strings) = self.fields();
-        let numbers = numbers.into_iter().map(varint_length);
-        2 + numbers
-            .chain(strings.iter().map(|it| varint_length(it.len() as u64) + it.len()))
-            .sum::<usize>()
-    }
-
-    /// The action, the numbers and the byte strings.
-    fn fields(&self) -> (u8, Vec<u64>, Vec<Bytes>) {
-        match self {
+    /// Encodes the command for the log.
+    pub fn encode(&self) -> Bytes {
+        let (action, numbers, strings): (u8, Vec<u64>, &[Bytes]) = match self {
             FileCommand::Start(it) => {
-                (1, vec![it.threshold_bytes as u64, it.chunk_bytes as u64], vec![])
+                (1, vec![it.threshold_bytes as u64, it.chunk_bytes as u64], &[])
             }
-            FileCommand::Convert => (2, vec![], vec![]),
+            FileCommand::Convert => (2, Vec::new(), &[]),
             FileCommand::Stage { upload, first, chunks } => {
-                (3, vec![*upload, *first, chunks.len() as u64], chunks.clone())
+                (3, vec![*upload, *first, chunks.len() as u64], chunks)
             }
-            FileCommand::Abandon(upload) => (4, vec![*upload], vec![]),
+            FileCommand::Abandon(upload) => (4, vec![*upload], &[]),
             FileCommand::Finish(it) => {
                 let head = [it.upload, it.fingerprint, it.chunk_counts.len() as u64];
                 let numbers = [&head[..], &it.chunk_counts].concat();
-                (5, numbers, vec![it.ranking.clone(), it.command.clone()])
+                (5, numbers, &[it.ranking.clone(), it.command.clone()])
             }
-        }
-    }
-
-    /// Encodes the command for the log.
-    pub fn encode(&self) -> Bytes {
-        let (action, numbers, strings) = self.fields();
+        };
         let mut out = vec![FILES_TAG, action];
         numbers.into_iter().for_each(|number| put_varint(&mut out, number));
         out.reserve_exact(strings.iter().map(|string| 5 + string.len()).sum());
         for string in strings {
             put_varint(&mut out, string.len() as u64);
-            out.extend_from_slice(&string);
+            out.extend_from_slice(string);
         }
         out.into()
     }
 
     /// The request that brings this part of an upload to the leader.
     pub fn into_request(self) -> Request {
-        Request::Upload { part: self.into(), idempotency_key: None }
+        let bytes = self.encode();
+        let part =
+            Encoded::new(FileCommand::decode(&bytes).and_then(Result::ok).unwrap_or(self), bytes);
+        Request::Upload { part, idempotency_key: None }
     }
 
     /// Decodes a command; `None` if it is of another kind.

@@ -15,6 +15,7 @@ use raft_core::types::LogPosition;
 
 use super::{Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
+use crate::request::Encoded;
 use crate::store::command::{Abort, CommandEncoding, Reply};
 use crate::store::transaction::RANGE_KEYS_MAX;
 use crate::store::{LogCommand, Store};
@@ -90,10 +91,10 @@ impl Store {
     }
 
     /// Executes a transaction that only reads. Waits for the disk if it orders values.
-    pub fn read_transaction(mut self, command: &Command) -> Result<Reply, Reason> {
+    pub fn read_transaction(mut self, command: &Encoded<Command>) -> Result<Reply, Reason> {
         let mut prepared = Prepared::default();
         prepared.ranking = Ranking::decode(&self.read_ranking(command)?);
-        let command = LogCommand::Transaction(command.clone(), command.encoded_length());
+        let command = LogCommand::Transaction(Command::clone(command), command.bytes().len());
         Ok(self.apply_prepared(LogPosition::default(), command, &prepared, None))
     }
 

@@ -285,10 +285,9 @@ impl Store {
             3 => Request::List { query, revision: None, level },
             4 => of(Operation::Get(key)).into_request(),
             5 => of(Operation::Transaction(of(put).into())).into_request(),
-            6 => Request::Transaction {
-                command: of(Operation::Delete(KeyOrRange::One(key))).into(),
-                idempotency_key: Some(self.world.below(u64::MAX).to_string().into()),
-            },
+            6 => of(Operation::Delete(KeyOrRange::One(key)))
+                .into_request()
+                .with_idempotency_key(Some(self.world.below(u64::MAX).to_string().into())),
             7 => of(Operation::List(query.into())).into_request(),
             8 => Request::Compact { revision: 1 },
             _ => {
