@@ -25,9 +25,17 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, St
         if certificates.len() < count("BEGIN CERTIFICATE-").max(count("END CERTIFICATE-")) {
             return Err(DAMAGED.to_owned());
         }
-        if text.contains("BEGIN TRUSTED CERTIFICATE") {
+        let is_foreign = |line: &str| {
+            let label = line.strip_prefix("-----BEGIN ").map(|it| it.trim_end_matches('-'));
+            label.is_some_and(|it| {
+                !matches!(it, "CERTIFICATE" | "EC PARAMETERS") && !it.ends_with("PRIVATE KEY")
+            })
+        };
+        if text.lines().any(is_foreign) {
             let file = path.display();
-            log::warn!("{file}: a TRUSTED CERTIFICATE is ignored; convert it with openssl x509");
+            log::warn!(
+                "{file}: a section is ignored, since it is not a plain certificate; convert it with openssl x509"
+            );
         }
         if certificates.is_empty() { Err(missing("CERTIFICATE")) } else { Ok(certificates) }
     })

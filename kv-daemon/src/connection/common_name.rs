@@ -3,24 +3,14 @@
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
-use webpki::EndEntityCert;
-use x509_cert::der::asn1::AnyRef;
-use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::der::{Tag, Tagged};
-use x509_cert::name::Name;
-
-const TEXT_TAGS: [Tag; 4] =
-    [Tag::Utf8String, Tag::PrintableString, Tag::TeletexString, Tag::Ia5String];
+use x509_parser::parse_x509_certificate;
 
 /// The last one, as in etcd.
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
-    // `x509_cert` gets only the subject, since it refuses some extensions that rustls accepts.
-    let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let subject: Name = AnyRef::new(Tag::Sequence, certificate.subject()).ok()?.decode_as().ok()?;
-    let name = subject.iter().filter(|it| it.oid == COMMON_NAME).last()?;
-    let text = str::from_utf8(name.value.value()).ok()?;
-    let is_text = TEXT_TAGS.contains(&name.value.tag()) && !text.contains(char::is_control);
-    (is_text && !text.is_empty()).then(|| text.into())
+    let (_, certificate) = parse_x509_certificate(certificate).ok()?;
+    let name = certificate.subject().iter_common_name().last()?;
+    let text = str::from_utf8(name.as_slice()).ok()?;
+    (!text.is_empty() && !text.contains(char::is_control)).then(|| text.into())
 }
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 use std::path::Path;
 
 use kv_client::internal::pem::read_certificates;
-use x509_cert::certificate::{CertificateInner, Raw};
-use x509_cert::der::Decode;
-use x509_cert::time::Time;
+use x509_parser::parse_x509_certificate;
+use x509_parser::time::ASN1Time;
 
 use crate::config::security::SecurityConfig;
 
@@ -67,22 +66,24 @@ fn span(seconds: u64) -> String {
 }
 
 fn period_of(der: &[u8]) -> Option<(u64, u64)> {
-    let validity = *CertificateInner::<Raw>::from_der(der).ok()?.tbs_certificate().validity();
-    let seconds = |time: Time| time.to_unix_duration().as_secs();
-    Some((seconds(validity.not_before), seconds(validity.not_after)))
+    let (_, certificate) = parse_x509_certificate(der).ok()?;
+    let seconds = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
+    Some((seconds(certificate.validity().not_before), seconds(certificate.validity().not_after)))
 }
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use rcgen::{CertificateParams, CustomExtension, KeyPair, date_time_ymd};
 
     use super::*;
 
     #[test]
-    fn the_period_is_read_in_both_forms_of_a_date_and_with_a_long_serial_number() {
+    fn the_period_is_read_in_both_forms_of_a_date_and_with_long_numbers() {
         let mut params = CertificateParams::default();
         (params.not_before, params.not_after) =
             (date_time_ymd(2000, 1, 1), date_time_ymd(2100, 1, 1));
+        params.custom_extensions =
+            vec![CustomExtension::from_oid_content(&[2, 25, 1 << 60], vec![5, 0])];
         params.serial_number = Some(vec![7; 32].into());
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         assert_eq!(period_of(certificate.der()), Some((946_684_800, 4_102_444_800)));

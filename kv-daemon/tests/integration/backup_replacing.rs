@@ -76,7 +76,7 @@ fn a_later_backup_stays_and_so_does_one_that_cannot_be_read() {
         (relabel(&file, |it| it.revision += 1), "a later backup"),
         (relabel(&file, |it| it.format += 1000), "a newer program"),
         (b"{\n  \"kv_backup_set\": 1,".to_vec(), "cut short"),
-        (b"\x1f\x8b\x08\0\0\0\0\0\0\x03".to_vec(), "gzip"),
+        (b"\x1f\x8b\x08\0\0\0\0\0\0\x03".to_vec(), "unpack it"),
         ([&[0; 16][..], b"\xed\xda\x0c\xed"].concat(), "it may be the backup"),
         (b"Salted__ and then an encrypted backup".to_vec(), "it may be the backup"),
     ] {

@@ -162,6 +162,7 @@ fn no_certificate_of_a_file_is_dropped_silently() {
     for (content, code, expected) in [
         (format!("a remark\n{pem}# {}", pem.replace('\n', "\n# ")), 0, ""),
         (format!("{pem}{}", pem.replace("CERT", "TRUSTED CERT")), 0, "is ignored"),
+        (format!("{pem}{}", pem.replace("CERTIFICATE", "X509 CRL")), 0, "is ignored"),
         (format!("{}{pem}", pem.trim_end()), 2, "a line of their own"),
         (format!("{pem}{}", &pem[1..]), 2, "five dashes"),
         (format!("{}\n{pem}", &pem[..92]), 2, "cut short"),

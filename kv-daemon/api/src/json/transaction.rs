@@ -35,7 +35,7 @@ pub fn parse(json: &[u8]) -> Result<Command, String> {
 
 /// Like [`parse`], for a transaction whose values have the given encoding.
 pub fn parse_with_encoding(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
-    let json = &*crate::text::to_utf8(json)?;
+    let json = &*crate::text::json::of_body(json)?;
     let command = match encoding {
         ValueEncoding::Text => {
             serde_json::from_slice::<TransactionFields<false>>(json).map(Command::from)
@@ -561,6 +561,12 @@ mod tests {
 
     fn bytes(text: &'static str) -> Bytes {
         Bytes::from_static(text.as_bytes())
+    }
+
+    #[test]
+    fn utf16_needs_a_mark() {
+        assert_eq!(parse(b"\xff\xfe{\0}\0"), parse(b"{}"));
+        assert_eq!(parse(b"{\0}\0"), Err(crate::text::NOT_TEXT.to_owned()));
     }
 
     #[test]

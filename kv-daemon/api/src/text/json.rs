@@ -1,12 +1,13 @@
 //! Reads JSON that people have edited, and finds the lines of its parts.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, Read};
 
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::{at_line, is_blank, line_at};
+use super::{NOT_TEXT, at_line, is_blank, line_at, to_utf8};
 
 /// Reads a document, and returns it as [strict] JSON.
 pub fn read(input: impl Read) -> io::Result<String> {
@@ -17,6 +18,12 @@ pub fn read(input: impl Read) -> io::Result<String> {
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let json = strict(&super::decode(bytes)?)?;
     if json.trim().is_empty() { Err("it is empty".to_owned()) } else { Ok(json) }
+}
+
+/// The body of a request in UTF-8, where it is copied only if it is UTF-16. JSON begins with ASCII, so
+/// without a mark that has a zero byte among the first two.
+pub fn of_body(body: &[u8]) -> Result<Cow<'_, [u8]>, String> {
+    if body.iter().take(2).any(|it| *it == 0) { Err(NOT_TEXT.to_owned()) } else { to_utf8(body) }
 }
 
 /// Replaces comments and trailing commas with spaces. Lines and columns stay.

@@ -173,6 +173,8 @@ fn read_file<'a>(
         detect::refuse_binary(&head)?;
     }
     let is_utf16 = text::is_utf16(&head);
+    // A binary key can begin like a mark. Lines in UTF-16 have zero bytes.
+    let is_raw = args.from == Some(ImportFormat::Lines) && is_utf16 && !head.contains(&0);
     let input = Cursor::new(head).chain(input);
     let mut input: Box<dyn BufRead> = match args.encoding {
         Some(encoding) => {
@@ -182,6 +184,7 @@ fn read_file<'a>(
             })?;
             Box::new(Cursor::new(text.into_owned()))
         }
+        None if is_raw => Box::new(input),
         None => Box::new(text::utf8_reader(input)?),
     };
     let mut head = Vec::new();

@@ -195,3 +195,8 @@ proptest::proptest! {
         proptest::prop_assert_eq!(spreadsheet::decode_cell(&cell, &encoding), Ok(text.into_bytes()));
     }
 }
+
+#[test]
+fn a_binary_key_may_begin_like_a_mark() {
+    assert_eq!(read("f --from lines", b"\xff\xfek\tv\n").unwrap().0, "\u{fffd}\u{fffd}k=v");
+}

@@ -319,7 +319,8 @@ pub fn bad_param(message: String) -> HttpError {
 
 /// Parses a JSON body. `example` is a valid body, which the error message shows.
 pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, HttpError> {
-    serde_json::from_slice(&kv_api::text::to_utf8(body).unwrap_or(body.into()))
+    kv_api::text::json::of_body(body)
+        .and_then(|it| serde_json::from_slice(&it).map_err(|it| it.to_string()))
         .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
 }
 
