@@ -55,6 +55,18 @@ impl Side {
     }
 }
 
+impl Body {
+    /// The last release hands a side message to its transport as a chunk that no snapshot can have. A
+    /// transport with an encoding of its own delivers it so.
+    pub(crate) fn upgrade_side_message(&mut self) {
+        if let Body::InstallSnapshot { meta, offset: u64::MAX, data } = self
+            && meta.membership.is_empty()
+        {
+            *self = Body::Side(Side(std::mem::take(data)));
+        }
+    }
+}
+
 impl SideMessage {
     pub(crate) fn encode(&self) -> Body {
         match self {
@@ -138,4 +150,23 @@ impl ValueMessage {
 
 fn tagged(tag: u8, contents: &impl Serialize) -> Body {
     Body::Side(Side(encode_value(&(tag, contents)).freeze()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::write::SnapshotMeta;
+
+    #[test]
+    fn the_old_form_of_a_side_message_does_not_pass_for_a_leaders_chunk() {
+        let data = Bytes::from_static(&[ECHO]);
+        let chunk = |offset| Body::InstallSnapshot {
+            meta: SnapshotMeta::default(),
+            offset,
+            data: data.clone(),
+        };
+        let mut bodies = [chunk(u64::MAX), chunk(0)];
+        bodies.iter_mut().for_each(Body::upgrade_side_message);
+        assert_eq!(bodies, [SideMessage::Echo.encode(), chunk(0)]);
+    }
 }

@@ -13,6 +13,7 @@ use crate::types::{Entry, Payload};
 impl<S: StateMachine> Replica<S> {
     /// The filters of a message, in their order.
     pub(super) fn receive(&mut self, mut message: Message) {
+        message.body.upgrade_side_message();
         // Values, notices, priorities and probes take no part in Raft.
         if let Body::Side(side) = &message.body {
             let contents = side.decode().ok();
