@@ -47,7 +47,7 @@ impl Place {
         older.max_by_key(|it| it.rank()).cloned().map_or(Turn::First, Turn::Behind)
     }
 
-    /// Sets the value of the key, if the place still exists. See [`proclaimed_at`].
+    /// Sets the value of the key, if the place still exists. See `proclaimed_at`.
     pub fn proclaim(&self, value: Bytes, lease: u64) -> Command {
         let then = put(&self.key, value, lease).collect();
         Command { compares: vec![self.exists()], then, ..Command::default() }

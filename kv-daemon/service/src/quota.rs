@@ -29,7 +29,7 @@ use kv_api::transaction::{Command, KeyOrRange, Operation};
 use crate::request::{LeaseAction, Request};
 use crate::rights::Principal;
 use crate::store::Store;
-use crate::store::command::{CommandEncoding, CommandRules};
+use crate::store::command::CommandRules;
 use crate::store::files::{FileCommand, Filed, Layout};
 use crate::store::prefix_usage::{Held, KEY_OVERHEAD_BYTES};
 use crate::store::shared::SharedStore;

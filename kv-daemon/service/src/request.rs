@@ -1,6 +1,6 @@
 //! The requests that clients make to the key-value service, and the answers and failures they get.
 //!
-//! The HTTP server converts an HTTP request to a [`Request`], and an [`Answer`] or [`Failure`] to
+//! The HTTP server converts an HTTP request to a [`Request`], and an [`Answer`] or `Failure` to
 //! an HTTP response. A follower that forwards a request to the leader sends and receives the same
 //! types.
 //!
@@ -10,7 +10,6 @@
 mod encoded;
 
 use std::borrow::Cow;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,7 +1,6 @@
 //! Runs the daemon's request handling. Some puts are streamed, and every answer gets its values
 //! before it leaves the node.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -10,7 +10,7 @@ use crate::request::{Answer, LeaseAction, Request};
 use crate::shard_messages::{ShardAnswer, ShardRequest};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
-use crate::store::command::{CommandEncoding, CommandRules, Reply, encode_compact};
+use crate::store::command::{CommandRules, Reply, encode_compact};
 use crate::store::moves::MoveCommand;
 use crate::store::ownership::{SetMap, WrongCluster};
 

@@ -17,8 +17,8 @@ pub fn failure_of_loading(request: &Request, failure: Failure) -> Failure {
 }
 
 impl Call {
-    /// Reads the answer from the store of this node, after [`Step::Read`]. Returns `None` if the
-    /// key belongs to another cluster. The driver must then pass [`Input::WrongCluster`] to `step`.
+    /// Reads the answer from the store of this node, after `Step::Read`. Returns `None` if the
+    /// key belongs to another cluster. The driver must then pass `Input::WrongCluster` to `step`.
     pub fn read(&self, now: Time, store: &SharedStore) -> Option<Result<Answer, Failure>> {
         let result = store.unless_vacated(|store| self.read_store(now, store));
         result.unwrap_or_else(|| Some(Err(Reason::Restoring.into())))

@@ -11,7 +11,7 @@ use super::malformed;
 use crate::request::{Condition, Encoded, LeaseAction, Request};
 use crate::rights::RightsCommand;
 use crate::shard_messages::ShardRequest;
-use crate::store::command::{CommandEncoding, CommandRules};
+use crate::store::command::CommandEncoding;
 use crate::store::files::FileCommand;
 
 /// The idempotency key of a renewal without keys. No header can hold this byte.

@@ -88,7 +88,7 @@ impl From<&Request> for Envelope {
 }
 
 impl Principal {
-    /// See [`Claim`].
+    /// See `Claim`.
     pub fn user(name: &str, proof: Proof, needs_rights: bool) -> Principal {
         Principal::User(Arc::new(Claim { name: name.to_owned(), proof, needs_rights }))
     }

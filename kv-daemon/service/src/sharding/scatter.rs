@@ -153,7 +153,7 @@ impl Listing {
         }
     }
 
-    /// Lists each subfolder as one item; see [`FolderPage::of_list`](kv_api::json::keys::FolderPage::of_list).
+    /// Lists each subfolder as one item; see [`FolderPage::of_list`](crate::store::folders::FolderPageOf::of_list).
     #[must_use]
     pub fn in_folders(mut self, separator: u8) -> Listing {
         let folding = *self.folding.insert(Folding::new(&self.query.range, separator));

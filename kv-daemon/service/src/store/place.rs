@@ -5,7 +5,7 @@
 //! - A cluster that is *not the member* keeps its keys, serves none, and takes only the map that attaches it.
 //!
 //! Nothing here reads the id of the node's Raft cluster, because `kv recover` replays the log under another one.
-//! Whoever proposes an order compares the ids, with [`check_order`](super::order_check::check_order).
+//! Whoever proposes an order compares the ids, with `check_order`.
 
 use carp::internal::ownership_of_newcomer;
 use carp::{ClusterName, Epoch, MapRefused, Ownership, ShardMap, ShardMapError};

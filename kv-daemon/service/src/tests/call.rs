@@ -661,7 +661,7 @@ fn an_invalid_transaction_is_refused_before_anything_is_sent() {
         Input::Begin,
     );
     assert_eq!(step, write_failed(Reason::DuplicateKey { key: bytes("a") }, Outcome::NotApplied));
-    for (request, expected_text) in [(too_deep, "nested 8 deep"), (too_long, "4096 bytes")] {
+    for (request, expected_text) in [(too_deep, "more than 8 levels"), (too_long, "4096 bytes")] {
         let step = new_call(request).step(ms(0), &view_with_leader(Some(OTHER)), Input::Begin);
         let Step::Answer(Err(Failure { reason: Reason::Invalid { why: actual }, .. })) = step
         else {

@@ -20,7 +20,6 @@ use super::pre_compaction_copies::PreCompactionCopies;
 use super::signal::Signal;
 use super::subscription::WatchSource;
 use super::{Interruption, Watch};
-use crate::store::command::CommandRules;
 use crate::store::shared::{SharedStore, StoreNotice};
 
 /// How many changes are processed each time the store is locked.
@@ -268,6 +267,7 @@ mod tests {
     use super::*;
     use crate::request::{Condition, Request};
     use crate::store::Compacted;
+    use crate::store::command::CommandRules;
     use kv_api::transaction::Command;
 
     /// The encoded command that removes the changes before revision 3 from the history.

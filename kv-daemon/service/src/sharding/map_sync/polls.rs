@@ -32,7 +32,7 @@ const MOVING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HURRY_TIME: Duration = Duration::from_secs(3);
 
 impl MapSync {
-    /// Whether to begin a round, with [`Input::Done`].
+    /// Whether to begin a round, with `Input::Done`.
     pub fn is_due(&self, now: Time, ownership: Option<&Ownership>) -> bool {
         let Some(ownership) = ownership else {
             return self.file.is_some() && has_passed(self.polled_all_at, POLL_INTERVAL, now);

@@ -328,7 +328,7 @@ impl Command {
     fn validate_branches(&self, depth_max: usize) -> Result<BTreeSet<&[u8]>, Reason> {
         if depth_max == 0 {
             return Err(Reason::invalid(format!(
-                "transactions can be nested {NESTING_DEPTH_MAX} deep"
+                "a transaction may not have more than {NESTING_DEPTH_MAX} levels"
             )));
         }
         let mut all_put_keys = BTreeSet::new();

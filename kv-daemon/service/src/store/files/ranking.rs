@@ -16,7 +16,7 @@ use raft_core::types::LogPosition;
 use super::{Files, Layout, Prepared, Value};
 use crate::reference::{first_chunk_in, read_chunk};
 use crate::request::Encoded;
-use crate::store::command::{Abort, CommandEncoding, Reply};
+use crate::store::command::{Abort, Reply};
 use crate::store::transaction::RANGE_KEYS_MAX;
 use crate::store::{LogCommand, Store};
 
