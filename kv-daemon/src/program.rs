@@ -7,7 +7,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgAction, ArgMatches, FromArgMatches};
 use futures_util::future::BoxFuture;
 use kv_api::text::{parse_bool, without_secrets};
@@ -65,7 +65,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
                 log_lines::print_error(&format!("{flag} is a flag of etcd: {}", etcd::ADVICE));
             }
             let origins = expanded.origins_in(cause);
-            if error.kind() == ErrorKind::ArgumentConflict && cause.contains("'--restore <") {
+            if conflicts_with_restore(&error) {
                 let steps = kv_cli::hints::RESTORE_STEPS;
                 log_lines::print_error(&format!("{cause}{origins}\n\nUse {steps}"));
                 return 2;
@@ -111,6 +111,13 @@ fn parse_flags(arguments: &[OsString]) -> Result<(Flags, ArgMatches), clap::Erro
     });
     let matches = command.try_get_matches_from(arguments)?;
     Ok((Flags::from_arg_matches(&matches)?, matches))
+}
+
+/// clap names a flag together with its value, as in `--restore <FILE>`.
+fn conflicts_with_restore(error: &clap::Error) -> bool {
+    let is_restore = |kind| matches!(error.get(kind), Some(ContextValue::String(it)) if it.starts_with("--restore <"));
+    error.kind() == ErrorKind::ArgumentConflict
+        && (is_restore(ContextKind::InvalidArg) || is_restore(ContextKind::PriorArg))
 }
 
 /// In a container or a service, the node has another user than the person who made its files.

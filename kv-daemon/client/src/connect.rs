@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use raft_kv_names::{Found, Lookup, last_failure};
+use raft_kv_names::{Found, Lookup, failure_message, last_failure};
 use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -35,8 +35,27 @@ pub struct ConnectError {
     /// Whether every address of the host refused the connection. If so, nothing listens on the
     /// port.
     pub is_port_closed: bool,
+    /// The cause that `message` begins with.
+    pub cause: Cause,
     /// A human-readable reason.
     pub message: String,
+}
+
+/// The causes of a failure that callers tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The host name could not be looked up. Its former address, if there is one, has failed too.
+    Lookup,
+    /// The last address of the host refused the connection.
+    ConnectionRefused,
+    /// Anything else.
+    Other,
+}
+
+impl ConnectError {
+    fn new(cause: Cause, message: String) -> ConnectError {
+        ConnectError { is_port_closed: false, cause, message }
+    }
 }
 
 /// Resolves `address` (`host:port`) and connects to the first IP address that accepts the
@@ -46,7 +65,7 @@ pub async fn connect(address: &str, tls: Option<&ClientTls>) -> Result<Stream, C
     let Some(tls) = tls else { return Ok(Stream::Plain(stream)) };
     let encrypted = timeout(HANDSHAKE_TIMEOUT, tls.encrypt(address, stream)).await;
     let encrypted = encrypted.unwrap_or_else(|_| Err("the TLS handshake timed out".to_owned()));
-    encrypted.map_err(|message| ConnectError { is_port_closed: false, message })
+    encrypted.map_err(|message| ConnectError::new(Cause::Other, message))
 }
 
 /// The addresses of `host:port`. If the future is dropped, the lookup goes on for the next caller.
@@ -61,19 +80,16 @@ pub async fn look_up(address: &str) -> Found {
 }
 
 async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
-    let candidates = look_up(address)
-        .await
-        .map_err(|message| ConnectError { is_port_closed: false, message })?;
+    let candidates =
+        look_up(address).await.map_err(|message| ConnectError::new(Cause::Lookup, message))?;
     let mut is_port_closed = true;
     let mut last_error = None;
     for candidate in candidates {
         let error = match timeout(CONNECT_TIMEOUT, race_connection_attempts(candidate)).await {
             Ok(Ok(stream)) => {
                 let configure_result = configure_socket(&stream);
-                configure_result.map_err(|error| ConnectError {
-                    is_port_closed: false,
-                    message: error_text(&error),
-                })?;
+                configure_result
+                    .map_err(|error| ConnectError::new(Cause::Other, error_text(&error)))?;
                 return Ok(stream);
             }
             Ok(Err(error)) => error,
@@ -84,14 +100,17 @@ async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
         is_port_closed &= error.kind() == io::ErrorKind::ConnectionRefused;
         last_error = Some(error);
     }
-    match last_error {
-        Some(error) => {
-            let cause = last_failure(address).map(|why| why + "; at its former address: ");
-            let message = cause.unwrap_or_default() + &error_text(&error);
-            Err(ConnectError { is_port_closed, message })
-        }
-        None => Err(lookup_error(address, "the host name has no address")),
-    }
+    let Some(error) = last_error else {
+        let message = failure_message(address, "the host name has no address");
+        return Err(ConnectError::new(Cause::Lookup, message));
+    };
+    let text = error_text(&error);
+    let (cause, message) = match (last_failure(address), error.kind()) {
+        (Some(why), _) => (Cause::Lookup, format!("{why}; at its former address: {text}")),
+        (None, io::ErrorKind::ConnectionRefused) => (Cause::ConnectionRefused, text),
+        (None, _) => (Cause::Other, text),
+    };
+    Err(ConnectError { is_port_closed, cause, message })
 }
 
 /// Starts a new connection attempt every `ATTEMPT_INTERVAL`, and returns the result of the attempt
@@ -130,10 +149,6 @@ pub fn enable_keep_alive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(2))?;
     sockopt::set_tcp_keepcnt(stream, 3)?;
     Ok(())
-}
-
-fn lookup_error(address: &str, why: &str) -> ConnectError {
-    ConnectError { is_port_closed: false, message: format!("cannot look up {address}: {why}") }
 }
 
 /// A short text for an error: `connection refused` rather than `Connection refused (os error 111)`.

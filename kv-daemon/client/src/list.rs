@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_api::headers::SEVERAL_CLUSTERS;
+use kv_api::json::ttl::is_ttl_refusal;
 use kv_api::json::{ReceivedItem, ReceivedPage, decode_cursor, encode_cursor};
 use kv_api::keys::{LIST_ITEMS_MAX, ReadLevel, Record};
 use kv_api::url::push_param;
@@ -163,9 +164,7 @@ impl Pager {
     async fn advance(mut self, limit: u32) -> Result<(Pager, (ListPage, PageDetails)), Error> {
         loop {
             match self.next_page(limit).await {
-                Err(Error::InvalidRequest(it))
-                    if self.wants_ttls && it.detail.contains("`ttl`") =>
-                {
+                Err(Error::InvalidRequest(it)) if self.wants_ttls && is_ttl_refusal(&it.detail) => {
                     self.wants_ttls = false;
                 }
                 result => return result.map(|page| (self, page)),

@@ -29,7 +29,7 @@ use crate::failover::PROBE_TIMEOUT;
 use crate::privacy::Privacy;
 use crate::stream::Stream;
 use crate::tls::{ALPN_HTTP, ClientTls, TlsFiles};
-use crate::tls_errors::{NEEDS_TLS, PREFIX, Side, asks_for_tls};
+use crate::tls_errors::{NEEDS_TLS, Side, asks_for_tls, failure_message};
 
 /// A connection that was idle for this long is not used again. The server closes idle connections
 /// after 75 s, and the pool must stop using them well before that. Otherwise the pool might send a
@@ -502,7 +502,7 @@ async fn read_whole(response: Response<Incoming>) -> Result<HttpResponse, Exchan
     let body = body.map_err(|error| ExchangeError::MaybeSent(error.to_string()))?.to_bytes();
     let response = HttpResponse { status: head.status, headers: head.headers, body };
     if asks_for_tls(&response) {
-        return Err(ExchangeError::NothingSent(format!("{PREFIX}: {NEEDS_TLS}")));
+        return Err(ExchangeError::NothingSent(failure_message(NEEDS_TLS)));
     }
     Ok(response)
 }

@@ -218,7 +218,7 @@ impl Client {
                 }
                 NextStep::Retry { delay, error } => (delay, error),
             };
-            if matches!(&error, Error::Unavailable(why) if is_answered || why.starts_with(tls_errors::PREFIX))
+            if matches!(&error, Error::Unavailable(why) if is_answered || tls_errors::is_failure_message(why))
             {
                 telling_error = Some(add_server_url(server, error.clone()));
             }

@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use crate::pem::{read_certificates, read_key};
 use crate::reloadable::Reloadable;
 use crate::stream::Stream;
-use crate::tls_errors::{PREFIX, Side};
+use crate::tls_errors::{Side, failure_message};
 use crate::trust::Trust;
 
 /// The name of HTTP in the TLS handshake (ALPN).
@@ -111,11 +111,10 @@ impl ClientTls {
         }
         let connector = TlsConnector::from(self.config.get());
         let stream = connector.connect(name, stream).await;
-        let stream =
-            stream.map_err(|error| format!("{PREFIX}: {}", self.side().explain(&error)))?;
+        let stream = stream.map_err(|error| failure_message(self.side().explain(&error)))?;
         if let Some(node_check) = &self.node_check {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            node_check.check(chain).map_err(|why| format!("{PREFIX}: {why}"))?;
+            node_check.check(chain).map_err(failure_message)?;
         }
         Ok(Stream::Tls(Box::new(stream.into())))
     }

@@ -1,5 +1,9 @@
 //! Explains why a TLS handshake has failed, with the flag that mends it. No IO.
+//!
+//! Some causes survive only as text: the client's public errors hold a `String`, and so does the h2
+//! crate. Only this file writes and recognizes those texts.
 
+use std::fmt::Display;
 use std::{io, iter};
 
 use rustls::{AlertDescription as Alert, CertificateError, Error};
@@ -7,10 +11,34 @@ use rustls::{AlertDescription as Alert, CertificateError, Error};
 use crate::pool::HttpResponse;
 
 /// The beginning of the messages about outgoing connections.
-pub(crate) const PREFIX: &str = "no secure connection";
+const PREFIX: &str = "no secure connection";
 
 /// A node's answer to a request without TLS.
 pub const NEEDS_TLS: &str = "This port needs TLS: use an https:// URL.";
+
+/// Whether the body of a node's answer is [`NEEDS_TLS`].
+pub fn is_needs_tls(body: &str) -> bool {
+    body == NEEDS_TLS
+}
+
+/// The message for an outgoing connection that has failed because of TLS.
+pub(crate) fn failure_message(why: impl Display) -> String {
+    format!("{PREFIX}: {why}")
+}
+
+/// Whether `text` holds a [`failure_message`].
+pub(crate) fn is_failure_message(text: &str) -> bool {
+    text.contains(PREFIX)
+}
+
+/// Whether `text` reports that the other side has found no algorithms in common with ours.
+pub fn is_handshake_failure(text: &str) -> bool {
+    reports_alert(text, Alert::HandshakeFailure)
+}
+
+fn reports_alert(text: &str, alert: Alert) -> bool {
+    text.contains(&Error::AlertReceived(alert).to_string())
+}
 
 /// The flags for the certificate and the CAs, on this side of a connection and on the other.
 #[derive(Clone, Copy, Debug)]
@@ -48,7 +76,7 @@ impl Side {
 
     /// The message for an outgoing connection that has ended because our certificate was refused.
     pub fn refusal(self, error: &(dyn std::error::Error + 'static)) -> Option<String> {
-        self.refusal_in(error).map(|why| format!("{PREFIX}: {why}"))
+        self.refusal_in(error).map(failure_message)
     }
 
     /// Why the other side has refused our certificate, if that caused `error`. In TLS 1.3 a client
@@ -58,7 +86,7 @@ impl Side {
         // The h2 crate keeps only the text of an IO error.
         let causes: String =
             iter::successors(Some(error), |it| it.source()).map(ToString::to_string).collect();
-        let is = |alert| causes.contains(&Error::AlertReceived(alert).to_string());
+        let is = |alert| reports_alert(&causes, alert);
         let why = if is(Alert::CertificateRequired) {
             return Some(format!("it requires a client certificate: give {certificate}"));
         } else if is(Alert::UnknownCA) || is(Alert::DecryptError) {
@@ -79,8 +107,6 @@ impl Side {
 /// Completes "the certificate ...". `ca` is the flag with the CAs that were tried.
 pub fn certificate_problem(error: &CertificateError, ca: &str) -> String {
     use CertificateError::*;
-    // rustls has no variants for some errors of its verifier.
-    let is = |name| format!("{error:?}").contains(name);
     match error {
         UnknownIssuer | BadSignature => format!(
             "is self-signed, or from an unknown issuer: give the issuer's certificate with {ca}, \
@@ -91,15 +117,25 @@ pub fn certificate_problem(error: &CertificateError, ca: &str) -> String {
         NotValidForName | NotValidForNameContext { .. } => {
             format!("needs this host as a subjectAltName, as from `kv dev certs DIR HOST`: {error}")
         }
-        _ if is("CaUsedAsEndEntity") => format!(
+        _ if is_ca_used_as_end_entity(error) => format!(
             "is a CA (CA:TRUE): give exactly this certificate with {ca}, or use one that a CA has \
              signed, as from `kv dev certs`"
         ),
-        _ if is("UnsupportedCertVersion") => {
+        _ if is_from_verifier(error, "UnsupportedCertVersion") => {
             "is of X.509 version 1: issue it again, with a subjectAltName".to_owned()
         }
         _ => format!("is not valid: {error}"),
     }
+}
+
+/// Whether the certificate was refused because it is a CA.
+pub(crate) fn is_ca_used_as_end_entity(error: &CertificateError) -> bool {
+    is_from_verifier(error, "CaUsedAsEndEntity")
+}
+
+/// rustls has no variants for some errors of its verifier, and does not export their type.
+fn is_from_verifier(error: &CertificateError, name: &str) -> bool {
+    format!("{error:?}").contains(name)
 }
 
 /// Whether a node, nginx or a Go server says that it has got plain HTTP on a port for TLS.

@@ -16,6 +16,7 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, Sig
 
 use crate::pem::read_certificates;
 use crate::tls::crypto_provider;
+use crate::tls_errors::is_ca_used_as_end_entity;
 
 /// Verifies the certificates of servers and of clients.
 #[derive(Debug)]
@@ -76,10 +77,9 @@ impl Trust {
         error: Error,
     ) -> Result<(), Error> {
         let is_listed = self.certificates.iter().any(|it| it[..] == certificate[..]);
-        if is_listed && format!("{error:?}").contains("CaUsedAsEndEntity") {
-            Ok(())
-        } else {
-            Err(error)
+        match error {
+            Error::InvalidCertificate(why) if is_listed && is_ca_used_as_end_entity(&why) => Ok(()),
+            error => Err(error),
         }
     }
 }

@@ -214,6 +214,15 @@ pub struct RemoteClusters {
     store: Arc<OnceLock<SharedStore>>,
 }
 
+/// What [`RemoteClusters::relay`] needs to know about a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelayKind {
+    Watch,
+    /// A request for a range of keys, or an undo.
+    Range,
+    Other,
+}
+
 impl RemoteClusters {
     /// `tls` holds the certificates for connections between nodes; it is `None` without TLS. All
     /// clusters share one certificate authority.
@@ -396,6 +405,7 @@ impl RemoteClusters {
         &self,
         member: &Member,
         (user, mut call): (&Principal, HttpRequest),
+        kind: RelayKind,
         deadline: Instant,
     ) -> Result<(Parts, impl Stream<Item = hyper::Result<Bytes>> + use<>), Outcome> {
         let permit = Arc::clone(&self.permits).acquire_owned();
@@ -415,8 +425,7 @@ impl RemoteClusters {
                 outcome = Outcome::Unknown;
             }
             // A second undo, or delete of a range, would also take the writes that have followed the first.
-            let is_for_range = ["/undo?", "/kv?"].iter().any(|it| call.path_and_query.contains(it));
-            if outcome == Outcome::Unknown && is_for_range && !call.method.is_safe() {
+            if outcome == Outcome::Unknown && kind == RelayKind::Range && !call.method.is_safe() {
                 self.prefer_url(&member.id, *position);
                 break;
             }
@@ -439,7 +448,7 @@ impl RemoteClusters {
         let (head, body) =
             last.filter(|it| is_unchanged || it.status().is_success()).ok_or(outcome)?.into_parts();
         // A watch counts as a connection of its client, and must not keep requests waiting.
-        let permit = (!call.path_and_query.contains("/watch?")).then_some(permit);
+        let permit = (kind != RelayKind::Watch).then_some(permit);
         // Until the body has arrived whole, the next request goes to another node.
         let (preferred, id) = (Arc::clone(&self.preferred_url_indexes), member.id.clone());
         let position = lock(&preferred).get(&id).copied().filter(|_| head.status.is_success());
@@ -637,7 +646,12 @@ mod tests {
             let (remote, deadline) =
                 (RemoteClusters::new(None, 1), Instant::now() + Duration::from_secs(600));
             let (_, chunks) = remote
-                .relay(&member, (&Principal::Trusted, HttpRequest::get("/")), deadline)
+                .relay(
+                    &member,
+                    (&Principal::Trusted, HttpRequest::get("/")),
+                    RelayKind::Other,
+                    deadline,
+                )
                 .await
                 .unwrap();
             assert_eq!(chunks.try_collect::<Vec<_>>().await.is_ok(), body == "whole");

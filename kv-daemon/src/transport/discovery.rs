@@ -117,7 +117,8 @@ pub(crate) async fn send_as(
         _ => ANSWER_BYTES_MAX,
     };
     let exchange = async {
-        let mut connection = open(address.to_owned(), tls).await.map_err(SendError::NothingSent)?;
+        let mut connection =
+            open(address.to_owned(), tls).await.map_err(|(_, why)| SendError::NothingSent(why))?;
         connection.exchange(request, answer_bytes_max).await.map_err(SendError::NoAnswer)
     };
     let exchange_result = timeout(time_limit, exchange).await;

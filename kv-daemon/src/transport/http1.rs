@@ -10,9 +10,9 @@ use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Body, Frame};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use kv_client::internal::connect::connect;
+use kv_client::internal::connect::{Cause, connect};
 use kv_client::internal::stream::Stream;
-use kv_client::internal::tls_errors::{NEEDS_TLS, Side};
+use kv_client::internal::tls_errors::{Side, is_needs_tls};
 use kv_client::tls::ClientTls;
 
 use super::headers::problem_detail;
@@ -40,10 +40,14 @@ pub(super) enum PeerError {
     NoAddress,
     /// The peer is running but does not accept messages: it is joining the cluster, or stopping.
     NotReady(String),
-    /// The peer cannot be reached, the connection failed, or the answer is not valid.
+    /// No connection could be opened.
+    NotConnected(Cause, String),
+    /// The connection failed, or the answer is not valid.
     Failed(String),
     /// The peer refuses messages of this node, for example because it belongs to another cluster.
     Refused(String),
+    /// An HTTP proxy in front of the peer refuses the streams.
+    RefusedByProxy(String),
 }
 
 impl PeerError {
@@ -58,7 +62,7 @@ impl PeerError {
 }
 
 pub(crate) fn unexpected_status_message(status: StatusCode, detail: &str) -> String {
-    if detail == NEEDS_TLS {
+    if is_needs_tls(detail) {
         return "that node needs TLS: give all nodes --peer-cert, --peer-key and --peer-ca".into();
     }
     format!("the node answered {status}: {detail}")
@@ -87,14 +91,15 @@ impl OpenConnection {
     }
 }
 
-/// Opens a connection to `address` (`host:port`). The error is a human-readable reason.
+/// Opens a connection to `address` (`host:port`). The error has a human-readable reason.
 pub(crate) async fn open(
     address: String,
     tls: Option<&ClientTls>,
-) -> Result<OpenConnection, String> {
-    let stream = connect(&address, tls).await.map_err(|error| error.message)?;
+) -> Result<OpenConnection, (Cause, String)> {
+    let stream = connect(&address, tls).await.map_err(|error| (error.cause, error.message))?;
     let handshake_result = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (sender, connection) = handshake_result.map_err(|error| error.to_string())?;
+    let (sender, connection) =
+        handshake_result.map_err(|error| (Cause::Other, error.to_string()))?;
     Ok(OpenConnection { address, sender, connection })
 }
 
@@ -104,7 +109,16 @@ pub(super) async fn open_to_peer(
     peer: &Peer,
 ) -> Result<OpenConnection, PeerError> {
     let address = shared.look_up_address(peer).ok_or(PeerError::NoAddress)?;
-    open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)
+    open_to_peer_at(shared, address).await
+}
+
+/// Opens a connection to a peer at `address`.
+pub(super) async fn open_to_peer_at(
+    shared: &Shared,
+    address: String,
+) -> Result<OpenConnection, PeerError> {
+    let opened = open(address, shared.config.tls.as_deref()).await;
+    opened.map_err(|(cause, why)| PeerError::NotConnected(cause, why))
 }
 
 /// Waits for `work`, which uses the connection, and polls the connection meanwhile. If the

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures_util::future::try_join;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
-use kv_client::internal::tls_errors::NEEDS_TLS;
+use kv_client::internal::tls_errors::is_needs_tls;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
@@ -199,8 +199,8 @@ async fn upgrade(
         let detail =
             drive_connection(&mut connection, read_refusal_reason(response.into_body())).await;
         let detail = detail.unwrap_or_default();
-        return Err(match proxy_refusal.filter(|_| detail != NEEDS_TLS) {
-            Some(why) => PeerError::Refused(why),
+        return Err(match proxy_refusal.filter(|_| !is_needs_tls(&detail)) {
+            Some(why) => PeerError::RefusedByProxy(why),
             None => PeerError::from_response(status, detail),
         });
     }

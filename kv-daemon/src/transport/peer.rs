@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use kv_client::internal::connect::Cause;
 use raft_core::transport::stream::StreamKind;
 use raft_core::types::NodeId;
 use tokio::sync::watch;
@@ -95,9 +96,11 @@ pub struct PeerStats {
     /// Whether the latest attempt to reach the peer succeeded; `None` before any attempt.
     pub is_up: Option<bool>,
     /// Why the latest attempt failed, if it did.
-    pub failure_reason: Option<String>,
+    pub failure: Option<(Cause, String)>,
     /// The reason that the peer gave for refusing this node's messages.
     pub refusal_reason: Option<String>,
+    /// Whether that refusal comes from a proxy in front of the peer.
+    pub is_refused_by_proxy: bool,
 }
 
 impl Peer {
@@ -134,23 +137,30 @@ impl Peer {
 
     /// Counts an error and marks the peer as unreachable.
     pub(super) fn record_unreachable(&self, error: &str) {
+        self.record_failure(Cause::Other, error);
+    }
+
+    /// Like [`Peer::record_unreachable`], if the cause is known.
+    pub(super) fn record_failure(&self, cause: Cause, error: &str) {
         self.error_count.fetch_add(1, Ordering::Relaxed);
-        self.reachability.record_failure(error);
+        self.reachability.record_failure(cause, error);
     }
 
     /// Records why a request to the peer failed.
     pub(super) fn record_request_error(&self, error: PeerError) {
-        if matches!(error, PeerError::Failed(_) | PeerError::Refused(_)) {
+        if !matches!(error, PeerError::NoAddress | PeerError::NotReady(_)) {
             // The peer may have returned to the address in the membership.
             *lock(&self.address_change) = None;
         }
+        let is_by_proxy = matches!(error, PeerError::RefusedByProxy(_));
         match error {
             PeerError::NoAddress => self.reachability.retry_soon(),
             PeerError::NotReady(why) => self.reachability.record_not_ready(&why),
+            PeerError::NotConnected(cause, error) => self.record_failure(cause, &error),
             PeerError::Failed(error) => self.record_unreachable(&error),
-            PeerError::Refused(refusal) => {
+            PeerError::Refused(refusal) | PeerError::RefusedByProxy(refusal) => {
                 self.error_count.fetch_add(1, Ordering::Relaxed);
-                self.reachability.record_refusal(refusal);
+                self.reachability.record_refusal(refusal, is_by_proxy);
             }
         }
     }
@@ -200,8 +210,9 @@ impl Peer {
             dropped_messages: self.dropped_chunks.load(Ordering::Relaxed)
                 + sum_over_streams(MessageWriter::dropped_messages),
             is_up: self.reachability.is_up(),
-            failure_reason: self.reachability.failure_reason(),
+            failure: self.reachability.failure(),
             refusal_reason: self.reachability.refusal_reason(),
+            is_refused_by_proxy: self.reachability.is_refused_by_proxy(),
         }
     }
 

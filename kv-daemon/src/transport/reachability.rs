@@ -7,6 +7,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use kv_client::internal::connect::Cause;
 use log::{info, warn};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -47,6 +48,8 @@ struct State {
     retry_at: Option<Instant>,
     /// The reason that the peer gave for refusing this node's messages.
     refusal_reason: Option<String>,
+    /// Whether that refusal comes from a proxy in front of the peer.
+    is_refused_by_proxy: bool,
     /// Whether any attempt has succeeded.
     has_connected: bool,
     /// Set whenever this node hears from the peer. Cleared when a probe finds the peer dead.
@@ -62,7 +65,7 @@ enum LastAttempt {
     None,
     Succeeded,
     /// Holds the reason.
-    Failed(String),
+    Failed(Cause, String),
 }
 
 impl Reachability {
@@ -76,6 +79,7 @@ impl Reachability {
             attempt_started_at: Instant::now(),
             retry_at: None,
             refusal_reason: None,
+            is_refused_by_proxy: false,
             has_connected: false,
             is_presumed_alive: false,
             is_probing: false,
@@ -128,6 +132,7 @@ impl Reachability {
         state.consecutive_failures = 0;
         state.retry_at = None;
         state.refusal_reason = None;
+        state.is_refused_by_proxy = false;
         drop(state);
         self.retry_now.notify_waiters();
     }
@@ -145,31 +150,30 @@ impl Reachability {
     }
 
     /// Records that an attempt failed, or that an answer was not valid.
-    pub(super) fn record_failure(&self, error: &str) {
-        self.schedule_retry_after_failure(error, 0);
+    pub(super) fn record_failure(&self, cause: Cause, error: &str) {
+        self.schedule_retry_after_failure(cause, error, 0);
     }
 
     /// Records that the peer is running but does not accept messages, because it is still joining
     /// or is stopping.
     pub(super) fn record_not_ready(&self, why: &str) {
-        self.schedule_retry_after_failure(why, UNLOGGED_NOT_READY_ANSWERS_MAX);
+        self.schedule_retry_after_failure(Cause::Other, why, UNLOGGED_NOT_READY_ANSWERS_MAX);
     }
 
     /// Records a failure and schedules the retry. The first `unlogged_failures_max` failures in a
     /// row are not logged.
-    fn schedule_retry_after_failure(&self, error: &str, unlogged_failures_max: u32) {
+    fn schedule_retry_after_failure(&self, cause: Cause, error: &str, unlogged_failures_max: u32) {
         let mut state = lock(&self.state);
         // An outage often begins with an open connection that falls silent, which hides this cause.
-        let is_lookup = |error: &str| error.starts_with("cannot look up");
-        let has_new_cause = is_lookup(error)
-            && matches!(&state.last_attempt, LastAttempt::Failed(last) if !is_lookup(last));
+        let has_new_cause = cause == Cause::Lookup
+            && matches!(state.last_attempt, LastAttempt::Failed(last, _) if last != cause);
         if has_new_cause
             || !state.is_outage_logged && unlogged_failures_max <= state.consecutive_failures
         {
             warn!("cannot reach peer {}, retrying: {error}", state.peer_name);
             state.is_outage_logged = true;
         }
-        state.last_attempt = LastAttempt::Failed(error.to_owned());
+        state.last_attempt = LastAttempt::Failed(cause, error.to_owned());
         let wait = (BACKOFF_MIN * 2u32.saturating_pow(state.consecutive_failures)).min(BACKOFF_MAX);
         state.consecutive_failures = state.consecutive_failures.saturating_add(1).min(16);
         let wait = wait.mul_f64(state.next_jitter());
@@ -185,12 +189,13 @@ impl Reachability {
     }
 
     /// Records that the peer refuses this node's messages, with the peer's explanation.
-    pub(super) fn record_refusal(&self, refusal: String) {
+    pub(super) fn record_refusal(&self, refusal: String, is_by_proxy: bool) {
         let mut state = lock(&self.state);
         if state.refusal_reason.as_ref() != Some(&refusal) {
             warn!("peer {} refuses this node: {refusal}", state.peer_name);
         }
         state.refusal_reason = Some(refusal);
+        state.is_refused_by_proxy = is_by_proxy;
         state.retry_at = Some(Instant::now() + REFUSED_BACKOFF);
     }
 
@@ -217,20 +222,24 @@ impl Reachability {
         match lock(&self.state).last_attempt {
             LastAttempt::None => None,
             LastAttempt::Succeeded => Some(true),
-            LastAttempt::Failed(_) => Some(false),
+            LastAttempt::Failed(..) => Some(false),
         }
     }
 
     /// Why the latest attempt failed; `None` if it did not.
-    pub(super) fn failure_reason(&self) -> Option<String> {
+    pub(super) fn failure(&self) -> Option<(Cause, String)> {
         match &lock(&self.state).last_attempt {
-            LastAttempt::Failed(why) => Some(why.clone()),
+            LastAttempt::Failed(cause, why) => Some((*cause, why.clone())),
             LastAttempt::None | LastAttempt::Succeeded => None,
         }
     }
 
     pub(super) fn refusal_reason(&self) -> Option<String> {
         lock(&self.state).refusal_reason.clone()
+    }
+
+    pub(super) fn is_refused_by_proxy(&self) -> bool {
+        lock(&self.state).is_refused_by_proxy
     }
 }
 

@@ -253,7 +253,7 @@ async fn probe_peer(shared: Arc<Shared>, peer: Arc<Peer>) {
             let Err(error) = kv_client::internal::connect::connect(&address, None).await else {
                 continue;
             };
-            peer.record_unreachable(&error.message);
+            peer.record_failure(error.cause, &error.message);
             is_gone = error.is_port_closed;
             break;
         }

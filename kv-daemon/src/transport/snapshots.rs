@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::headers::{FRAMES_CONTENT_TYPE, KV_ADDRESS, insert_peer_headers, problem_detail};
-use super::http1::{OpenConnection, PeerError, full_body, open, open_to_peer};
+use super::http1::{OpenConnection, PeerError, full_body, open_to_peer, open_to_peer_at};
 use super::peer::Peer;
 use super::shared::{Shared, lock};
 
@@ -96,7 +96,7 @@ async fn send_chunks(shared: &Arc<Shared>, peer: &Arc<Peer>, queue: &BulkQueue) 
         };
         connection = None;
         *lock(&peer.address_hint) = None;
-        if matches!(error, PeerError::Failed(_)) {
+        if matches!(error, PeerError::NotConnected(..) | PeerError::Failed(_)) {
             peer.dropped_chunks.fetch_add(1, Ordering::Relaxed);
         }
         peer.record_request_error(error);
@@ -116,9 +116,7 @@ async fn send_chunk(
         _ => {
             let hint = chunk.body.side().and_then(|_| lock(&peer.address_hint).clone());
             kept_connection.insert(match hint {
-                Some(address) => {
-                    open(address, shared.config.tls.as_deref()).await.map_err(PeerError::Failed)?
-                }
+                Some(address) => open_to_peer_at(shared, address).await?,
                 None => open_to_peer(shared, peer).await?,
             })
         }

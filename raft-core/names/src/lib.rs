@@ -18,6 +18,7 @@ const ADDRESS_AGE_MAX: Duration = Duration::from_secs(3600);
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(5);
 /// Also limits the threads.
 const HOSTS_MAX: usize = 4096;
+const FAILURE_PREFIX: &str = "cannot look up";
 
 static HOSTS: Mutex<BTreeMap<String, Host>> = Mutex::new(BTreeMap::new());
 
@@ -85,22 +86,31 @@ pub fn has_moved(address: &str, peer: SocketAddr) -> bool {
 }
 
 /// Why the last lookup of `host:port` has failed. An address that is still in use may be out of date then.
-/// Why the last lookup of `host:port` has failed, if it has.
 pub fn last_failure(address: &str) -> Option<String> {
     let why = hosts().get(address.rsplit_once(':')?.0)?.failure.clone()?;
-    Some(format!("cannot look up {address}: {why}"))
+    Some(failure_message(address, &why))
 }
 
 /// For a caller that cannot wait any longer.
 pub fn timeout_message(address: &str) -> String {
-    format!("cannot look up {address}: the name server has not answered yet")
+    failure_message(address, "the name server has not answered yet")
+}
+
+/// The message for every failed lookup.
+pub fn failure_message(address: &str, why: &str) -> String {
+    format!("{FAILURE_PREFIX} {address}: {why}")
+}
+
+/// Whether `text` holds a [`failure_message`]. For public interfaces whose errors are only text.
+pub fn is_failure_message(text: &str) -> bool {
+    text.contains(FAILURE_PREFIX)
 }
 
 fn ask(address: &str, asked_at: Instant, age_max: Duration, can_wait: bool) -> Option<Found> {
     if let Ok(numeric) = address.parse() {
         return Some(Ok(vec![numeric]));
     }
-    let failure = |why: &str| Some(Err(format!("cannot look up {address}: {why}")));
+    let failure = |why: &str| Some(Err(failure_message(address, why)));
     let Some((name, Ok(port))) = address.rsplit_once(':').map(|it| (it.0, it.1.parse())) else {
         return failure("it is not host:port");
     };

@@ -125,7 +125,7 @@ impl Change {
         match (&self.request, input) {
             (Add { address, .. } | Move(_, address), ChangeInput::Hello(Err(why))) => {
                 // Transports report their failures as text.
-                Err(ChangeError::NoAnswer(match why.contains("cannot look up") {
+                Err(ChangeError::NoAnswer(match raft_kv_names::is_failure_message(&why) {
                     true => format!(
                         "{why}. Check the name. If it is new, try again in half a minute, because \
                          name servers remember that it did not exist"

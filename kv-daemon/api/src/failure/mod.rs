@@ -215,6 +215,24 @@ pub const DAMAGED_VALUE: &str = "a value is damaged on this node, and no member 
 /// How the message for [`Reason::PartOfStore`] begins.
 pub const SEVERAL_CLUSTERS: &str = "This store has several clusters";
 
+const SPANNING_KEYS: &str = "the keys span the clusters";
+
+/// The message in etcd's API for a request whose keys are spread over these clusters. No status code
+/// tells this failure from others, so clients know it by its beginning.
+pub fn spanning_keys_message<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> String {
+    let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
+    let names = if names.is_empty() { "of this store" } else { &names };
+    format!(
+        "{SPANNING_KEYS} {names}; give them a prefix with a {{tag}}. Outside of a \
+         transaction, a range can also be read or deleted with the metadata `scatter: true`"
+    )
+}
+
+/// Whether `message` is a [`spanning_keys_message`].
+pub fn is_spanning_keys_message(message: &str) -> bool {
+    message.starts_with(SPANNING_KEYS)
+}
+
 impl Reason {
     /// Creates a [`Reason::Invalid`]. `why` states the rule that the request breaks.
     pub fn invalid(why: impl Into<String>) -> Reason {

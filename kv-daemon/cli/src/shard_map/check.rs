@@ -15,8 +15,6 @@ use crate::output::{self, Table};
 use crate::session::Session;
 use crate::survey::{Cluster, Node};
 
-const SAME_PLAN_TEXT: &str = "same plan; slots are moving";
-
 pub async fn check(session: &Session) -> Result<(), CliError> {
     let first_fetched_map = super::load_map(session, None).await?;
     let clusters = Cluster::all_of(session, &first_fetched_map);
@@ -36,18 +34,19 @@ pub async fn check(session: &Session) -> Result<(), CliError> {
     let mut nodes_json = Vec::new();
     let mut mismatch_count = 0;
     for ((cluster, Node { url: server, .. }), fetch_result) in nodes.iter().zip(&node_maps) {
-        let verdict = match fetch_result {
-            Ok(node_map) if node_map == newest => "same".to_owned(),
+        let (agrees, verdict) = match fetch_result {
+            Ok(node_map) if node_map == newest => (true, "same".to_owned()),
             Ok(node_map) if node_map.epoch() == newest.epoch() => {
-                "differs, with the same epoch".to_owned()
+                (false, "differs, with the same epoch".to_owned())
             }
-            Ok(node_map) if has_same_plan(node_map, newest) => SAME_PLAN_TEXT.to_owned(),
+            Ok(node_map) if has_same_plan(node_map, newest) => {
+                (true, "same plan; slots are moving".to_owned())
+            }
             Ok(node_map) => {
-                format!("outdated; {} slots have moved since", node_map.diff(newest).len())
+                (false, format!("outdated; {} slots have moved since", node_map.diff(newest).len()))
             }
-            Err(why) => why.clone(),
+            Err(why) => (false, why.clone()),
         };
-        let agrees = verdict == "same" || verdict == SAME_PLAN_TEXT;
         mismatch_count += usize::from(!agrees);
         let epoch = fetch_result.as_ref().ok().map(ShardMap::epoch);
         nodes_json.push(json!({

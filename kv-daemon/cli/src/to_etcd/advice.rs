@@ -3,6 +3,7 @@
 //! Without an endpoint, `etcdctl` talks to port 2379, where raft-kv may listen. So every command names one.
 
 use kv_client::ServerUrl;
+use kv_client::internal::tls_errors::is_handshake_failure;
 use kv_proto::status::Status;
 
 use crate::args::DestTlsArgs;
@@ -21,7 +22,7 @@ pub fn quota_bytes(key_count: u64, bytes: u64) -> u64 {
 
 /// Explains a failed connection in the terms of this command.
 pub fn for_connection(why: &str) -> String {
-    if why.contains("HandshakeFailure") {
+    if is_handshake_failure(why) {
         return format!(
             "{why}. That happens with etcd's --auto-tls, whose key has the curve P-521, which raft-kv \
              does not support: give etcd a --cert-file and a --key-file with RSA, P-256 or P-384"

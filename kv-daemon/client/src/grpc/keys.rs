@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use kv_api::failure::is_spanning_keys_message;
 use kv_api::headers::{CLUSTER_ID, cluster_id_value};
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{Expiry, ReadLevel, Record};
@@ -194,7 +195,7 @@ async fn call_with_retries<R: Message>(
         let can_fail_over = 1 < servers.list().len();
         let call = CallAttempt { client, server, cluster, deadline, can_fail_over };
         match call.run(method, request, request_kind).await {
-            Err(Error::Unavailable(_)) if last_error.contains(tls_errors::PREFIX) => {}
+            Err(Error::Unavailable(_)) if tls_errors::is_failure_message(&last_error) => {}
             Err(Error::Unavailable(error)) => last_error = format!("{server}: {error}"),
             result => return result.inspect(|_| client.on_served(server)),
         }
@@ -343,5 +344,5 @@ fn unexpected_response() -> Error {
 
 /// Whether a range was refused because its keys are in several clusters, which only HTTP can cover.
 pub fn spans_clusters(error: &Error) -> bool {
-    matches!(error, Error::InvalidRequest(it) if it.title.starts_with("the keys span the clusters"))
+    matches!(error, Error::InvalidRequest(it) if is_spanning_keys_message(&it.title))
 }

@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
 use kv_api::headers::{ANOTHER_CLUSTER, CLUSTER, CUT_OFF, EPOCH, OWN_PART, REVISION, SERVED_BY};
 use kv_api::json::parse_event;
+use kv_api::json::ttl::is_ttl_refusal;
 use kv_api::json::ttl::parse_ttl;
 use kv_api::transaction::routing_key;
 use kv_api::url::{ServerUrl, push_param};
@@ -165,7 +166,7 @@ impl ClusterWatch {
                 )),
                 EndReason::Fatal(Error::InvalidRequest(it))
                     if self.wants_ttls
-                        && it.detail.contains("`ttl`")
+                        && is_ttl_refusal(&it.detail)
                         && self.context.wants.behalf.is_none() =>
                 {
                     self.wants_ttls = false;

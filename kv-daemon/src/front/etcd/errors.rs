@@ -1,7 +1,9 @@
 //! Converts each failure to the status code and message that etcd clients expect.
 
 use carp::ClusterName;
-use kv_api::failure::{DAMAGED_VALUE, Failure, Outcome, Reason, SEVERAL_CLUSTERS};
+use kv_api::failure::{
+    DAMAGED_VALUE, Failure, Outcome, Reason, SEVERAL_CLUSTERS, spanning_keys_message,
+};
 use kv_proto::status::{Code, Status};
 use kv_service::admin::{AdminError, Class, Refusal};
 
@@ -122,13 +124,7 @@ pub fn status_from_admin(error: AdminError) -> Status {
 
 /// The error for a request whose keys are spread over these clusters.
 pub fn several_clusters_error<'a>(clusters: impl Iterator<Item = &'a ClusterName>) -> Status {
-    let names = clusters.map(ClusterName::as_str).collect::<Vec<_>>().join(", ");
-    let names = if names.is_empty() { "of this store" } else { &names };
-    let why = format!(
-        "the keys span the clusters {names}; give them a prefix with a {{tag}}. Outside of a \
-         transaction, a range can also be read or deleted with the metadata `scatter: true`"
-    );
-    Status::new(Code::FailedPrecondition, why)
+    Status::new(Code::FailedPrecondition, spanning_keys_message(clusters))
 }
 
 /// The error for an answer whose type does not match the request. This node does not panic in that

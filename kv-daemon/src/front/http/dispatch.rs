@@ -36,6 +36,7 @@ use crate::node::access::client::Client;
 use crate::node::access::{Denied, Exemption, Role, Sender};
 use crate::node::admin::upgrade::OWN_ACCORD;
 use crate::node::observe::status::missing_members;
+use crate::sharding::remote::RelayKind;
 use crate::sharding::remote::{NOT_IN_MAP, WRITTEN_IN};
 use crate::sharding::written_in::WrittenIn;
 use crate::telemetry::load::Source;
@@ -321,9 +322,14 @@ fn dispatch<'a>(
     if let Some(name) = cluster {
         context.names_cluster = !relay::is_for_owner(headers);
         let request = relay::request_for_cluster(route, method, path, query);
-        if let Some(response) = relay::to_cluster(&context, &name, request)? {
-            return Ok(match route.path {
-                "/watch" => super::watch::of_other_cluster(context, response),
+        let kind = match route.path {
+            "/watch" => RelayKind::Watch,
+            "/kv" | "/undo" => RelayKind::Range,
+            _ => RelayKind::Other,
+        };
+        if let Some(response) = relay::to_cluster(&context, &name, request, kind)? {
+            return Ok(match kind {
+                RelayKind::Watch => super::watch::of_other_cluster(context, response),
                 _ => response,
             });
         }

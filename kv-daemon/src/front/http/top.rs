@@ -13,6 +13,7 @@ use super::reply::Response;
 use super::request::{HttpError, RequestContext};
 use super::sharding::relay;
 use crate::node::admin::top::{of_other_members, report_in};
+use crate::sharding::remote::RelayKind;
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 
@@ -29,7 +30,9 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
         // Each of its addresses gets a share of the time.
         let ms = (time.as_millis() / cluster.urls.len().max(1) as u128).max(1);
         let request = HttpRequest::get(format!("/top?cluster={}&timeout={ms}ms", cluster.id));
-        let relayed = relay::to_cluster(&context, cluster.id.as_str(), request).ok().flatten();
+        let relayed = relay::to_cluster(&context, cluster.id.as_str(), request, RelayKind::Other)
+            .ok()
+            .flatten();
         let answer = timeout_at(deadline.into(), async move {
             let (head, body) = relayed?.await.ok()?.into_parts();
             Some((

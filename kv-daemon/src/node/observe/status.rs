@@ -249,7 +249,8 @@ fn explain_no_leader(node: &KvNode, raft: &RunningRaft, status: &NodeStatus) -> 
     }
     let has_majority =
         failure_tolerance(&status.core.membership, &member_statuses(node, raft)).is_some();
-    let has_proxy = peer_problems.iter().any(|it| it.contains("): a proxy "));
+    let is_member = |id| status.core.membership.member(id).is_some();
+    let has_proxy = raft.peers.stats().iter().any(|it| it.is_refused_by_proxy && is_member(it.id));
     let advice = match has_majority || has_proxy {
         true => String::new(),
         false => format!(

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use carp::{ClusterName, Member, Ownership};
 use futures_util::future::try_join_all;
 use kv_api::failure::{Failure, Outcome, Reason};
+use kv_api::json::ttl::ttl_refusal;
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{LIST_ITEMS_MAX, ListQuery, ListResult, ReadLevel};
 use kv_api::transaction::routing_key;
@@ -417,8 +418,7 @@ impl<'a> Scatter<'a> {
             }
         };
         if wants_ttls && ttls.len() != page.items.len() {
-            let why = format!("`ttl` needs release 0.8.0 in cluster {}: upgrade it", member.id);
-            return Err(Reason::invalid(why).into());
+            return Err(ttl_refusal(Some(&member.id)).into());
         }
         Ok((page, ttls))
     }

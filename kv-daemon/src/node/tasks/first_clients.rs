@@ -1,11 +1,11 @@
 //! Lets clients in once a restarted node can serve them, or has a lasting reason to tell them.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_api::failure::Unready;
+use kv_client::internal::connect::Cause;
 use kv_service::call::readiness::Purpose;
 use raft_core::cluster::Restraint;
 
@@ -58,7 +58,6 @@ pub async fn run(node: Arc<KvNode>, election_timeout: Duration) {
 fn lacks_majority(raft: &RunningRaft) -> bool {
     let (status, peers) = (raft.status(), raft.peers.stats());
     let voters = status.core.membership.voters();
-    let refused = Some(ErrorKind::ConnectionRefused.to_string());
-    let down = peers.iter().filter(|it| it.failure_reason == refused && voters.contains(&it.id));
-    voters.len() <= 2 * down.count()
+    let down = peers.iter().filter(|it| matches!(it.failure, Some((Cause::ConnectionRefused, _))));
+    voters.len() <= 2 * down.filter(|it| voters.contains(&it.id)).count()
 }

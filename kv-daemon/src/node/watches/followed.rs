@@ -12,6 +12,7 @@ use hyper::HeaderMap;
 use kv_api::failure::{Denial, Reason};
 use kv_api::headers::{ANOTHER_CLUSTER, STORE_ID};
 use kv_api::json::rights::Modes;
+use kv_api::json::ttl::{is_ttl_refusal, ttl_refusal};
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{Event, EventId};
 use kv_api::transaction::routing_key;
@@ -213,8 +214,8 @@ impl FollowedWatch {
             Some(Error::Compacted | Error::TooLarge(_)) => return too_old(),
             // A cluster was restored, so the client has to read the keys again.
             Some(Error::InvalidRequest(it)) if it.kind == ANOTHER_CLUSTER => return too_old(),
-            Some(Error::InvalidRequest(it)) if it.detail.contains("`ttl`") => {
-                return Reason::invalid("`ttl` needs release 0.8.0 in all clusters: upgrade them");
+            Some(Error::InvalidRequest(it)) if is_ttl_refusal(&it.detail) => {
+                return ttl_refusal(None);
             }
             Some(Error::InvalidRequest(it)) => {
                 return Reason::invalid(it.detail.trim_end_matches('.'));

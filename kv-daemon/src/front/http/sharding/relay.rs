@@ -26,7 +26,7 @@ use crate::front::http::request::{HttpError, RequestContext, bad_param};
 use crate::front::http::routes::{ResponseFuture, Route};
 use crate::front::http::watch::LAST_EVENT_ID;
 use crate::sharding::read_details::LAST_CONTACT;
-use crate::sharding::remote::{FOR_OWNER, NOT_IN_MAP};
+use crate::sharding::remote::{FOR_OWNER, NOT_IN_MAP, RelayKind};
 
 pub fn is_for_owner(headers: &HeaderMap) -> bool {
     headers.contains_key(&FOR_OWNER)
@@ -83,7 +83,7 @@ pub fn to_owner<'a>(
         moved.owner.as_str().as_bytes(),
     );
     request.headers.insert(&FOR_OWNER, 1.into());
-    to_cluster(context, moved.owner.as_str(), request)
+    to_cluster(context, moved.owner.as_str(), request, RelayKind::Other)
 }
 
 /// Passes the request on to the cluster `name`. `None` if that is this cluster.
@@ -91,6 +91,7 @@ pub fn to_cluster<'a>(
     context: &RequestContext<'a>,
     name: &str,
     mut request: HttpRequest,
+    kind: RelayKind,
 ) -> Result<Option<ResponseFuture<'a>>, HttpError> {
     // Only nodes send this header. A copy answers for itself only to a client that has come to it.
     let is_from_node = context.headers.contains_key(&CLUSTER);
@@ -132,9 +133,11 @@ pub fn to_cluster<'a>(
     Ok(Some(Box::pin(async move {
         let (is_write, is_for_owner) = (!request.method.is_safe(), is_for_owner(&request.headers));
         let (head, body) =
-            remote.relay(&member, (&user, request), deadline).await.map_err(|outcome| Failure {
-                reason: Reason::Unreachable { cluster: member.id },
-                outcome: is_write.then_some(outcome),
+            remote.relay(&member, (&user, request), kind, deadline).await.map_err(|outcome| {
+                Failure {
+                    reason: Reason::Unreachable { cluster: member.id },
+                    outcome: is_write.then_some(outcome),
+                }
             })?;
         if is_for_owner && is_part_from_old_node(&head.headers) {
             return Err(Reason::Moving.into());

@@ -127,7 +127,7 @@ fn describe_problem(
     if refusal.is_some() || reachable != Some(false) {
         return refusal;
     }
-    let failure = connection.and_then(|connection| connection.failure_reason.clone());
+    let failure = connection.and_then(|connection| connection.failure.clone()).map(|(_, why)| why);
     let silence = long_silence.map(|silence| format!("silent for {} s", silence.as_secs()));
     let reasons: Vec<String> = failure.into_iter().chain(silence).collect();
     Some(reasons.join(", "))
