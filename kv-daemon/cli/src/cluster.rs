@@ -275,7 +275,7 @@ pub async fn discover_clusters(session: &Session) -> Result<Vec<Cluster>, CliErr
         Ok(None) => Ok(vec![Cluster::given(session)]),
         Err(Error::Denied(_)) if has_no_map(session).await => Ok(vec![Cluster::given(session)]),
         Err(error) => {
-            let CliError { code, message } = error.into();
+            let CliError { code, message, .. } = error.into();
             Err(CliError::new(code, format!("cannot find out which clusters there are: {message}")))
         }
     }

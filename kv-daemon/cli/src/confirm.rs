@@ -101,7 +101,7 @@ async fn first_key(client: &Client, options: ListOptions) -> Result<Option<Bytes
 }
 
 fn cannot_tell(prefix: &[u8], error: Error) -> CliError {
-    let CliError { code, message } = error.into();
+    let CliError { code, message, .. } = error.into();
     let what =
         format!("cannot tell which names begin with `{}` (--yes takes them all)", escaped(prefix));
     CliError::new(code, format!("{what}, so nothing was changed: {message}"))

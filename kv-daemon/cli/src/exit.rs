@@ -31,12 +31,14 @@ pub struct CliError {
     pub code: u8,
     /// The message for the user; empty if the command has already printed everything.
     pub message: String,
+    /// Whether the cause is a full disk or an exhausted disk quota on this machine.
+    pub is_disk_full: bool,
 }
 
 impl CliError {
     /// An error with a code and a message.
     pub fn new(code: u8, message: impl Into<String>) -> CliError {
-        CliError { code, message: message.into() }
+        CliError { code, message: message.into(), is_disk_full: false }
     }
 
     /// An error with the generic exit code `FAILURE`.
@@ -47,6 +49,11 @@ impl CliError {
     /// An error about the file or directory at `path`.
     pub fn file(path: &Path, error: impl Display) -> CliError {
         CliError::other(format!("{}: {error}", path.display()))
+    }
+
+    /// Like [`CliError::file`], for a change of the file or directory, which needs room.
+    pub fn write(path: &Path, error: io::Error) -> CliError {
+        CliError { is_disk_full: is_disk_full(&error), ..CliError::file(path, error) }
     }
 
     /// Wraps an error from a library, with the exit code `FAILURE`.
@@ -105,8 +112,13 @@ impl From<Error> for CliError {
 impl From<io::Error> for CliError {
     /// Reports a failure to write to stdout. For other IO errors, use [`CliError::file`] instead.
     fn from(error: io::Error) -> CliError {
-        CliError::other(format!("cannot write the output: {error}"))
+        let message = format!("cannot write the output: {error}");
+        CliError { is_disk_full: is_disk_full(&error), ..CliError::other(message) }
     }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ pub async fn print_keys(
 }
 
 fn incomplete(error: Error) -> CliError {
-    let CliError { code, message } = match error {
+    let CliError { code, message, .. } = match error {
         Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::other(
             "the history no longer reaches back to its start; try again, and write it to a file if \
              its reader is slow",

@@ -60,11 +60,12 @@ pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
     let mut etcd = Etcd::connect(url, args.tls, advice, session.client.settings().timeout).await?;
     etcd.require_empty().await?;
     etcd.require_compacted(found.last_revision).await?;
-    let copied =
-        copy(&store, &mut etcd, bytes_max).await.map_err(|CliError { code, message }| {
+    let copied = copy(&store, &mut etcd, bytes_max).await.map_err(
+        |CliError { code, message, .. }| {
             let advice = etcd.advice.to_empty();
             CliError::new(code, format!("the copy is incomplete: {message}; {advice}"))
-        })?;
+        },
+    )?;
     session.print_note(format!("copied {}", copied.describe()));
     Ok(())
 }

@@ -131,7 +131,7 @@ fn checked_size(size: u64) -> io::Result<u64> {
 }
 
 fn incomplete(error: Error) -> CliError {
-    let CliError { code, message } = match error {
+    let CliError { code, message, .. } = match error {
         Error::ConditionFailed { .. } => {
             CliError::other("the connection broke, and the key has changed; read it again")
         }

@@ -301,7 +301,7 @@ pub fn why_left(item: &UndoItem) -> Option<&'static str> {
 }
 
 fn explain(revision: &str, error: Error) -> CliError {
-    let CliError { code, message } = match error {
+    let CliError { code, message, .. } = match error {
         Error::InvalidRequest(problem) if problem.kind == "compacted" => CliError::new(
             FAILURE,
             match revision.contains(',') {

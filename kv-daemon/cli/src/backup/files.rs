@@ -74,7 +74,7 @@ struct ListedFile {
 pub fn prepare_dir(dir: &Path) -> Result<(), CliError> {
     remove_abandoned(dir);
     let written = tempfile::tempfile_in(dir).and_then(|mut file| file.write_all(&[0]));
-    written.map_err(|error| CliError::file(dir, error))
+    written.map_err(|error| CliError::write(dir, error))
 }
 
 /// Downloads all backups at once, because a node gives up on a client that does not read.
@@ -87,7 +87,7 @@ pub async fn download(
     let receive = async |mut backup: BegunBackup| {
         let mut file = create_unfinished(dir)?;
         while let Some(bytes) = backup.next_chunk().await? {
-            file.write_all(&bytes).map_err(|error| CliError::file(dir, error))?;
+            file.write_all(&bytes).map_err(|error| CliError::write(dir, error))?;
             total_bytes.set(total_bytes.get() + bytes.len() as u64);
             session.show_progress(&format!("{} MiB", total_bytes.get() >> 20));
         }
@@ -96,7 +96,7 @@ pub async fn download(
     let received = try_join_all(begun.into_iter().map(receive)).await;
     session.show_progress("");
     let check = |(backup, file): (BegunBackup, NamedTempFile)| {
-        file.as_file().sync_all().map_err(|error| CliError::file(dir, error))?;
+        file.as_file().sync_all().map_err(|error| CliError::write(dir, error))?;
         let pause_ms = backup.pause.map(|pause| pause.as_millis() as u64 + 1);
         Ok(Download {
             cluster: backup.cluster,
@@ -133,7 +133,7 @@ pub fn store(
     let text = serde_json::to_string_pretty(&manifest).map_err(|it| CliError::file(path, it))?;
     let written =
         writeln!(manifest_file, "{text}").and_then(|()| manifest_file.as_file().sync_all());
-    written.map_err(|error| CliError::file(path, error))?;
+    written.map_err(|error| CliError::write(path, error))?;
     let previous = keep_previous_set(path, &manifest);
     let mut files = Vec::new();
     for (download, listed) in downloads.into_iter().zip(manifest.files) {
@@ -256,7 +256,7 @@ impl Part {
 
 pub fn create_dir(dir: &Path) -> Result<(), CliError> {
     let result = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    result.map_err(|error| CliError::file(dir, error))
+    result.map_err(|error| CliError::write(dir, error))
 }
 
 pub fn dir_of(path: &Path) -> &Path {
@@ -280,7 +280,7 @@ fn open(path: &Path) -> Result<BufReader<File>, CliError> {
 fn create_unfinished(dir: &Path) -> Result<NamedTempFile, CliError> {
     let _postponed = interrupt::postpone();
     let file = NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, dir);
-    let file = file.map_err(|it| CliError::file(dir, it))?;
+    let file = file.map_err(|it| CliError::write(dir, it))?;
     interrupt::remove_if_interrupted(file.path());
     // Some file systems have no locks.
     let _ = file.as_file().lock();
@@ -311,5 +311,5 @@ fn remove_abandoned(dir: &Path) {
 /// Renames a file and syncs its directory, so that the new name survives a power loss.
 fn rename_durably(file: NamedTempFile, to: &Path) -> Result<(), CliError> {
     let renamed = file.persist(to).map_err(io::Error::from);
-    renamed.and_then(|_| File::open(dir_of(to))?.sync_all()).map_err(|it| CliError::file(to, it))
+    renamed.and_then(|_| File::open(dir_of(to))?.sync_all()).map_err(|it| CliError::write(to, it))
 }

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kv_service::backup::BackupInfo;
-use rustix::io::Errno;
 
 use super::files::{self, Backup, Download};
 use super::moment::BegunBackup;
@@ -49,9 +48,7 @@ pub async fn run(
 }
 
 fn explain_full_disk(dir: &Path, error: CliError) -> CliError {
-    let is_full =
-        [Errno::NOSPC, Errno::DQUOT].iter().any(|it| error.message.contains(&it.to_string()));
-    match is_full.then(|| catalog::describe_leftovers(dir)).flatten() {
+    match error.is_disk_full.then(|| catalog::describe_leftovers(dir)).flatten() {
         Some(leftovers) => CliError::new(error.code, format!("{}; {leftovers}", error.message)),
         None => error,
     }
@@ -168,7 +165,7 @@ fn dir_name(cluster: &str) -> String {
 
 fn remove(path: &Path) -> Result<(), CliError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(CliError::file(path, error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(CliError::write(path, error)),
         _ => Ok(()),
     }
 }

@@ -475,6 +475,6 @@ fn condition(key: &Bytes, (field, relation, number): Guess) -> Compare {
     compare(key, field, relation, number)
 }
 
-pub fn append(CliError { code, message }: CliError, remark: &str) -> CliError {
+pub fn append(CliError { code, message, .. }: CliError, remark: &str) -> CliError {
     CliError::new(code, format!("{}; {remark}", message.trim_end_matches('.')))
 }

@@ -200,7 +200,7 @@ impl Remote {
                 format!("no answer: {why} (large values may need a longer --timeout)")
             }
             _ => {
-                let CliError { code, message } = error.into();
+                let CliError { code, message, .. } = error.into();
                 return CliError::new(code, with_side(&message)).into();
             }
         };
