@@ -6,7 +6,7 @@
 //! until [`Handle::finish_upgrade`](crate::node::Handle::finish_upgrade) raises the level.
 //!
 //! ```
-//! use crate::prelude::*;
+//! use raft_core::prelude::*;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]

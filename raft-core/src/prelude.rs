@@ -1,4 +1,4 @@
-//! What most programs need: `use crate::prelude::*;`.
+//! What most programs need: `use raft_core::prelude::*;`.
 
 pub use bytes::Bytes;
 

@@ -2,7 +2,7 @@
 //! [`TypedState`](crate::TypedState) turns both on with [`SESSIONS`](crate::TypedState::SESSIONS).
 //!
 //! ```
-//! use crate::prelude::*;
+//! use raft_core::prelude::*;
 //! use std::time::SystemTime;
 //!
 //! #[derive(Default, serde::Serialize, serde::Deserialize)]

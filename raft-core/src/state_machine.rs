@@ -31,7 +31,7 @@ pub(crate) const STACK_BYTES: usize = 64 << 20;
 /// The replicated state, with commands as bytes and snapshots in pieces.
 ///
 /// ```
-/// use crate::prelude::*;
+/// use raft_core::prelude::*;
 ///
 /// #[derive(Default)]
 /// struct WordList(Vec<Bytes>);

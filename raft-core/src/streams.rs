@@ -4,8 +4,8 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use crate::prelude::*;
-//! use crate::streams::{SnapshotLoader, write_snapshot};
+//! use raft_core::prelude::*;
+//! use raft_core::streams::{SnapshotLoader, write_snapshot};
 //!
 //! #[derive(Default)]
 //! struct Journal {

@@ -1,7 +1,7 @@
 //! What [`Client::transaction`](crate::Client::transaction) takes and returns.
 //!
 //! ```no_run
-//! use crate::transaction::{
+//! use kv_client::transaction::{
 //!     Command, Compare, KeyOrRange, Operation, Predicate, Relation, TransactionResult,
 //! };
 //! use kv_client::{Client, Error};

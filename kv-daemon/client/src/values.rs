@@ -35,7 +35,7 @@ impl Client {
     /// missing key. The key keeps its lease or time to live.
     ///
     /// ```no_run
-    /// # async fn visit(client: &crate::Client) -> Result<u64, crate::Error> {
+    /// # async fn visit(client: &kv_client::Client) -> Result<u64, kv_client::Error> {
     /// client.update(b"visits", |count: Option<u64>| count.unwrap_or(0) + 1).await
     /// # }
     /// ```

@@ -41,15 +41,15 @@
 //!
 //! ```
 //! use bytes::Bytes;
-//! use crate::config::Config;
-//! use crate::membership::{Member, Membership};
-//! use crate::proposals::Outcome;
-//! use crate::replica::{Input, Replica};
-//! use crate::types::{
+//! use raft_core::config::Config;
+//! use raft_core::membership::{Member, Membership};
+//! use raft_core::proposals::Outcome;
+//! use raft_core::replica::{Input, Replica};
+//! use raft_core::types::{
 //!     Entry, HardState, Index, LogPosition, NodeId, Payload, ProposalId, Term, Time,
 //! };
-//! use crate::write::RecoveredState;
-//! # use crate::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
+//! use raft_core::write::RecoveredState;
+//! # use raft_core::state_machine::{Malformed, RestoreStep, SnapshotSource, StateMachine};
 //! # #[derive(Default)]
 //! # struct Words(Vec<Bytes>);
 //! # impl StateMachine for Words {

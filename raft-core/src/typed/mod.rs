@@ -49,7 +49,7 @@ const STATE_LEVELS_MAX: u32 = 16_384;
 /// A replicated state with its own commands and replies.
 ///
 /// ```
-/// use crate::prelude::*;
+/// use raft_core::prelude::*;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Default, Serialize, Deserialize)]

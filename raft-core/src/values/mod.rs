@@ -6,8 +6,8 @@
 //! replaces a damaged one with the copy of a peer.
 //!
 //! ```
-//! use crate::prelude::*;
-//! use crate::values::{ValueId, ValueStore};
+//! use raft_core::prelude::*;
+//! use raft_core::values::{ValueId, ValueStore};
 //!
 //! struct Album {
 //!     values: ValueStore,

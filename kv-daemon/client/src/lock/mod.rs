@@ -67,9 +67,9 @@ impl Lock {
     /// gives the lock up. This condition guards a transaction in the same cluster:
     ///
     /// ```
-    /// use crate::transaction::{Compare, KeyOrRange, Predicate, RecordField, Relation};
+    /// use kv_client::transaction::{Compare, KeyOrRange, Predicate, RecordField, Relation};
     ///
-    /// fn is_held(lock: &crate::Lock) -> Compare {
+    /// fn is_held(lock: &kv_client::Lock) -> Compare {
     ///     let predicate = Predicate::Number(RecordField::ModRevision, Relation::Equal, lock.fence());
     ///     Compare { keys: KeyOrRange::One(lock.key().to_owned().into()), predicate }
     /// }

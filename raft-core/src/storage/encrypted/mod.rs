@@ -43,10 +43,10 @@ pub const SECRET_BYTES_MIN: usize = 32;
 /// ```
 /// use std::sync::Arc;
 ///
-/// use crate::node::random_bits;
-/// use super::disk::FileDisk;
-/// use super::encrypted::EncryptedDisk;
-/// use super::meta::DataDir;
+/// use raft_core::node::random_bits;
+/// use raft_core::storage::disk::FileDisk;
+/// use raft_core::storage::encrypted::EncryptedDisk;
+/// use raft_core::storage::meta::DataDir;
 ///
 /// # let (path, secret) = (tempfile::tempdir()?, [7; 32]);
 /// let files = Arc::new(FileDisk::open(path.path())?);

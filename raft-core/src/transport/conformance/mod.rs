@@ -2,7 +2,7 @@
 //! transport:
 //!
 //! ```
-//! use super::{TcpTransport, conformance};
+//! use raft_core::transport::{TcpTransport, conformance};
 //!
 //! let bind = || TcpTransport::bind("127.0.0.1:0").expect("a free port");
 //! conformance::check_member_transport(bind)?;

@@ -39,7 +39,7 @@ pub use self::tls::Tls;
 /// Connects the members of a cluster over TCP.
 ///
 /// ```
-/// use crate::prelude::*;
+/// use raft_core::prelude::*;
 ///
 /// // On one machine. Port 0 is any free port.
 /// let local = TcpTransport::bind("127.0.0.1:0")?;
