@@ -439,6 +439,9 @@ mod tests {
             (Reason::Removed { others: Vec::new() }, 503, "removed"),
             (Reason::KeyNotFound, 400, "invalid"),
             (Reason::DuplicateKey { key: "a".into() }, 400, "invalid"),
+            (Reason::RangeNeedsTag, 400, "several-clusters"),
+            (Reason::Unready(Unready::Floor), 503, "restoring"),
+            (Reason::Unready(Unready::Tokens), 503, "no-leader"),
         ];
         // Check that `rows` has every variant of `Reason`. To get their names, parse an unknown
         // variant: serde's error message then lists all variants, each in backticks.

@@ -134,7 +134,7 @@ fn recover(damaged: &Directory, good: &Directory, keys: &Keys) -> Checked {
     let remains = sources.remains(false).map_err(text)?;
     let summary = remains.summary();
     remains.restore(&mut state, |_, _| String::new()).map_err(text)?;
-    expect_failure(contents(&state), "a value is damaged")?;
+    expect_failure(contents(&state), "DamagedValue")?;
     Sources::of(&nodes).map_err(text)?.replace_damaged_values(&state);
     let new = Directory::default();
     let disk = new.open().map_err(text)?;
