@@ -234,6 +234,12 @@ pub fn is_spanning_keys_message(message: &str) -> bool {
 }
 
 impl Reason {
+    /// Decodes the message of a [`Reason::PartOfStore`] that another node has sent.
+    pub fn decode_part_of_store(message: &str) -> Option<Reason> {
+        let advice = message.strip_prefix(SEVERAL_CLUSTERS)?.strip_prefix(", ")?;
+        Some(Reason::PartOfStore { advice: advice.to_owned() })
+    }
+
     /// Creates a [`Reason::Invalid`]. `why` states the rule that the request breaks.
     pub fn invalid(why: impl Into<String>) -> Reason {
         Reason::Invalid { why: why.into() }

@@ -29,9 +29,6 @@ pub(super) fn decode(reason: Reason) -> Reason {
         why if let Some(Ok(denial)) = why.strip_prefix(DENIED).map(serde_json::from_str) => {
             Reason::Denied(denial)
         }
-        why if let Some((SEVERAL_CLUSTERS, advice)) = why.split_once(", ") => {
-            Reason::PartOfStore { advice: advice.to_owned() }
-        }
-        _ => reason,
+        why => Reason::decode_part_of_store(why).unwrap_or(reason),
     }
 }

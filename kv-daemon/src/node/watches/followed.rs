@@ -218,7 +218,8 @@ impl FollowedWatch {
                 return ttl_refusal(None);
             }
             Some(Error::InvalidRequest(it)) => {
-                return Reason::invalid(it.detail.trim_end_matches('.'));
+                let why = it.detail.trim_end_matches('.');
+                return Reason::decode_part_of_store(why).unwrap_or_else(|| Reason::invalid(why));
             }
             Some(Error::Denied(it)) if it.status == 401 => return Denial::UnknownToken.into(),
             Some(Error::Denied(it)) => return Denial::Forbidden(it.detail).into(),
