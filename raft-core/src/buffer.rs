@@ -10,7 +10,7 @@ use bytes::Bytes;
 /// Copies these bytes into a new buffer that is no larger than needed.
 ///
 /// ```
-/// let command = raft_core::buffer::from_slice(b"color=blue");
+/// let command = raft_core::internal::buffer::from_slice(b"color=blue");
 /// assert_eq!(command, "color=blue");
 /// ```
 pub fn from_slice(bytes: &[u8]) -> Bytes {
