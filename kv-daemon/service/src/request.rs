@@ -1,8 +1,8 @@
-//! The requests that clients make to the key-value service, and the answers and failures they get.
+//! The requests that clients and nodes make to the key-value service, and the answers they get.
+//! Failures, and the types that clients share, are in `kv-api`.
 //!
-//! The HTTP server converts an HTTP request to a [`Request`], and an [`Answer`] or `Failure` to
-//! an HTTP response. A follower that forwards a request to the leader sends and receives the same
-//! types.
+//! The HTTP server converts an HTTP request to a [`Request`], and an [`Answer`] to an HTTP response.
+//! Between nodes, both travel in the form that `codec` gives them.
 //!
 //! The store's *revision* is a counter of its changes. Several clusters can share a *shard map*,
 //! which assigns each *slot* (a group of keys) to one of them.
