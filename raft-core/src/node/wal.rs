@@ -26,7 +26,7 @@ use crate::replica::Input;
 use crate::state_machine::StateMachine;
 use crate::storage::error::StorageError;
 use crate::storage::{FileRemover, NewSegment, RemovalJob, ReserveJob, SegmentJob, WriteReport};
-use crate::types::Time;
+use crate::types::{Index, Time};
 use crate::write::Write;
 
 /// The queue of pending log writes. The consensus core keeps this queue from growing without
@@ -41,6 +41,8 @@ struct QueueState {
     /// The result of creating the next segment (log file), once the `files` thread has finished.
     new_segment: Option<Result<NewSegment, StorageError>>,
     is_closed: bool,
+    /// Set by a clean stop: how far the log is committed and durable.
+    committed: Option<Index>,
     /// The time at which the log writer must run next, even if no write arrives.
     deadline: Time,
     /// The time at which the WAL thread wakes up by itself; `None` if it is awake, or being woken.
@@ -112,6 +114,7 @@ impl WalQueue {
             writes: Vec::new(),
             new_segment: None,
             is_closed: false,
+            committed: None,
             deadline: Time(0),
             sleeps_until: None,
         };
@@ -127,6 +130,11 @@ impl WalQueue {
     /// Wakes the WAL thread to write the queued writes.
     pub(crate) fn wake(&self) {
         self.update_and_wake(|_| {});
+    }
+
+    /// Makes the last batch leave the mark of a clean stop.
+    pub(crate) fn mark_stop(&self, committed: Index) {
+        lock(&self.state).committed = Some(committed);
     }
 
     pub(crate) fn close(&self) {
@@ -242,7 +250,7 @@ impl WalWriter {
     ) -> Result<(Vec<Input>, bool), StorageError> {
         let mut queue = lock(&shared.wal_queue.state);
         let (writes, new_segment) = (std::mem::take(&mut queue.writes), queue.new_segment.take());
-        let is_last_batch = queue.is_closed;
+        let (is_last_batch, committed) = (queue.is_closed, queue.committed);
         drop(queue);
         let clock = shared.clock;
         if let Some(new_segment) = new_segment {
@@ -253,6 +261,9 @@ impl WalWriter {
         let result = self.log_writer.run_due_writes(now, writes, is_last_batch);
         *lock(&shared.wal_busy_since) = None;
         let WriteResult { written, inputs } = result?;
+        if is_last_batch && let Some(committed) = committed {
+            self.log_writer.storage().mark_stop(committed);
+        }
         if let Some((report, writes)) = written {
             self.last_sync_duration = report.sync_duration;
             self.record_batch_metrics(shared, &report, writes.len() as u64);

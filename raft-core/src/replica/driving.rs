@@ -17,7 +17,7 @@ use crate::integrity::{Acknowledged, Findings};
 use crate::proposals::Outcome;
 use crate::space::{DiskUsage, SpaceGauge};
 use crate::state_machine::StateMachine;
-use crate::types::{LogPosition, ProposalId, ReadId, Term, Time};
+use crate::types::{Index, LogPosition, ProposalId, ReadId, Term, Time};
 
 #[doc(hidden)]
 impl<S: StateMachine> Replica<S> {
@@ -102,6 +102,12 @@ impl<S: StateMachine> Replica<S> {
     /// From now on this node does not want the lead, and a transfer is not an operator's choice.
     pub fn announce_stop(&mut self) {
         self.leadership.announce_stop();
+    }
+
+    /// What a clean stop passes to [`Storage::mark_stop`](crate::storage::Storage::mark_stop).
+    pub fn stop_mark(&self) -> Index {
+        let log = self.cx.raft.log();
+        log.committed().min(log.durable())
     }
 
     /// While `stands_aside`, this node starts no election. It still votes, and a leader goes on leading.

@@ -17,7 +17,7 @@
 //! scrub     finds damage in a running node   salvage   reads what is left of a damaged log
 //! trust     tells an old copy of the disk    rebuild   replaces a damaged log
 //! presence  notices deleted files            shortage  what a disk with free bytes lacks
-//! ownership refuses to change the files of others
+//! stop_mark tells an incomplete copy         ownership refuses to change the files of others
 //!
 //! encrypted        a disk that encrypts the files of another disk (feature `encryption`)
 //! simulated_disk   a disk in memory that can lose unsynced data, for tests
@@ -46,6 +46,7 @@ mod shortage;
 pub mod simulated_disk;
 pub(crate) mod snapshot;
 mod space;
+mod stop_mark;
 pub(crate) mod trust;
 pub(crate) mod types_file;
 mod wal;
@@ -77,7 +78,7 @@ pub(crate) use self::space::Reserve;
 pub use self::space::ReserveJob;
 use self::wal::{SegmentFactory, TailRepair, Wal};
 use crate::integrity::FileId;
-use crate::types::{Entry, HardState, LogPosition, Payload, Term, WriteId};
+use crate::types::{Entry, HardState, Index, LogPosition, Payload, Term, WriteId};
 use crate::write::{RecoveredState, SnapshotMeta, SnapshotWrite, Write};
 
 /// The settings for log files.
@@ -325,6 +326,14 @@ impl Storage {
         self.unless_poisoned(|storage| {
             storage.wal.append_empty_batch(storage.state.positions.last())
         })
+    }
+
+    /// Records at a clean stop that the entries up to `committed` are committed and durable. A later
+    /// start that finds fewer of them fails. A failure is only logged: it leaves what a crash would.
+    pub fn mark_stop(&self, committed: Index) {
+        if let Err(error) = stop_mark::store(&*self.wal.disk(), self.wal.node(), committed) {
+            log::debug!("the end of the log is not recorded: {error}");
+        }
     }
 
     /// The job to create the next segment, unless that segment or a job for it exists already. Run

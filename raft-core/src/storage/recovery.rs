@@ -22,6 +22,7 @@ use super::format::{
 use super::records::{LogRecord, LogState};
 use super::segment::{WAL_DIR, is_temporary, read_segment, segment_path, sequence_of};
 use super::snapshot::FileOwner;
+use super::stop_mark;
 use crate::integrity::Findings;
 use crate::types::{Entry, Index, LogPosition};
 use crate::write::SnapshotMeta;
@@ -138,10 +139,22 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
         let file = disk.display_path(&segment_path(*first_sequence));
         return Err(StorageError::damage(file, PAGE as u64, "the first batch", "none"));
     };
+    let state = replay.state.expect("the first batch begins with a state record");
+    let (last, committed) = (state.positions.last().index, stop_mark::load(disk, owner.node)?);
+    if last < committed {
+        return Err(StorageError::damage(
+            disk.display_path(&segment_path(tail.header.sequence)),
+            tail.end_offset,
+            format!("the entries up to {committed}, which the node had when it stopped"),
+            format!(
+                "only those up to {last}, as in a copy that has skipped this file (give rsync -c)"
+            ),
+        ));
+    }
     Ok(ExaminedLog {
         segments: replay.segments,
         preallocated_next,
-        state: replay.state.expect("the first batch begins with a state record"),
+        state,
         entries: replay.entries,
         last_batch,
         unproven_batch,

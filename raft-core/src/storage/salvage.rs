@@ -20,6 +20,7 @@ use super::packs::segments_without_index;
 use super::records::LogRecord;
 use super::segment::{WAL_DIR, segment_path, sequence_of};
 use super::snapshot::{FileOwner, SnapshotStore};
+use super::stop_mark;
 use crate::membership::Membership;
 use crate::types::{ClusterId, HardState, Index, LogPosition, NodeId, Payload, Term};
 use crate::values::table::PACK_BYTES_MAX;
@@ -57,6 +58,8 @@ pub(crate) struct Salvage {
     is_last_batch_damaged: bool,
     /// Whether valid records disagree. No disk does that.
     has_contradiction: bool,
+    /// How far the log reached at the last clean stop, at least.
+    committed: Index,
 }
 
 /// The sequences of all segments, oldest first.
@@ -146,7 +149,8 @@ pub(super) fn values_in(
 impl Salvage {
     /// Reads the whole log.
     pub fn of_log(disk: &dyn Disk, owner: FileOwner) -> Result<Salvage, StorageError> {
-        let mut salvage = Salvage::default();
+        let committed = stop_mark::load(disk, owner.node)?;
+        let mut salvage = Salvage { committed, ..Salvage::default() };
         for sequence in segments(disk)? {
             salvage.read_segment(disk, owner, sequence)?;
         }
@@ -156,7 +160,8 @@ impl Salvage {
     /// Term, vote and last entry, if no damage can hide later ones.
     pub fn end(&self) -> Option<(HardState, LogPosition)> {
         let is_whole = self.expected_segment.is_none() && !self.is_last_batch_damaged;
-        self.hard_state.zip(self.last_entry).filter(|_| is_whole && !self.has_contradiction)
+        let last_entry = self.last_entry.filter(|it| self.committed <= it.index);
+        self.hard_state.zip(last_entry).filter(|_| is_whole && !self.has_contradiction)
     }
 
     pub fn read_segment(

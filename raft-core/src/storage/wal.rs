@@ -32,7 +32,7 @@ use super::segment::{
 use super::snapshot::FileOwner;
 use crate::integrity::{FileId, LogEnd};
 use crate::space::{FileSizes, Shortage};
-use crate::types::{Index, LogPosition, split_mix};
+use crate::types::{Index, LogPosition, NodeId, split_mix};
 
 pub(super) struct SegmentFactory {
     pub disk: Arc<dyn Disk>,
@@ -488,6 +488,10 @@ impl Wal {
 
     pub fn disk(&self) -> Arc<dyn Disk> {
         Arc::clone(&self.factory.disk)
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.factory.owner.node
     }
 
     /// Switches to the next segment, which must exist. `previous_entry` is the log's last entry.

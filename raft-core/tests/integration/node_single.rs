@@ -12,7 +12,9 @@ use raft_core::consensus::event::{
     MembershipChange, MembershipRefusal, ProposalRefusal, ReadRefusal,
 };
 use raft_core::membership::Membership;
-use raft_core::node::{Node, NodeEvent, NodeFailure, NodeOptions, OpenError, OpenedNode, form};
+use raft_core::node::{
+    Node, NodeEvent, NodeFailure, NodeOptions, OpenError, OpenedNode, Remains, StoppedNode, form,
+};
 use raft_core::proposals::{Outcome, UnknownOutcomeCause};
 use raft_core::replica::{MembershipFailure, SnapshotFailure};
 use raft_core::storage::disk::FileDisk;
@@ -52,6 +54,39 @@ fn pitfall_37_a_directory_opened_again_holds_what_was_acknowledged() {
     assert_eq!(node.read(|state| state.commands.len()).wait(), Ok(2));
     assert_eq!(propose_expecting_applied(&node, "c"), 3);
     assert_eq!(applied_commands(&node), "a b c");
+}
+
+/// `rsync -a` skipped a segment that was written in the second of its first pass, since the size stays.
+#[test]
+fn a_copy_that_has_skipped_the_last_segment_is_refused() {
+    let disk = SimulatedDisk::new(1);
+    let mut first_pass = Vec::new();
+    for commands in [["a", "b"], ["c", "d"]] {
+        let node = start_single_with(&disk, one_segment_options());
+        propose_expecting_applied(&node, commands[0]);
+        first_pass.push(disk.durable_image());
+        propose_expecting_applied(&node, commands[1]);
+        node.stop().unwrap();
+    }
+    let marks = Vec::from_iter(disk.paths().into_iter().filter(|it| it.starts_with("COMMITTED-")));
+    assert_eq!(marks.len(), 1, "{marks:?}");
+    for copy in first_pass {
+        let is_in_root = |path: &String| !path.contains('/');
+        for path in disk.paths().into_iter().filter(is_in_root) {
+            copy.put_file(&path, &disk.contents(&path).unwrap());
+        }
+        let dir = DataDir::open(Arc::new(copy.clone()), None, 1).unwrap();
+        let Err(OpenError::Storage(error)) = OpenedNode::read(options(), dir) else {
+            panic!("an incomplete copy starts")
+        };
+        assert!(error.is_damage() && error.to_string().contains("rsync -c"), "{error}");
+
+        let nodes = [StoppedNode::open(Arc::new(copy)).unwrap()];
+        let remains = Remains::of(&nodes).unwrap();
+        let losses = remains.restore(&mut CommandList::default(), |_, _| String::new()).unwrap();
+        assert!(losses.len() == 1 && losses[0].starts_with("any entries after"), "{losses:?}");
+    }
+    assert_eq!(propose_expecting_applied(&start_single(&disk), "e"), 5);
 }
 
 #[test]

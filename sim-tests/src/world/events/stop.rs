@@ -173,9 +173,11 @@ impl<A: App> World<A> {
         let mut writes = running.log_thread.writes_in_progress.take().unwrap_or_default();
         writes.append(&mut running.log_thread.queued_writes);
         // A failure does no harm: the next process can read a log that was not closed.
-        if let Ok(result) = running.log_writer.run_due_writes(local_time, writes, true)
-            && let Some((_, writes)) = result.written
-        {
+        let Ok(result) = running.log_writer.run_due_writes(local_time, writes, true) else {
+            return;
+        };
+        running.log_writer.storage().mark_stop(running.replica.stop_mark());
+        if let Some((_, writes)) = result.written {
             self.emit_on_machine(machine, MachineEvent::Persisted(&writes));
         }
     }
