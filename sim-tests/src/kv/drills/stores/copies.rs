@@ -10,7 +10,7 @@ use super::client::{KEY_COUNT, get, key};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::restore::copy_of;
-use super::{Store, expect_failure};
+use super::{Store, expect_no_member};
 
 impl Store {
     pub(super) async fn restore_beside(&self) -> Checked {
@@ -43,8 +43,8 @@ impl Store {
             );
             ensure!(verdict == Verdict::Misdirected, "a copy answers {request:?} with {verdict:?}");
         }
-        expect_failure(copy.serve(get(key(0)), 0).await, "Unready")?;
+        expect_no_member(copy.serve(get(key(0)), 0).await)?;
         let changed = copy.change_map(MapChange::LimitCopyRate(1), map).await;
-        expect_failure(changed, "Unready")
+        expect_no_member(changed)
     }
 }

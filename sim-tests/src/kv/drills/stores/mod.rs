@@ -136,6 +136,15 @@ fn expect_failure<T>(result: Result<T, impl Debug>, why: &str) -> Checked {
     Ok(())
 }
 
+/// Fails unless the node refuses because it is not the member, or cannot know that yet.
+fn expect_no_member<T>(result: Result<T, impl Debug>) -> Checked {
+    let found = result.map_or_else(text, |_| "a success".to_owned());
+    let causes = ["Map", "MemberIds", "NewestMap", "NotTheMember"];
+    let is_about_map = causes.iter().any(|it| found.contains(&format!("Unready({it}(")));
+    ensure!(is_about_map, "expected a refusal because of the map, and found {found}");
+    Ok(())
+}
+
 impl World {
     fn new(seed: u64, has_certificates: bool) -> Rc<World> {
         let rng = RefCell::new(Rng::stream(seed, "stores", 0));

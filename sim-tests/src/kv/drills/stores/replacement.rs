@@ -18,7 +18,7 @@ use super::cluster::Cluster;
 use super::executor::Checked;
 use super::operator::members;
 use super::restore::copy_of;
-use super::{Store, expect_failure, text};
+use super::{Store, expect_failure, expect_no_member, text};
 use crate::observers::marks::CoverageMark;
 
 impl Store {
@@ -179,10 +179,7 @@ impl Store {
         let writer = Rc::clone(&old);
         old.spawn(async move {
             while writer.is_running() {
-                expect_failure(
-                    writer.serve(put(own_key.clone(), "lost".into()), 0).await,
-                    "Unready",
-                )?;
+                expect_no_member(writer.serve(put(own_key.clone(), "lost".into()), 0).await)?;
                 writer.world.sleep(Duration::from_millis(100)).await;
             }
             Ok(())

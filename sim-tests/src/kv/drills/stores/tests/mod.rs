@@ -41,7 +41,7 @@ use super::client::{self, KEY_COUNT, key, put};
 use super::cluster::{self, Cluster};
 use super::executor::{self, Checked};
 use super::operator::{self, members, name};
-use super::{Store, World, attach, expect_failure, restore, text};
+use super::{Store, World, attach, expect_failure, expect_no_member, restore, text};
 
 fn in_world(test: impl AsyncFnOnce(&Rc<World>) -> Checked + 'static) -> Checked {
     run(World::new(0, false), test)

@@ -22,7 +22,9 @@ use super::client::{KEY_COUNT, get, key, put};
 use super::cluster::Cluster;
 use super::executor::Checked;
 use super::restore::copy_of;
-use super::{Store, World, expect_failure, members, name, run, start_clusters, text};
+use super::{
+    Store, World, expect_failure, expect_no_member, members, name, run, start_clusters, text,
+};
 use crate::kv::drills::stores::schedule;
 
 /// Within this time, a cluster has asked all that it reaches.
@@ -126,7 +128,7 @@ async fn expect_refusal(cluster: &Cluster) -> Checked {
     let key = keys_of(cluster).pop().unwrap_or(key(0));
     let requests = [get(key.clone()), put(key, "lost".into())].map(|it| cluster.serve(it, 0));
     let results = cluster.world.executor.join_all(requests.into_iter()).await;
-    results.into_iter().try_for_each(|it| expect_failure(it, "Unready"))
+    results.into_iter().try_for_each(expect_no_member)
 }
 
 /// Its disk still has this value for each of `keys`.
