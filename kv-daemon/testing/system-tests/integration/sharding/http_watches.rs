@@ -371,10 +371,24 @@ fn the_connections_to_other_clusters_count_for_the_limit() {
         let mut connection = caller.begin("GET /watch?prefix=app/&timeout=100s", &[]);
         connection.read_head().ok().filter(|it| it.0.contains(" 200 ")).map(|_| connection)
     };
-    let watches = Vec::from_iter(std::iter::from_fn(open).take(60));
-    assert!((1..=15).contains(&watches.len()), "{}", watches.len());
+    let mut watches = Vec::new();
+    wait_until("a watch is served", || {
+        watches.extend(std::iter::from_fn(open).take(60));
+        !watches.is_empty()
+    });
+    // A watch holds three places: its client's, and one for each cluster. It needs a fourth for the
+    // node's connection to itself, but gives that back while it connects again. One that has ended
+    // holds only the first, so the other cluster does the counting.
+    wait_until("at most a third of the places are watches", || {
+        store.get(1, "/metrics").metric("kv_watchers") <= 20
+    });
     drop(watches);
-    wait_for_watches(&store, 1, 0);
+    // The node notices that a client has gone only when it writes.
+    let keys = Vec::from_iter((0..8).map(|it| format!("app/{it}")));
+    wait_until("the watches have ended", || {
+        keys.iter().for_each(|key| _ = at[1].send(&format!("PUT /kv/{key} 1"), &[]));
+        store.get(1, "/metrics").metric("kv_watchers") == 0
+    });
     wait_until("there is room again", || open().is_some());
 }
 
