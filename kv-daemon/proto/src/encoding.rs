@@ -1,23 +1,20 @@
 //! Encodes and decodes the messages of etcd's API: as Protocol Buffers in gRPC frames, or as JSON.
 //!
-//! A frame consists of a compression flag (1 byte), the message length (4 bytes, big-endian), and
-//! the message.
-//!
+
 //! An operation in a transaction can take only two bytes when encoded, but 150 bytes of memory when
 //! decoded. To bound memory, the operations of a request are counted before the request is decoded.
 
 use std::any::TypeId;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Deserializer, Value};
 
 use crate::TxnRequest;
+use crate::frame::{Protobuf, encode_frame};
 use crate::status::{Code, Status};
-
-pub(crate) const FRAME_HEADER_BYTES: usize = 5;
 
 /// The maximum number of compares (conditions) and operations in a transaction, including those of
 /// nested transactions.
@@ -26,10 +23,10 @@ pub const OPERATIONS_MAX: usize = 20_000;
 /// of operations without parsing the request: a put operation has four such characters.
 const JSON_DELIMITERS_MAX: usize = 4 * OPERATIONS_MAX;
 
-/// A request or a response.
-pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {}
+/// A request or a response, in any encoding.
+pub trait Message: Protobuf + Serialize + DeserializeOwned {}
 
-impl<T: prost::Message + Default + Serialize + DeserializeOwned + 'static> Message for T {}
+impl<T: Protobuf + Serialize + DeserializeOwned> Message for T {}
 
 /// How the messages of a call are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,25 +45,19 @@ impl Encoding {
     /// # Panics
     /// If the message is larger than 4 GiB or, for JSON, an enum field holds an undefined number.
     pub fn encode(self, message: &impl Message) -> Vec<u8> {
-        let length = message.encoded_len();
-        let mut out = Vec::with_capacity(FRAME_HEADER_BYTES + length);
         let (prefix, suffix) = match self {
-            Encoding::Grpc => {
-                out.put_u8(0);
-                out.put_u32(u32::try_from(length).expect("a message is smaller than 4 GiB"));
-                message.encode(&mut out).expect("encoding into a Vec cannot run out of space");
-                return out;
-            }
+            Encoding::Grpc => return encode_frame(message),
             Encoding::Json => ("", ""),
             Encoding::JsonStream => ("{\"result\":", "}\n"),
         };
+        let mut out = Vec::with_capacity(message.encoded_len());
         out.put_slice(prefix.as_bytes());
         serde_json::to_writer(&mut out, message).expect("enum fields are valid");
         out.put_slice(suffix.as_bytes());
         out
     }
 
-    /// Decodes what [`take_frame`] or [`take_json_message`] has returned. Unknown fields are
+    /// Decodes what [`take_frame`](crate::frame::take_frame) or [`take_json_message`] has returned. Unknown fields are
     /// ignored.
     ///
     /// # Errors
@@ -82,26 +73,6 @@ impl Encoding {
         }
         T::decode(bytes).map_err(Status::invalid)
     }
-}
-
-/// Takes the message of the first frame out of the buffer. `None` if the frame is still incomplete.
-///
-/// # Errors
-/// The message is compressed, or longer than `bytes_max`.
-pub fn take_frame(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
-    let Some(mut header) = buffer.get(..FRAME_HEADER_BYTES) else { return Ok(None) };
-    if header.get_u8() != 0 {
-        return Err(Status::new(Code::Unimplemented, "compressed messages are not supported"));
-    }
-    let length = header.get_u32() as usize;
-    if bytes_max < length {
-        return Err(Status::TOO_LARGE);
-    }
-    if buffer.len() - FRAME_HEADER_BYTES < length {
-        return Ok(None);
-    }
-    buffer.advance(FRAME_HEADER_BYTES);
-    Ok(Some(buffer.split_to(length).freeze()))
 }
 
 /// Takes the first JSON document out of a whole body. `None` if there are no more.
@@ -216,6 +187,7 @@ pub(crate) fn next_length_delimited<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frame::take_frame;
     use crate::request_op::Request;
     use crate::{PutRequest, RequestOp};
 

@@ -4,7 +4,8 @@ use bytes::BufMut;
 use prost::encoding::encode_varint;
 use prost::length_delimiter_len;
 
-use crate::encoding::{FRAME_HEADER_BYTES, next_length_delimited};
+use crate::encoding::next_length_delimited;
+use crate::frame::FRAME_HEADER_BYTES;
 
 /// Contents of fields, in their order and as slices of the encoded message, each with the length of
 /// what is sent in its place.

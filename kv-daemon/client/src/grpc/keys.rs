@@ -9,7 +9,7 @@ use kv_api::headers::{CLUSTER_ID, cluster_id_value};
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{Expiry, ReadLevel, Record};
 use kv_proto::compare::{CompareResult, CompareTarget, TargetUnion};
-use kv_proto::encoding::Message;
+use kv_proto::frame::Protobuf;
 use kv_proto::range_request::SortOrder;
 use kv_proto::request_op::Request as Op;
 use kv_proto::response_op::Response;
@@ -178,10 +178,10 @@ async fn conditional_write(
 
 /// Tries the servers in turn until the timeout. A write is repeated only if the previous attempt
 /// was certainly not applied.
-async fn call_with_retries<R: Message>(
+async fn call_with_retries<R: Protobuf>(
     client: &Client,
     method: &str,
-    request: &impl Message,
+    request: &impl Protobuf,
     request_kind: RequestKind,
 ) -> Result<R, Error> {
     let deadline = Instant::now() + client.settings().timeout;
@@ -220,10 +220,10 @@ struct CallAttempt<'a> {
 }
 
 impl CallAttempt<'_> {
-    async fn run<R: Message>(
+    async fn run<R: Protobuf>(
         &self,
         method: &str,
-        request: &impl Message,
+        request: &impl Protobuf,
         request_kind: RequestKind,
     ) -> Result<R, Error> {
         let attempt = self.client.begin_attempt(self.server);

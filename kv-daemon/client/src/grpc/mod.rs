@@ -11,7 +11,7 @@ use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 use kv_api::keys::VALUE_BYTES_MAX;
 use kv_api::params::percent_decode;
-use kv_proto::encoding::{Encoding, Message, take_frame};
+use kv_proto::frame::{Protobuf, encode_frame, take_frame};
 use kv_proto::status::{Code, Status};
 
 use self::coalesced::Coalesced;
@@ -103,10 +103,10 @@ impl Channel {
     ///
     /// # Errors
     /// The error of the server, or [`Code::Unavailable`] if the connection has failed.
-    pub async fn call<R: Message>(
+    pub async fn call<R: Protobuf>(
         &self,
         method: &str,
-        request: &impl Message,
+        request: &impl Protobuf,
     ) -> Result<R, Status> {
         self.open(method).await?.exchange(request).await
     }
@@ -136,8 +136,8 @@ impl Channel {
 
 impl StreamingCall {
     /// Sends a request. If the call has failed, [`receive`](StreamingCall::receive) says why.
-    pub fn send(&mut self, request: &impl Message) {
-        self.send_bytes(Encoding::Grpc.encode(request).into(), false);
+    pub fn send(&mut self, request: &impl Protobuf) {
+        self.send_bytes(encode_frame(request).into(), false);
     }
 
     /// Sends requests that are already encoded. `is_end_of_stream` closes the request stream after
@@ -150,7 +150,7 @@ impl StreamingCall {
     ///
     /// # Errors
     /// The same errors as [`Channel::call`].
-    pub async fn receive<R: Message>(&mut self) -> Result<Option<R>, Status> {
+    pub async fn receive<R: Protobuf>(&mut self) -> Result<Option<R>, Status> {
         let responses = match &mut self.responses {
             Some(responses) => responses,
             no_responses_yet => {
@@ -168,7 +168,7 @@ impl StreamingCall {
         };
         loop {
             if let Some(message) = take_frame(&mut self.buffer, self.response_bytes_max)? {
-                let response = Encoding::Grpc.decode(message);
+                let response = R::decode(message).map_err(Status::invalid);
                 return response.map(Some).map_err(|why| Status::new(Code::Internal, why.message));
             }
             let Some(chunk) = responses.data().await.transpose().map_err(connection_error)? else {
@@ -188,8 +188,8 @@ impl StreamingCall {
     }
 
     /// Sends the only request, and receives the only response.
-    async fn exchange<R: Message>(&mut self, request: &impl Message) -> Result<R, Status> {
-        self.send_bytes(Encoding::Grpc.encode(request).into(), true);
+    async fn exchange<R: Protobuf>(&mut self, request: &impl Protobuf) -> Result<R, Status> {
+        self.send_bytes(encode_frame(request).into(), true);
         let response = self.receive().await?;
         let response =
             response.ok_or(Status::new(Code::Internal, "the server sent no response"))?;

@@ -7,7 +7,8 @@ use std::io::Cursor;
 
 use bytes::{Bytes, BytesMut};
 use kv_proto::authority::AuthorityHeaderRewriter;
-use kv_proto::encoding::{Encoding, Message, take_frame, take_json_message};
+use kv_proto::encoding::{Encoding, Message, take_json_message};
+use kv_proto::frame::take_frame;
 use kv_proto::snapshot::Snapshot;
 use kv_proto::{
     AuthenticateRequest, CampaignRequest, MemberAddRequest, ProclaimRequest, TxnRequest,
