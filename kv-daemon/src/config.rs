@@ -3,6 +3,7 @@
 //! is one sentence that says what to do.
 
 mod addresses;
+pub(crate) mod cgroup;
 pub(crate) mod data_dir_opener;
 pub(crate) mod etcd;
 pub(crate) mod file;
@@ -64,6 +65,9 @@ pub struct HttpLimits {
     /// and are disconnected. A lower limit refuses clients earlier. A higher one allows more memory
     /// use: about 16 KiB per connection, plus the body that is being read.
     pub connections_max: usize,
+    /// How many threads serve connections, and at most how many read lists. Default: the cores that
+    /// this process may use. A start lowers it to fit the limits on threads and on open files.
+    pub cores: usize,
     /// The maximum time from the first byte of a request to the end of its headers. Default: 10 s.
     /// A shorter limit fails clients with slow networks. With a longer one, a client that sends
     /// very slowly occupies a connection for longer.
@@ -90,6 +94,7 @@ impl Default for HttpLimits {
     fn default() -> HttpLimits {
         HttpLimits {
             connections_max: 16_384,
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
             header_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(75),

@@ -17,7 +17,8 @@ use rustix::process::{getegid, geteuid};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Config, Flags, etcd, file as config_file};
-use crate::connection::open_files;
+use crate::connection::open_files::{self, Capacity};
+use crate::connection::thread_limit;
 use crate::offline::{inspect, recover};
 use crate::run::{Exit, check_data_dir, check_files, check_restore, run};
 use crate::spawn;
@@ -146,8 +147,7 @@ fn run_server(
     expanded: &config_file::Expanded,
     parent_ended: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Exit> {
-    log_lines::start(flags.log_format, expanded.log_filter.as_deref())
-        .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
+    log_lines::start(flags.log_format, expanded.log_filter.as_deref()).map_err(Exit::no_thread)?;
     for warning in &expanded.warnings {
         log::warn!("{warning}");
     }
@@ -170,18 +170,19 @@ fn run_server(
         let _ = writeln!(std::io::stdout(), "{}", lines.join("\n"));
         return Ok(());
     }
-    let connections_max = config.http.connections_max.min(config.memory_shares().connections_max());
-    config.http.connections_max =
-        open_files::raise_limit_for_clients(connections_max).map_err(Exit::other)?;
+    let clients = config.http.connections_max.min(config.memory_shares().connections_max());
+    let cores = thread_limit::usable_cores(config.http.cores).map_err(Exit::other)?;
+    Capacity { cores: config.http.cores, clients: config.http.connections_max } =
+        open_files::raise_limit_for(Capacity { cores, clients }).map_err(Exit::other)?;
     // This runtime has a single worker thread. That thread runs slow requests, large transfers
-    // between nodes, and background tasks. Other threads serve connections and lists.
+    // between nodes, and background tasks. Other threads accept, and serve connections and lists.
     // `connection::list_threads` says why the rest must not run side by side.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("background")
         .enable_all()
         .build()
-        .map_err(|error| Exit::other(format!("cannot start threads: {error}")))?;
+        .map_err(Exit::no_thread)?;
     let result = runtime.block_on(async { run(config, stop_requested(parent_ended)?).await });
     runtime.shutdown_background();
     result

@@ -3,13 +3,21 @@
 
 use std::any::Any;
 use std::panic::resume_unwind;
+use std::sync::LazyLock;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 
 type AnyOutput = Box<dyn Any + Send>;
+type BlockingWork = Box<dyn FnOnce() -> AnyOutput + Send>;
+
+/// The runtimes share one pool. With one for each, the idle threads would grow with the cores.
+static BLOCKING_POOL: LazyLock<Runtime> = LazyLock::new(|| {
+    let runtime = Builder::new_current_thread().thread_name("blocking").build();
+    runtime.expect("a runtime without drivers needs nothing from the system")
+});
 
 /// Like [`tokio::spawn`].
 pub fn task<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
@@ -28,8 +36,18 @@ pub fn task_on<T: Send + 'static>(
 pub fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> {
-    let work: Box<dyn FnOnce() -> AnyOutput + Send> = Box::new(|| Box::new(work()));
-    tokio::task::spawn_blocking(work).map_ok(downcast)
+    let caller = Handle::current();
+    let work = move || {
+        let _context = caller.enter();
+        Box::new(work()) as AnyOutput
+    };
+    BLOCKING_POOL.spawn_blocking(Box::new(work) as BlockingWork).map_ok(downcast)
+}
+
+/// Starts the first thread for [`blocking`], while it is known that there is room for it. If the system
+/// refuses a thread, tokio panics only in an empty pool, and a node uses this one too often for it to empty.
+pub fn prepare_blocking() {
+    BLOCKING_POOL.spawn_blocking(Box::new(|| Box::new(()) as AnyOutput) as BlockingWork);
 }
 
 /// Runs a future as a task of `runtime`. Dropping the returned future cancels it.

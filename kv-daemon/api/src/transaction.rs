@@ -11,6 +11,13 @@ use std::ops::RangeInclusive;
 /// the stack.
 pub const NESTING_DEPTH_MAX: usize = 8;
 
+/// The maximum size of a transaction, in bytes, not counting its largest value. Each operation and
+/// compare counts as at least [`OPERATION_BYTES_MIN`].
+pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
+
+/// The approximate memory needed to execute an operation, not counting its value.
+pub const OPERATION_BYTES_MIN: usize = 64;
+
 /// [`Predicate::HasNoTtl`] is written as "the version is less than this", in the log and in JSON. No
 /// version reaches it, and etcd's API never produces it.
 pub const NO_TTL_VERSION: u64 = u64::MAX - 1;

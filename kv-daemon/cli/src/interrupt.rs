@@ -96,11 +96,18 @@ fn is_received(signal: i32) -> bool {
 fn listen() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let wanted = ALL.iter().filter(|it| is_received(**it));
-        let Ok(mut signals) = Signals::new(wanted) else { return };
-        std::thread::spawn(move || {
-            signals.forever().find(|it| !state().handled.contains(it)).map(end)
+        // The thread comes first, because without it the handlers would swallow the signals.
+        let (sender, receiver) = std::sync::mpsc::channel::<Signals>();
+        let listening = crate::threads::spawn(move || {
+            let Ok(mut signals) = receiver.recv() else { return };
+            if let Some(signal) = signals.forever().find(|it| !state().handled.contains(it)) {
+                end(signal);
+            }
         });
+        let wanted = ALL.iter().filter(|it| is_received(**it));
+        if let Ok(signals) = listening.and_then(|()| Signals::new(wanted)) {
+            let _ = sender.send(signals);
+        }
     });
 }
 

@@ -64,6 +64,7 @@ mod suggest;
 mod survey;
 pub mod svg;
 mod terminal;
+mod threads;
 mod to_etcd;
 mod token;
 mod top;
@@ -246,10 +247,8 @@ fn without_shell_command(arguments: &[OsString]) -> Result<Vec<OsString>, CliErr
 
 /// Runs a command that needs a `Session` and an async runtime.
 fn run_with_session(args: Args, server_hooks: ServerHooks) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| CliError::other(format!("cannot start the runtime: {error}")))?;
+    let makes_load = matches!(args.command, Command::Bench(_) | Command::Check(_));
+    let runtime = threads::start_runtime(makes_load)?;
     let mut session = Session::new(&args.global, server_hooks.default_port)?;
     runtime.block_on(async {
         let is_local =

@@ -2,7 +2,7 @@
 //! always comes with a server of the same build.
 
 use std::ffi::OsString;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::pin::Pin;
 
 use tokio::sync::oneshot;
@@ -35,10 +35,13 @@ async fn wait_for_parent_exit() {
         return std::future::pending().await;
     }
     let (eof_sender, eof_receiver) = oneshot::channel::<()>();
-    std::thread::spawn(move || {
+    let reading = crate::threads::spawn(move || {
         let mut byte = [0];
         while std::io::stdin().read(&mut byte).is_ok_and(|read_count| 0 < read_count) {}
         drop(eof_sender);
     });
+    if let Err(error) = reading {
+        let _ = writeln!(std::io::stderr(), "error: {error}");
+    }
     let _ = eof_receiver.await;
 }

@@ -105,6 +105,7 @@ fn parse_json(text: &[u8]) -> Result<(Value, Option<Status>), Status> {
 fn normalize(field: &str, json: &mut Value, refusal: &mut Option<Status>) {
     /// Lua writes 14 digits.
     const EXACT_MAX: f64 = 1e14;
+    const TEXT_BYTES_MAX: usize = 128 << 10;
     let number = match json {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());
@@ -114,6 +115,13 @@ fn normalize(field: &str, json: &mut Value, refusal: &mut Option<Status>) {
             return items.iter_mut().for_each(|it| normalize(field, it, refusal));
         }
         Value::Number(number) if number.is_f64() => number.as_f64(),
+        // An error would quote it at up to six times its size. Only base64 is that long.
+        Value::String(text) if TEXT_BYTES_MAX < text.len() => {
+            if !text.bytes().all(|it| it.is_ascii_graphic()) {
+                *text = "a long text that is not base64".to_owned();
+            }
+            None
+        }
         // Base64 has no point.
         Value::String(text) if text.contains('.') && !matches!(field, "name" | "password") => {
             text.parse().ok()
@@ -197,6 +205,17 @@ mod tests {
         let put: PutRequest = Encoding::Json.decode(text.into()).unwrap();
         assert_eq!(Encoding::Json.encode(&put), br#"{"key":"YQ==","lease":"7","prev_kv":true}"#);
         assert_eq!(Encoding::Json.decode(Bytes::new()), Ok(PutRequest::default()));
+    }
+
+    #[test]
+    fn a_long_text_is_refused_without_being_quoted() {
+        let decode = |field: &str, text: &str| {
+            let json = format!(r#"{{"{field}":"{}"}}"#, text.repeat(200_000));
+            Encoding::Json.decode::<PutRequest>(json.into()).map(|it| it.value.len())
+        };
+        assert!(decode("prev_kv", "\x7f").unwrap_err().message.contains("a long text"));
+        assert!(decode("value", "\x7f").is_err());
+        assert_eq!((decode("value", "A"), decode("other", "\x7f")), (Ok(150_000), Ok(0)));
     }
 
     #[test]

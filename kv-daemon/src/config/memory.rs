@@ -5,11 +5,11 @@ mod shares;
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use self::shares::Shares;
+use super::cgroup;
 
 /// Used if the memory of the machine is unknown.
 const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
@@ -25,11 +25,9 @@ static IS_TIGHT: AtomicBool = AtomicBool::new(false);
 /// The memory that is available to this process, in bytes.
 pub fn usable_bytes() -> u64 {
     let machine = machine_bytes().unwrap_or(FALLBACK_MACHINE_BYTES);
-    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit_files = cgroup_limit_files(&cgroups);
-    let limits =
-        limit_files.iter().filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
-    let bytes = limits.fold(machine, u64::min);
+    // Above `memory.high`, the kernel slows a process down until it is of no use.
+    let limits = cgroup::limits("memory", &["max", "high"], "limit_in_bytes");
+    let bytes = limits.into_iter().map(|(_, bytes)| bytes).fold(machine, u64::min);
     USABLE_BYTES.store(bytes, Ordering::Relaxed);
     bytes
 }
@@ -116,50 +114,9 @@ fn machine_bytes() -> Option<u64> {
     String::from_utf8(output.stdout).ok()?.trim().parse().ok()
 }
 
-/// The files with the memory limits that apply to this process: those of its control groups, and of
-/// all parent groups. `cgroups` is the content of `/proc/self/cgroup`.
-fn cgroup_limit_files(cgroups: &str) -> Vec<String> {
-    let mut files = Vec::new();
-    for line in cgroups.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, names): (_, &[_]) = match controllers {
-            // Above `memory.high`, the kernel slows a process down until it is of no use.
-            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|it| it == "memory") => {
-                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        let group_and_ancestors = Path::new(path).ancestors();
-        let folders = group_and_ancestors.map(|parent| parent.display().to_string());
-        for folder in folders {
-            files.extend(
-                names.iter().map(|it| format!("{root}{}/{it}", folder.trim_end_matches('/'))),
-            );
-        }
-    }
-    files
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn limit_files_include_all_parent_cgroups() {
-        assert_eq!(
-            cgroup_limit_files("0::/a\n"),
-            [
-                "/sys/fs/cgroup/a/memory.max",
-                "/sys/fs/cgroup/a/memory.high",
-                "/sys/fs/cgroup/memory.max",
-                "/sys/fs/cgroup/memory.high"
-            ]
-        );
-        let cgroup_v1 = "9:name=systemd:/x\n4:cpu,memory:/\n";
-        assert_eq!(cgroup_limit_files(cgroup_v1), ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
-    }
 
     #[test]
     fn this_machine_has_some_memory() {

@@ -28,7 +28,6 @@ use kv_client::internal::connect::enable_keep_alive;
 use kv_client::internal::stream::Stream;
 use kv_service::rights::Principal;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
-use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio::time::MissedTickBehavior;
@@ -43,13 +42,13 @@ use crate::connection::origin::add_host_header;
 use crate::connection::pool::{Pool, Pools};
 use crate::connection::routing::{
     ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter, TOO_MANY_CONNECTIONS_BODY,
-    is_fast, is_list, refusal_of,
+    Thread, is_fast, refusal_of, thread_of,
 };
 use crate::connection::seat::{Place, Seat};
 use crate::connection::timeouts::{PhaseTimer, TimedStream};
 use crate::connection::tls::{Caller, ConnectionSecurity};
 use crate::connection::workers::Workers;
-use crate::connection::{http2, http2_requests, list_threads};
+use crate::connection::{http2, http2_requests};
 use crate::lifecycle::{Lifecycle, Stage};
 use crate::spawn;
 
@@ -111,7 +110,8 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 impl AcceptLoop {
     /// Accepts connections on all `listeners`, and answers their requests on the threads of
-    /// `workers`.
+    /// `workers`. The listeners must have been made on the runtime that accepts, or else another
+    /// thread would have to notice each connection.
     pub fn start(
         listeners: Vec<TcpListener>,
         limits: HttpLimits,
@@ -121,10 +121,12 @@ impl AcceptLoop {
         lifecycle: Lifecycle,
         pools: &Pools,
     ) -> AcceptLoop {
-        let pool = pools.add(CONNECTIONS, connection_limit(limits.connections_max));
-        let task = spawn::task(accept_connections(
-            listeners, limits, workers, security, handlers, lifecycle, pool,
-        ));
+        let pool = pools.add(CONNECTIONS, connection_limit(&limits));
+        let runtime = handlers.runtimes.accept.clone();
+        let task = spawn::task_on(
+            &runtime,
+            accept_connections(listeners, limits, workers, security, handlers, lifecycle, pool),
+        );
         AcceptLoop { task }
     }
 
@@ -173,8 +175,6 @@ async fn accept_connections(
     pool: Arc<Pool>,
 ) {
     let pending_permits = Arc::new(Semaphore::new(PENDING_CONNECTIONS_MAX));
-    // This runtime serves no connections, so slow requests may run on it.
-    let background_runtime = Handle::current();
     let mut connections = JoinSet::new();
     let mut seats = HashMap::<Id, (AbortHandle, Weak<Seat>)>::new();
     // The pending connections, oldest first.
@@ -239,7 +239,7 @@ async fn accept_connections(
         // The socket must be registered with the runtime of the worker thread, not with this one.
         let Ok(stream) = stream.into_std() else { continue };
         let (handlers, departure) = (handlers.clone(), Departure::new(&lifecycle));
-        let (background_runtime, security) = (background_runtime.clone(), Arc::clone(&security));
+        let security = Arc::clone(&security);
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
                 // Keep-alive detects clients and other nodes whose machine has failed.
@@ -251,16 +251,7 @@ async fn accept_connections(
                     security.accept(stream, remote_address, prefers_http2, departure.started());
                 match tokio::time::timeout(limits.header_timeout, handshake).await {
                     Ok(Ok((stream, caller))) => {
-                        serve(
-                            stream,
-                            caller,
-                            &limits,
-                            &seat,
-                            handlers,
-                            background_runtime,
-                            &departure,
-                        )
-                        .await;
+                        serve(stream, caller, &limits, &seat, handlers, &departure).await;
                     }
                     Ok(Err(error)) => log::debug!("connection from {remote_address}: {error}"),
                     Err(_) => {
@@ -296,7 +287,6 @@ async fn serve(
     limits: &HttpLimits,
     seat: &Arc<Seat>,
     handlers: Handlers<impl ResponseFilter>,
-    background_runtime: Handle,
     departure: &Departure,
 ) {
     let timer = PhaseTimer::new();
@@ -313,15 +303,7 @@ async fn serve(
             let stream_and_timer = (stream, timer);
             Box::pin(REMOTE_IP.scope(
                 caller.address.ip(),
-                serve_http1(
-                    stream_and_timer,
-                    caller,
-                    limits,
-                    seat,
-                    handlers,
-                    background_runtime,
-                    departure,
-                ),
+                serve_http1(stream_and_timer, caller, limits, seat, handlers, departure),
             ))
             .await;
         }
@@ -333,13 +315,8 @@ async fn serve(
             {
                 return;
             }
-            let handler = http2_requests::handler(
-                handlers,
-                caller.clone(),
-                Arc::clone(seat),
-                limits,
-                background_runtime,
-            );
+            let handler =
+                http2_requests::handler(handlers, caller.clone(), Arc::clone(seat), limits);
             let serve_future = http2::serve(stream, &timer, limits, handler, departure);
             if let Err(error) = Box::pin(serve_future).await {
                 log::debug!("connection from {}: {error}", caller.address);
@@ -355,7 +332,6 @@ async fn serve_http1(
     limits: &HttpLimits,
     seat: &Arc<Seat>,
     handlers: Handlers<impl ResponseFilter>,
-    background_runtime: Handle,
     departure: &Departure,
 ) {
     let remote_address = caller.address;
@@ -380,8 +356,8 @@ async fn serve_http1(
         } else {
             path.starts_with(ETCD_PATH_PREFIX).then_some(&etcd_json_service)
         };
-        let runs_on_connection_thread = has_body || is_fast;
-        let list_runtime = (!is_fast && is_list(&request)).then_some(&handlers.list_runtime);
+        let thread =
+            if is_fast { Thread::Connection } else { thread_of(request.method(), path, has_body) };
         // Handlers find the `Caller` in the request's extensions. To save time, the `Caller` is not
         // added to the fast requests of a caller that the flags trust, and of which nothing else is known.
         if caller.is_audited
@@ -400,7 +376,7 @@ async fn serve_http1(
             }
             (Some(refusal), _) => Err(refusal),
         };
-        let (timer, background_runtime) = (&timer, &background_runtime);
+        let (timer, runtimes) = (&timer, &handlers.runtimes);
         async move {
             let response_future = match response_future_or_refusal {
                 Ok(future) => future,
@@ -411,12 +387,9 @@ async fn serve_http1(
                     return Ok(refusal.map(|body| ResponseBody::new(body, None, guard)));
                 }
             };
-            let mut response = if runs_on_connection_thread {
-                response_future.await
-            } else if let Some(runtime) = list_runtime {
-                list_threads::run_on(runtime, response_future).await
-            } else {
-                spawn::run_on(background_runtime, response_future).await
+            let mut response = match thread {
+                Thread::Connection => response_future.await,
+                other => runtimes.run_on(other, response_future).await,
             }?;
             if is_event_source && let Some(reconnect) = reconnect_response(response.status()) {
                 response = reconnect;

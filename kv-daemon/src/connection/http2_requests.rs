@@ -27,10 +27,9 @@ use warp::reply::Response;
 use super::body::{Cancellation, ReservedMemory, with_reservation};
 use super::browsers::{is_event_source, reconnect_response};
 use super::http2::{StreamHandler, discard_rest, is_grpc, poll_data, send_data};
-use super::list_threads;
 use super::routing::{
-    AllowedRequests, ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter, is_fast,
-    is_list, refusal_of,
+    AllowedRequests, ETCD_PATH_PREFIX, Handlers, PEER_PATH_PREFIX, ResponseFilter, Thread, is_fast,
+    refusal_of, thread_of,
 };
 use super::seat::Seat;
 use super::tls::Caller;
@@ -44,7 +43,6 @@ struct Connection<F> {
     /// For the one request that counts as the connection itself.
     own_permit: Semaphore,
     write_timeout: Duration,
-    background_runtime: Handle,
 }
 
 /// Answers all streams of one connection.
@@ -53,18 +51,10 @@ pub fn handler(
     caller: Caller,
     seat: Arc<Seat>,
     &HttpLimits { write_timeout, .. }: &HttpLimits,
-    background_runtime: Handle,
 ) -> StreamHandler {
     let grpc = (handlers.grpc)(Caller { speaks_grpc: true, ..caller.clone() });
     let own_permit = Semaphore::new(1);
-    let connection = Arc::new(Connection {
-        handlers,
-        caller,
-        seat,
-        own_permit,
-        write_timeout,
-        background_runtime,
-    });
+    let connection = Arc::new(Connection { handlers, caller, seat, own_permit, write_timeout });
     Box::new(move |request, mut responder| {
         if is_grpc(&request) {
             if connection.seat.admit(&connection.caller, &request) == AllowedRequests::All {
@@ -139,10 +129,12 @@ impl<F: ResponseFilter> Connection<F> {
         if has_body && !request.headers().contains_key(CONTENT_LENGTH) {
             request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        let (Handlers { peers, etcd_json, clients, list_runtime, .. }, path) =
+        let (Handlers { peers, etcd_json, clients, runtimes, .. }, path) =
             (&self.handlers, request.uri().path());
-        let stays_on_thread = has_body || is_fast(path, request.headers());
-        let is_list = !stays_on_thread && is_list(&request);
+        let thread = match is_fast(path, request.headers()) {
+            true => Thread::Connection,
+            false => thread_of(request.method(), path, has_body),
+        };
         let others = [(PEER_PATH_PREFIX, peers), (ETCD_PATH_PREFIX, etcd_json)];
         let response = match others.into_iter().find(|(prefix, _)| path.starts_with(prefix)) {
             Some((_, it)) => {
@@ -150,10 +142,9 @@ impl<F: ResponseFilter> Connection<F> {
             }
             None => TowerToHyperService::new(warp::service(clients.clone())).call(request).boxed(),
         };
-        let Ok(response) = match stays_on_thread {
-            true => response.await,
-            false if is_list => list_threads::run_on(list_runtime, response).await,
-            false => spawn::run_on(&self.background_runtime, response).await,
+        let Ok(response) = match thread {
+            Thread::Connection => response.await,
+            other => runtimes.run_on(other, response).await,
         };
         is_event_source.then(|| reconnect_response(response.status())).flatten().unwrap_or(response)
     }

@@ -7,6 +7,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
+use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -35,13 +36,17 @@ pub struct ListThreads {
 
 impl ListThreads {
     /// `response_bytes` is the node's memory for responses.
-    pub fn start(response_bytes: u64) -> io::Result<ListThreads> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        let runtime = Builder::new_multi_thread()
+    pub fn start(cores: usize, response_bytes: u64) -> io::Result<ListThreads> {
+        let mut builder = Builder::new_multi_thread();
+        builder
             .worker_threads(thread_count(cores, response_bytes))
             .thread_name("list")
-            .enable_all()
-            .build()?;
+            .enable_all();
+        // A build that fails drops its runtime, for which tokio would panic in a task.
+        let runtime = thread::scope(|scope| {
+            let building = thread::Builder::new().spawn_scoped(scope, || builder.build())?;
+            building.join().unwrap_or_else(|panic| resume_unwind(panic))
+        })?;
         Ok(ListThreads { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 

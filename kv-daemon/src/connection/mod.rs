@@ -14,6 +14,7 @@
 //! origin         tells from which machine a request comes, and for which host it asks
 //! allowance      limits the memory and the work of all calls of one connection
 //! open_files     limits client connections, so that file descriptors remain for the node's files
+//! thread_limit   finds for how many cores the limits on threads have room
 //! workers        the threads that serve connections
 //! list_threads   the threads that read and encode lists
 //! timeouts       detects connections that are idle, slow or stuck
@@ -37,6 +38,7 @@ pub mod origin;
 pub mod pool;
 pub mod routing;
 mod seat;
+pub mod thread_limit;
 pub mod timeouts;
 pub mod tls;
 pub mod user_header;

@@ -1,5 +1,7 @@
 //! Whether a request is served, by which handler, and on which thread, in HTTP/1.1 and HTTP/2 alike.
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use hyper::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use tokio::runtime::Handle;
 use warp::filters::BoxedFilter;
@@ -9,7 +11,9 @@ use warp::{Filter, Rejection};
 
 use super::browsers::{is_event_source, is_from_another_site, reconnect_response};
 use super::http2::StreamHandlerFactory;
+use super::list_threads;
 use super::tls::{Caller, ONLY_FOR_NODES_ERROR};
+use crate::spawn;
 
 pub const TOO_MANY_CONNECTIONS_BODY: &str = "{\"type\":\"urn:kv:connections\",\
 \"title\":\"too many connections\",\
@@ -26,6 +30,9 @@ pub const PEER_PATH_PREFIX: &str = "/raft/";
 /// These paths are served on pending connections too. Otherwise a node with too many clients would
 /// fail its liveness check, and its supervisor would restart it.
 const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health/live"];
+/// What supervisors and load balancers ask.
+pub const PROBE_PATHS: [&str; 5] =
+    ["/livez", "/readyz", "/health", "/health/live", "/health/ready"];
 
 /// The path prefixes of fast, frequent requests: those about a single key, and those that other
 /// clusters forward. See [`is_fast`].
@@ -57,8 +64,41 @@ pub struct Handlers<F> {
     pub clients: F,
     /// For the calls of gRPC.
     pub grpc: StreamHandlerFactory,
-    /// Runs the requests for which [`is_list`] holds.
-    pub list_runtime: Handle,
+    pub runtimes: Runtimes,
+}
+
+/// Where the handler of a request starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Thread {
+    Connection,
+    /// Accepts connections, and answers probes. It does no long work.
+    Accept,
+    List,
+    Background,
+}
+
+/// The runtimes that serve no connections.
+#[derive(Clone, Debug)]
+pub struct Runtimes {
+    pub accept: Handle,
+    pub list: Handle,
+    pub background: Handle,
+}
+
+impl Runtimes {
+    /// Runs `work` on `thread`, for the task of a connection.
+    pub fn run_on<T: Send + 'static>(
+        &self,
+        thread: Thread,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> BoxFuture<'_, T> {
+        match thread {
+            Thread::Connection => work.boxed(),
+            Thread::Accept => spawn::run_on(&self.accept, work).boxed(),
+            Thread::List => list_threads::run_on(&self.list, work).boxed(),
+            Thread::Background => spawn::run_on(&self.background, work).boxed(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,10 +151,6 @@ fn only_for_nodes_body() -> String {
 /// Whether a request without a body is fast enough to be served on its connection's thread. Lists,
 /// reads that return JSON, and rarely used endpoints may be slow. They run on another runtime, so
 /// that they do not delay other clients and the answers of other nodes.
-///
-/// Requests with a body always start on the connection's thread, fast or not. If a body breaks off,
-/// the handler must return its error response before the connection closes. A handler on another
-/// thread could be too late, and the client would get no response.
 pub fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     let mentions_json =
         |it: &HeaderValue| it.as_bytes().windows(4).any(|part| part.eq_ignore_ascii_case(b"json"));
@@ -122,9 +158,22 @@ pub fn is_fast(path: &str, headers: &HeaderMap) -> bool {
     FAST_PATH_PREFIXES.iter().any(|it| path.starts_with(it)) && !wants_json()
 }
 
-/// Whether a request that is not fast runs on the threads for lists, instead of the background thread.
-pub fn is_list<B>(request: &Request<B>) -> bool {
-    request.method() == Method::GET && request.uri().path() == "/kv"
+/// Where a request starts that is not [fast](is_fast).
+///
+/// One whose body is read starts on its connection's thread. If a body breaks off, the handler must
+/// return its error response before the connection closes. A handler on another thread could be too
+/// late, and the client would get no response.
+pub fn thread_of(method: &Method, path: &str, has_body: bool) -> Thread {
+    let is_of_peer = path.starts_with(PEER_PATH_PREFIX);
+    if has_body && (is_of_peer || !matches!(*method, Method::GET | Method::HEAD)) {
+        Thread::Connection
+    } else if is_of_peer || PROBE_PATHS.contains(&path) {
+        Thread::Accept
+    } else if path == "/kv" && matches!(*method, Method::GET | Method::HEAD) {
+        Thread::List
+    } else {
+        Thread::Background
+    }
 }
 
 #[cfg(test)]
@@ -144,6 +193,20 @@ mod tests {
             (false, "/metrics", &no_headers),
         ] {
             assert_eq!(is_fast(path, headers), should_be_fast, "{path}");
+        }
+    }
+
+    #[test]
+    fn probes_wait_for_no_other_request_and_a_needless_body_changes_nothing() {
+        for (method, path, has_body, thread) in [
+            (Method::GET, "/livez", false, Thread::Accept),
+            (Method::GET, "/raft/hello", false, Thread::Accept),
+            (Method::GET, "/kv", true, Thread::List),
+            (Method::GET, "/auth/users", true, Thread::Background),
+            (Method::DELETE, "/kv", false, Thread::Background),
+            (Method::POST, "/txn", true, Thread::Connection),
+        ] {
+            assert_eq!(thread_of(&method, path, has_body), thread, "{method} {path}");
         }
     }
 }

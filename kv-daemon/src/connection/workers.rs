@@ -4,11 +4,11 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use futures_util::FutureExt;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -39,16 +39,20 @@ struct Worker {
 
 impl RuntimeThread {
     pub fn start(name: &str) -> io::Result<RuntimeThread> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
         let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let (runtime_sender, runtime_receiver) = mpsc::channel::<Runtime>();
+        // The thread comes first. Without it the runtime would be dropped, for which tokio panics in a task.
         thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let Ok(runtime) = runtime_receiver.recv() else { return };
             spawn::task_on(runtime.handle(), batched_wake::run_wake_queue());
             // Nothing is ever sent. This returns when the sender is dropped.
             let _ = runtime.block_on(stop_receiver);
             // This does not wait for blocking tasks, such as looking up a host name.
             runtime.shutdown_background();
         })?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        runtime_sender.send(runtime).expect("the thread waits for its runtime");
         Ok(RuntimeThread { handle, _stop_sender: stop_sender })
     }
 
@@ -58,9 +62,8 @@ impl RuntimeThread {
 }
 
 impl Workers {
-    /// Starts one thread per core that this process may use.
-    pub fn start() -> io::Result<Workers> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+    /// Starts one thread for each of `cores`.
+    pub fn start(cores: usize) -> io::Result<Workers> {
         let start_worker = |number| {
             let thread = RuntimeThread::start(&format!("http-{number}"))?;
             Ok(Worker { thread, connection_counter: Arc::default() })

@@ -198,6 +198,8 @@ impl LargeValue {
             }
             text_length += escaped(text).len();
             self.unsent.start += text.len();
+            // A value in the cache never waits, and would keep the thread until its end.
+            tokio::task::yield_now().await;
         }
         while let Some((id, part)) = first_chunk_in(&self.reference()?, &self.unsent) {
             self.reader.chunk(id).await?;

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use crate::config::HttpLimits;
-use crate::connection::body::MemoryBudget;
+use crate::connection::body::{MemoryBudget, SMALL_BODY_BYTES};
 use crate::connection::list_threads;
 use crate::node::KvNode;
 use crate::node::access::client::Client;
@@ -32,6 +32,10 @@ use crate::telemetry::prometheus::MetricsWriter;
 /// The maximum number of backups that are sent at a time. Each holds a read-only copy of the store,
 /// which keeps deleted values in memory until that backup is complete.
 const BACKUPS_MAX: usize = 4;
+
+/// Values above this size are written in the background, because copying and hashing them takes
+/// more than a millisecond.
+pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// The size of `unauthenticated_budget`.
 const UNAUTHENTICATED_BYTES_MAX: u64 = 8 << 20;
@@ -154,6 +158,18 @@ impl Shared {
     {
         let runtime = self.background_runtime.clone();
         Box::pin(async move { spawn::run_on(&runtime, work).await })
+    }
+
+    /// Parses a small body at once, and a large one in the background.
+    pub async fn parse<T: Send + 'static>(
+        &self,
+        body: Bytes,
+        parse: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> T {
+        match body.len() as u64 <= SMALL_BODY_BYTES {
+            true => parse(body),
+            false => self.run_in_background(async move { parse(body) }).await,
+        }
     }
 
     /// Like [`Shared::run_in_background`], but on all cores. The memory of `work` must be reserved,

@@ -71,7 +71,7 @@ pub fn notify_service_manager(state: NotifyState<'_>) {
 /// Prints on a thread of its own, because stdout may block. Errors are ignored, because the server
 /// also works without stdout.
 fn print_in_background(line: String) {
-    std::thread::spawn(move || {
+    let _ = std::thread::Builder::new().spawn(move || {
         let mut stdout = io::stdout().lock();
         let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     });

@@ -1,9 +1,14 @@
 //! Exit codes: which error ends the process with which code. `docs/configuration.md` lists them
 //! for operators.
 
+use std::borrow::Borrow;
+use std::io;
+
 use raft_core::internal::is_wrong_place;
 use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;
+
+use crate::connection::thread_limit;
 
 /// The exit code for damaged data.
 const DAMAGE_EXIT_CODE: u8 = 13;
@@ -26,6 +31,11 @@ impl Exit {
     /// An error in the flags, or in a file that they name.
     pub fn usage(message: impl Into<String>) -> Exit {
         Exit { code: 2, message: message.into() }
+    }
+
+    /// A thread or its runtime could not be started.
+    pub(crate) fn no_thread(error: impl Borrow<io::Error>) -> Exit {
+        Exit::other(thread_limit::explain(error.borrow()))
     }
 
     /// Whether the data directory is damaged.
@@ -52,6 +62,7 @@ pub(super) fn open_error_exit(error: &OpenError) -> ExitCause {
     match error {
         OpenError::Storage(error) => storage_error_exit(error),
         OpenError::Failed(failure) => node_failure_exit(failure),
+        OpenError::Thread(error) => Exit::no_thread(error).into(),
         OpenError::Config(_) => Exit::usage(error.to_string()).into(),
         _ => Exit::other(error.to_string()).into(),
     }

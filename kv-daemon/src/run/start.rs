@@ -20,7 +20,7 @@ use crate::config::{Config, format_host_port};
 use crate::connection::accept::{AcceptLoop, listen};
 use crate::connection::list_threads::ListThreads;
 use crate::connection::open_files::CLIENT_CONNECTIONS_PER_REMOTE_REQUEST;
-use crate::connection::routing::Handlers;
+use crate::connection::routing::{Handlers, Runtimes};
 use crate::connection::tls::ConnectionSecurity;
 use crate::connection::workers::{RuntimeThread, Workers};
 use crate::front::etcd;
@@ -70,7 +70,13 @@ impl Server {
             node_tls,
             remote_requests_max,
         );
-        let listener = match listen(&config.flags.host, config.flags.port).await {
+        let accept_thread = RuntimeThread::start("accept").map_err(Exit::no_thread)?;
+        let accept_runtime = accept_thread.handle();
+        let listen_on = |port| {
+            let host = config.flags.host.clone();
+            spawn::run_on(&accept_runtime, async move { listen(&host, port).await })
+        };
+        let listener = match listen_on(config.flags.port).await {
             Ok(listener) => listener,
             Err(error) => return Err(listen_error(&config, &error).await.into()),
         };
@@ -81,13 +87,13 @@ impl Server {
         {
             let Some(port) = port.filter(|port| *port != address.port()) else { continue };
             let port_error = |why| Exit::other(format!("{flag} {port} cannot be used: {why}"));
-            listeners.push(listen(&config.flags.host, port).await.map_err(port_error)?);
+            listeners.push(listen_on(port).await.map_err(port_error)?);
         }
         let mut metrics_listener = None;
         if let Some(port) = config.flags.metrics_port {
             let port_error =
                 |why| Exit::other(format!("--metrics-port {port} cannot be used: {why}"));
-            metrics_listener = Some(listen(&config.flags.host, port).await.map_err(port_error)?);
+            metrics_listener = Some(listen_on(port).await.map_err(port_error)?);
         }
         let dir = open_dir(&config, &data_dir_opener, damaged_dir.as_ref(), address.port())?;
         let me = Identity {
@@ -138,8 +144,8 @@ impl Server {
         peer_server.on_settings_request(move || settings_node.settings_in_force());
         let stake_node = Arc::clone(&node);
         peer_server.on_stake_request(move || serde_json::json!(stake_node.stake()));
-        let thread_error = |error| Exit::other(format!("cannot start threads: {error}"));
-        let list_threads = ListThreads::start(node.shares.responses).map_err(thread_error)?;
+        let list_threads = ListThreads::start(config.http.cores, node.shares.responses)
+            .map_err(Exit::no_thread)?;
         let shared =
             Arc::new(Shared::new(Arc::clone(&node), config.http.clone(), list_threads.handle()));
         let api = Arc::new(HttpApi::new(Arc::clone(&shared), !config.flags.no_ui));
@@ -155,11 +161,15 @@ impl Server {
             etcd_json: etcd::gateway::filter(Arc::clone(&shared)),
             clients: dispatch::client_filter(Arc::clone(&api)),
             grpc: etcd::grpc::connection_handler(shared),
-            list_runtime: list_threads.handle(),
+            runtimes: Runtimes {
+                accept: accept_runtime.clone(),
+                list: list_threads.handle(),
+                background: runtime::Handle::current(),
+            },
         };
-        let workers = Workers::start().map_err(thread_error)?;
-        let control_thread = RuntimeThread::start("peer-control").map_err(thread_error)?;
-        let log_thread = RuntimeThread::start("peer-log").map_err(thread_error)?;
+        let workers = Workers::start(config.http.cores).map_err(Exit::no_thread)?;
+        let control_thread = RuntimeThread::start("peer-control").map_err(Exit::no_thread)?;
+        let log_thread = RuntimeThread::start("peer-log").map_err(Exit::no_thread)?;
         let peer_threads = PeerThreads {
             outgoing: workers.first_runtime(),
             control: control_thread.handle(),
@@ -187,9 +197,10 @@ impl Server {
             node.lifecycle.clone(),
             &node.pools,
         );
-        let metrics_task = JoinSet::from_iter(
-            metrics_listener.map(|it| metrics_port::serve(it, Arc::clone(&api)).boxed()),
-        );
+        let mut metrics_task = JoinSet::new();
+        if let Some(listener) = metrics_listener {
+            metrics_task.spawn_on(metrics_port::serve(listener, api).boxed(), &accept_runtime);
+        }
         let node_task = spawn::task(async move { task.run(dir).await.unwrap_or_else(|exit| exit) });
         Ok(Server {
             node,
@@ -198,7 +209,7 @@ impl Server {
             metrics_task,
             raft_node,
             node_task,
-            _peer_threads: [control_thread, log_thread],
+            _threads: [accept_thread, control_thread, log_thread],
             _list_threads: list_threads,
         })
     }

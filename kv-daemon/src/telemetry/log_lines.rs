@@ -62,10 +62,10 @@ pub fn start(format: LogFormat, filter: Option<&str>) -> io::Result<()> {
     });
     let (queue, lines) = channel();
     builder.target(Target::Pipe(Box::new(LineQueue(queue))));
+    // The thread comes first, because the error for its lack would be lost in the queue.
+    thread::Builder::new().name("log-lines".to_owned()).spawn(move || write_lines(&lines))?;
     // This fails if logging was already started, as in tests that run several nodes in one process.
-    if builder.try_init().is_ok() {
-        thread::Builder::new().name("log-lines".to_owned()).spawn(move || write_lines(&lines))?;
-    }
+    let _ = builder.try_init();
     if log::max_level() < log::LevelFilter::Debug {
         // Disable `tracing`. Otherwise the h2 crate (HTTP/2) spends a tenth of each gRPC call on
         // trace events that are never logged at this level.

@@ -91,6 +91,21 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     });
 }
 
+/// The thread that parsed large bodies used to accept connections and to answer probes too.
+#[test]
+fn new_connections_probes_and_small_requests_do_not_wait_for_long_work() {
+    let node = OneNode::start("");
+    node.put("/kv/a?timeout=1m", b"1");
+    node.while_background_is_busy(|| {
+        for path in ["/livez", "/health/live", "/raft/hello"] {
+            assert_eq!(node.get(path).status, 200, "{path}");
+        }
+        assert!(matches!(node.get("/readyz").status, 200 | 503));
+        let transaction = br#"{"success":[{"get":{"key":"a"}},{"list":{"prefix":"a"}}]}"#;
+        assert_eq!(node.request("POST", "/txn?timeout=1m", &[], transaction).status, 200);
+    });
+}
+
 /// Uploads share a memory budget. Only received bytes count against the budget, so slow clients
 /// that announce large bodies do not block others.
 #[test]

@@ -8,6 +8,7 @@ pub mod blocking_leases;
 pub mod history;
 pub mod keys;
 pub mod lease;
+pub mod long_strings;
 pub mod map_changes;
 pub mod map_reports;
 pub mod members;

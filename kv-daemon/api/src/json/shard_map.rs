@@ -156,6 +156,10 @@ pub fn warnings_about(json: &[u8], map: &ShardMap) -> Vec<String> {
 /// The parser skips unknown fields, so a misspelled `weight` in a hand-written map would be 1.
 fn unknown_fields_warning(json: &[u8], map: &ShardMap) -> Option<String> {
     use serde_json::Value;
+    // No map that a person has written has more parts, and each takes up to 600 bytes as a `Value`.
+    if 50_000 < json.iter().filter(|it| matches!(it, b'{' | b'[' | b',')).count() {
+        return None;
+    }
     let written: Value = serde_json::from_slice(json).ok()?;
     if written.get("slot_owners").or(written.get("table")).is_some() {
         return None;

@@ -9,13 +9,15 @@
 //! }
 //! ```
 
+mod lists;
+
 use std::borrow::Cow;
 use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::de::{Error as _, Visitor};
+use serde::de::Visitor;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
@@ -33,85 +35,13 @@ pub fn parse(json: &[u8]) -> Result<Command, String> {
     parse_with_encoding(json, ValueEncoding::Text)
 }
 
-/// Like [`parse`], for a transaction whose values have the given encoding.
+/// Like [`parse`], for a transaction whose values have the given encoding. Both stop at the first
+/// operation with which the transaction is too large.
 pub fn parse_with_encoding(json: &[u8], encoding: ValueEncoding) -> Result<Command, String> {
-    let json = &*crate::text::json::of_body(json)?;
-    let command = match encoding {
-        ValueEncoding::Text => {
-            serde_json::from_slice::<TransactionFields<false>>(json).map(Command::from)
-        }
-        ValueEncoding::Base64 => {
-            serde_json::from_slice::<TransactionFields<true>>(json).map(Command::from)
-        }
-    };
-    command.map_err(|error| error.to_string())
-}
-
-/// The top-level fields of a transaction. `BASE64` says whether the `value` fields inside it are
-/// base64. `BASE64` is a const generic because a derived `Deserialize` takes no arguments.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TransactionFields<const BASE64: bool> {
-    #[serde(default)]
-    compare: Vec<ParsedCompare<BASE64>>,
-    #[serde(default)]
-    success: Vec<ParsedOperation<BASE64>>,
-    #[serde(default)]
-    failure: Vec<ParsedOperation<BASE64>>,
-}
-
-struct ParsedCompare<const BASE64: bool>(Compare);
-struct ParsedOperation<const BASE64: bool>(Operation);
-
-impl<const BASE64: bool> From<TransactionFields<BASE64>> for Command {
-    fn from(fields: TransactionFields<BASE64>) -> Command {
-        let unwrap_operations = |list: Vec<ParsedOperation<BASE64>>| {
-            list.into_iter().map(|ParsedOperation(it)| it).collect()
-        };
-        Command {
-            compares: fields.compare.into_iter().map(|ParsedCompare(it)| it).collect(),
-            then: unwrap_operations(fields.success),
-            otherwise: unwrap_operations(fields.failure),
-        }
-    }
-}
-
-impl<'de, const BASE64: bool> Deserialize<'de> for ParsedCompare<BASE64> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let compare = Fields::deserialize(deserializer)?.into_compare(BASE64);
-        compare.map(ParsedCompare).map_err(D::Error::custom)
-    }
-}
-
-impl<'de, const BASE64: bool> Deserialize<'de> for ParsedOperation<BASE64> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(rename_all = "snake_case")]
-        enum TaggedOperation<'a, const BASE64: bool> {
-            #[serde(borrow)]
-            Put(Box<Fields<'a>>),
-            #[serde(borrow)]
-            Delete(Box<Fields<'a>>),
-            #[serde(borrow)]
-            Get(Box<Fields<'a>>),
-            #[serde(borrow)]
-            List(Box<Fields<'a>>),
-            #[serde(borrow)]
-            Expire(Box<Fields<'a>>),
-            Transaction(TransactionFields<BASE64>),
-        }
-        let operation = match TaggedOperation::<BASE64>::deserialize(deserializer)? {
-            TaggedOperation::Put(fields) => fields.into_put(BASE64),
-            TaggedOperation::Delete(fields) => fields.into_delete(),
-            TaggedOperation::Get(fields) => fields.into_get(),
-            TaggedOperation::List(fields) => fields.into_list(),
-            TaggedOperation::Expire(fields) => fields.into_expire(),
-            TaggedOperation::Transaction(inner) => {
-                Ok(Operation::Transaction(Box::new(inner.into())))
-            }
-        };
-        operation.map(ParsedOperation).map_err(D::Error::custom)
-    }
+    let json = crate::text::json::of_body(json)?;
+    let mut input = serde_json::Deserializer::from_slice(&json);
+    let command = lists::read(&mut input, encoding == ValueEncoding::Base64);
+    command.and_then(|it| input.end().map(|()| it)).map_err(|error| error.to_string())
 }
 
 /// Every field that an operation or a compare (a condition of the transaction) can have. Each
@@ -403,7 +333,7 @@ fn decode_field(
 ) -> Result<Option<Bytes>, String> {
     match (text, base64) {
         (None, None) => Ok(None),
-        (Some(Text(text)), None) => Ok(Some(Bytes::copy_from_slice(text.as_bytes()))),
+        (Some(Text(text)), None) => Ok(Some(text.into_owned().into())),
         (None, Some(Text(base64))) => match STANDARD.decode(base64.as_bytes()) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(_) => Err(format!("`{name}_b64` is not base64")),
@@ -614,12 +544,36 @@ mod tests {
         assert_eq!(parse(b"{}"), Ok(Command::default()));
     }
 
+    /// The parser used to build all operations first. These texts have no end, which it must not notice.
+    #[test]
+    fn the_parser_stops_at_the_limit() {
+        let [long, half] = [4000, 4 << 20].map(|length| "x".repeat(length));
+        let hundred = [r#"{"get":{"key":"a"}}"#; 100].join(",");
+        for (list, item, count) in [
+            ("success", r#"{"get":{"key":"a"}}"#.to_owned(), 131_073),
+            ("failure", r#"{"transaction":{}}"#.to_owned(), 131_073),
+            ("success", format!(r#"{{"transaction":{{"failure":[{hundred}]}}}}"#), 1298),
+            ("compare", r#"{"key":"a","value":""}"#.to_owned(), 131_073),
+            ("compare", format!(r#"{{"key":"a","value":"{half}"}}"#), 2),
+            ("success", format!(r#"{{"put":{{"key":"a","value":"{half}"}}}}"#), 3),
+            ("success", format!(r#"{{"get":{{"key":"{long}"}}}}"#), 2098),
+            ("success", format!(r#"{{"list":{{"prefix":"{long}"}}}}"#), 1049),
+        ] {
+            let open = format!(r#"{{"{list}":[{item}{}"#, format!(",{item}").repeat(count - 2));
+            assert!(parse(format!("{open}]}}").as_bytes()).is_ok(), "{item:.40}");
+            let error = parse(format!("{open},{item},").as_bytes()).map(drop).unwrap_err();
+            assert!(error.contains("at most 8 MiB"), "{item:.40}: {error}");
+        }
+    }
+
     #[test]
     fn an_invalid_transaction_is_refused_with_a_reason() {
         for (json, expected_error) in [
             ("", "EOF"),
             ("7", "invalid type"),
+            ("{}{}", "trailing characters"),
             (r#"{"succes":[]}"#, "unknown field `succes`"),
+            (r#"{"success":[],"success":[]}"#, "duplicate field `success`"),
             (r#"{"success":[{"putt":{}}]}"#, "unknown variant `putt`"),
             (r#"{"success":[{"put":{"key":"a"}}]}"#, "a put needs a `value`"),
             (r#"{"success":[{"put":{"key":"a","value":7}}]}"#, "be a string: \"7\""),

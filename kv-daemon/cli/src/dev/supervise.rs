@@ -46,16 +46,16 @@ impl Log {
     }
 
     /// Copies the output of a node to the log, on a thread of its own.
-    fn copy_from(&self, node_name: &str, output: impl Read + Send + 'static) {
+    fn copy_from(&self, node_name: &str, output: impl Read + Send + 'static) -> io::Result<()> {
         let (log, name) = (self.clone(), node_name.to_owned());
-        std::thread::spawn(move || {
+        crate::threads::spawn(move || {
             let mut reader = BufReader::new(output);
             let mut line = Vec::new();
             while reader.read_until(b'\n', &mut line).is_ok_and(|bytes_read| 0 < bytes_read) {
                 log.write_line(&name, String::from_utf8_lossy(&line).trim_end());
                 line.clear();
             }
-        });
+        })
     }
 }
 
@@ -97,8 +97,12 @@ pub fn start_node(
         .process_group(0);
     let mut child = command.spawn().map_err(start_error)?;
     if let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) {
-        log.copy_from(&node.name, stdout);
-        log.copy_from(&node.name, stderr);
+        let copying =
+            log.copy_from(&node.name, stdout).and_then(|()| log.copy_from(&node.name, stderr));
+        if let Err(error) = copying {
+            let _ = child.kill().and_then(|()| child.wait());
+            return Err(start_error(error));
+        }
     }
     let process = Process::find(child.id());
     let process = process.ok_or_else(|| start_error(io::Error::other("it exited immediately")))?;

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use carp::ClusterName;
 use kv_api::keys::{ListQuery, ReadLevel};
-use kv_api::transaction::Command;
 use raft_core::state_machine::Malformed;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +10,7 @@ use super::malformed;
 use crate::request::{Condition, Encoded, LeaseAction, Request};
 use crate::rights::RightsCommand;
 use crate::shard_messages::ShardRequest;
-use crate::store::command::CommandEncoding;
+use crate::store::command::decode_requested;
 use crate::store::files::FileCommand;
 
 /// The idempotency key of a renewal without keys. No header can hold this byte.
@@ -106,7 +105,7 @@ impl WireRequest {
                 } else if let Some(command) = RightsCommand::decode(&command) {
                     command?.into_request()
                 } else {
-                    let command = Encoded::new(Command::decode(&command)?, command);
+                    let command = Encoded::new(decode_requested(&command)?, command);
                     Request::Transaction { command, idempotency_key }
                 };
                 if request.is_write() == only_reads {

@@ -221,6 +221,17 @@ fn a_transaction_with_too_large_results_changes_nothing() {
 }
 
 #[test]
+fn a_request_is_decoded_only_up_to_the_most_operations_of_a_valid_one() {
+    let decode = |count| {
+        let inner = unconditional_transaction(vec![op_delete("a"); count]);
+        let outer = unconditional_transaction(vec![Operation::Transaction(inner.into())]);
+        let request = crate::codec::encode_request(outer.into_request());
+        crate::codec::decode_request(&request.to_bytes()).is_ok()
+    };
+    assert_eq!([131_071, 131_072].map(decode), [true, false]);
+}
+
+#[test]
 fn the_rules_for_transactions_are_checked() {
     let check = |command: &Command| command.validate(command.encode().len());
     let many_puts =

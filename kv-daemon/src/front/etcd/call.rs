@@ -20,6 +20,7 @@ use super::retries;
 use crate::connection::allowance::Reservation;
 use crate::connection::body::with_reservation;
 use crate::front::large_values::{LargeValues, PIECE_BYTES, Pieces};
+use crate::front::shared::SMALL_VALUE_BYTES_MAX;
 use crate::node::watches::MEMORY_RETRY_INTERVAL;
 
 /// A message above this size is encoded or decoded on another thread. This applies to
@@ -96,14 +97,23 @@ impl<'a> Call<'a> {
         F: Future<Output = Result<(R, LargeValues), Status>> + Send + 'static,
     {
         Box::pin(async move {
-            let request = self.only_request().await?;
-            let response = handler(Arc::clone(&self.context), request).await?;
+            let (request, bytes) = self.only_request_and_size().await?;
+            let responding = handler(Arc::clone(&self.context), request);
+            // This takes no permit for slow calls, because the handler may need one itself.
+            let response = match bytes <= SMALL_VALUE_BYTES_MAX {
+                true => responding.await?,
+                false => self.context.shared.run_in_background(responding).await?,
+            };
             self.respond_with_values(response).await
         })
     }
 
     /// The request of a call that has only one.
     pub async fn only_request<Q: Message>(&mut self) -> Result<Q, Status> {
+        Ok(self.only_request_and_size().await?.0)
+    }
+
+    async fn only_request_and_size<Q: Message>(&mut self) -> Result<(Q, usize), Status> {
         let (request, context) = (self.transport.receive().await?, &self.context);
         let request = request.ok_or_else(|| Status::invalid("the call has no request"))?;
         let bytes = request.len();
@@ -117,7 +127,9 @@ impl<'a> Call<'a> {
             true => Status::invalid("the request is malformed; `name` and `password` are strings"),
             false => status,
         };
-        request.await.map_err(hide).inspect(|it: &Q| self.meter.note_keys(it, bytes))
+        let request: Q = request.await.map_err(hide)?;
+        self.meter.note_keys(&request, bytes);
+        Ok((request, bytes))
     }
 
     /// Sends the response of a call that has only one.

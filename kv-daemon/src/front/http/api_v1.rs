@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use super::keys::SMALL_VALUE_BYTES_MAX;
-use super::request::{HttpError, RequestContext, bad_param, parse_json};
+use super::request::{HttpError, RequestContext, bad_param, checked_json, parse_json};
 use crate::connection::body::{Body, BodyError};
+use crate::front::shared::SMALL_VALUE_BYTES_MAX;
 
 /// Reads a JSON body with the fields `value` and, optionally, `key`. The returned `Body` holds the
 /// decoded value instead of the JSON.
@@ -19,10 +19,14 @@ pub async fn read_value(context: &mut RequestContext<'_>, key: &Bytes) -> Result
     // the key.
     let mut body = context.read_body(2 * bytes_max + (8 << 10)).await?;
     body.bytes = if body.bytes.len() <= SMALL_VALUE_BYTES_MAX {
-        parse_value(&body.bytes, key)?
+        parse_value(&body.bytes, key, bytes_max)?
     } else {
         let (json, key) = (body.bytes.clone(), key.clone());
-        context.api.shared.run_in_background(async move { parse_value(&json, &key) }).await?
+        context
+            .api
+            .shared
+            .run_in_background(async move { parse_value(&json, &key, bytes_max) })
+            .await?
     };
     if bytes_max < body.bytes.len() as u64 {
         return Err(BodyError::TooLarge { bytes_max }.into());
@@ -31,14 +35,14 @@ pub async fn read_value(context: &mut RequestContext<'_>, key: &Bytes) -> Result
 }
 
 /// Extracts the value from the JSON body of a `PUT`. A key named in the body must equal `key`.
-fn parse_value(json: &[u8], key: &[u8]) -> Result<Bytes, HttpError> {
+fn parse_value(json: &[u8], key: &[u8], bytes_max: u64) -> Result<Bytes, HttpError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Fields {
         key: Option<String>,
         value: String,
     }
-    let body: Fields = parse_json(json, r#"{"value":"SGk="}"#)?;
+    let body: Fields = parse_json(&checked_json(json, bytes_max)?, r#"{"value":"SGk="}"#)?;
     if body.key.is_some_and(|body_key| body_key.as_bytes() != key) {
         return Err(bad_param("`key` does not match the key in the path".to_owned()));
     }

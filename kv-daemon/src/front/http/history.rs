@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_api::failure::{Failure, Outcome, Reason};
 use kv_api::json::history::{HistoryPage, RevisionSummary, UndoScope};
 use kv_api::json::keys::KeyJson;
@@ -19,7 +20,7 @@ use warp::http::header::CONTENT_LENGTH;
 use super::json_body::JsonBody;
 use super::lists::{take_key_or_range, take_limit};
 use super::reply::{self, Problem, Response};
-use super::request::{HttpError, RequestContext, bad_param};
+use super::request::{HttpError, RequestContext, bad_param, parse_json};
 use crate::front::large_values::LargeValues;
 use crate::node::requests::undo::{OwnerAnswer, Undo};
 use crate::spawn;
@@ -141,8 +142,8 @@ fn take_scope(context: &mut RequestContext<'_>, range: &KeyRange) -> Result<Undo
 pub async fn check_departed_keys(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     context.refuse_unknown_params_and_conditions()?;
     let body = context.read_body(DEPARTED_KEYS_BYTES_MAX).await?;
-    let keys: Vec<DepartedKey> = serde_json::from_slice(&body.bytes)
-        .map_err(|why| Problem::invalid(format!("The body is not a list of keys: {why}.")))?;
+    let parse = |json: Bytes| parse_json::<Vec<DepartedKey>>(&json, "a list of keys");
+    let keys = context.api.shared.parse(body.bytes.clone(), parse).await?;
     context.node.require_original()?;
     let store = context
         .node
@@ -151,10 +152,10 @@ pub async fn check_departed_keys(mut context: RequestContext<'_>) -> Result<Resp
     let checking = async move {
         let obstacles = keys.iter().map(|it| it.obstacle(&store));
         let lose_ttl = keys.iter().filter(|it| it.asks_for_ttl).map(|it| it.loses_ttl(&store));
-        OwnerAnswer(store.revision(), obstacles.collect(), lose_ttl.collect())
+        let answer = OwnerAnswer(store.revision(), obstacles.collect(), lose_ttl.collect());
+        serde_json::json!(answer).to_string()
     };
-    let obstacles =
-        serde_json::json!(context.api.shared.run_in_background(checking).await).to_string();
+    let obstacles = context.api.shared.run_in_background(checking).await;
     Ok(reply::with_content_type(StatusCode::OK, &reply::OCTET_STREAM, obstacles))
 }
 

@@ -32,13 +32,10 @@ use crate::front::http::reply::{self, Problem, Response};
 use crate::front::http::request::{HttpError, RequestContext, bad_param, internal_error};
 use crate::front::http::{api_v1, condition, download, leases, upload, watch};
 use crate::front::large_values::LargeValues;
+use crate::front::shared::SMALL_VALUE_BYTES_MAX;
 use crate::node::access::Modes;
 use crate::node::{KvNode, RequestOrigin};
 use crate::sharding::read_details::ReadDetails;
-
-/// Values above this size are written on a background thread, not on the connection's thread:
-/// copying 64 MiB takes a tenth of a second or more.
-pub const SMALL_VALUE_BYTES_MAX: usize = 1 << 20;
 
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 pub static CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");

@@ -120,13 +120,8 @@ fn own_page_if_enough<'a>(
             [(None, revision)] => Some(revision),
             _ => return Ok(None),
         };
-        let (node, read) = (Arc::clone(&shared.node), (query, revision, level));
-        let reading = async move { node.own_page(read, wants_ttls, deadline, origin).await };
-        let (listed, ttls) = match revision {
-            None => reading.await?,
-            // It may be slow, and a request with a body is still on its connection's thread.
-            Some(_) => shared.run_on_list_thread(reading).await?,
-        };
+        let read = (query, revision, level);
+        let (listed, ttls) = shared.node.own_page(read, wants_ttls, deadline, origin).await?;
         // The map may have changed meanwhile.
         let is_whole =
             shared.node.raft().and_then(|it| it.ownership()).is_none_or(|it| {

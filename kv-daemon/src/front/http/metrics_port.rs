@@ -19,16 +19,15 @@ use tokio::time::{sleep, timeout};
 
 use super::request::HttpApi;
 use super::{dispatch, reply};
+use crate::connection::routing::PROBE_PATHS;
 use crate::connection::tls::Caller;
 use crate::connection::user_header;
 
-const PATHS: [&str; 6] =
-    ["/livez", "/readyz", "/health", "/health/live", "/health/ready", "/metrics"];
 /// A further connection closes the oldest one, so that idle connections cannot make a probe fail.
 const CONNECTIONS_MAX: usize = 32;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped.
+/// Runs on the thread that accepts, until it is dropped.
 pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
     let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
     loop {
@@ -49,9 +48,11 @@ pub async fn serve(listener: TcpListener, api: Arc<HttpApi>) {
 }
 
 async fn answer(stream: TcpStream, address: SocketAddr, api: Arc<HttpApi>) {
+    let shared = Arc::clone(&api.shared);
     let handlers = TowerToHyperService::new(warp::service(dispatch::client_filter(api)));
     let service = service_fn(move |mut request: Request<Incoming>| {
-        if PATHS.contains(&request.uri().path()) {
+        let is_probe = PROBE_PATHS.contains(&request.uri().path());
+        if is_probe || request.uri().path() == "/metrics" {
             // For these paths, everybody is trusted like a node, but cannot name a user as a node can.
             request.headers_mut().remove(&user_header::USER);
             request.extensions_mut().insert(Caller {
@@ -64,10 +65,14 @@ async fn answer(stream: TcpStream, address: SocketAddr, api: Arc<HttpApi>) {
                 offers_http1: false,
                 speaks_grpc: false,
             });
-            return handlers.call(request).left_future();
+            let response = handlers.call(request);
+            return if is_probe { response.boxed() } else { shared.run_in_background(response) };
         }
-        let text = format!("This is --metrics-port. It serves only {}.\n", PATHS.join(", "));
-        std::future::ready(Ok(reply::text(StatusCode::NOT_FOUND, text))).right_future()
+        let text = format!(
+            "This is --metrics-port. It serves only {}, /metrics.\n",
+            PROBE_PATHS.join(", ")
+        );
+        std::future::ready(Ok(reply::text(StatusCode::NOT_FOUND, text))).boxed()
     });
     let connection = http1::Builder::new()
         .keep_alive(false)

@@ -1,6 +1,7 @@
 //! The input of every handler: the parsed request, and the state that all requests share. Nothing
 //! in this file is specific to one endpoint.
 
+use std::borrow::Cow;
 use std::num::NonZeroU64;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,10 +13,11 @@ use futures_util::future::BoxFuture;
 use kv_api::failure::{Failure, Reason};
 use kv_api::headers::{EPOCH, FORWARDED, IDEMPOTENCY_KEY, OWN_PART};
 use kv_api::json::ValueEncoding;
+use kv_api::json::long_strings::{self, STRING_BYTES_MAX, TooLong};
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{IDEMPOTENCY_KEY_BYTES_MAX, ReadLevel};
 use kv_api::params::{self, BadParam, Params};
-use kv_api::transaction::routing_key;
+use kv_api::transaction::{TRANSACTION_BYTES_MAX, routing_key};
 use kv_service::admin::AdminError;
 use kv_service::call::view::View;
 use kv_service::reference::Records;
@@ -33,7 +35,7 @@ use super::events::EventStreams;
 use super::json_body::{JsonBody, form_of};
 use super::metrics::HttpMetrics;
 use super::reply::{self, Problem, Response};
-use crate::connection::body::{self, Body, BodyStream};
+use crate::connection::body::{self, Body, BodyError, BodyStream};
 use crate::connection::pool::Pool;
 use crate::front::large_values::LargeValues;
 use crate::front::shared::Shared;
@@ -321,7 +323,28 @@ pub fn bad_param(message: String) -> HttpError {
 pub fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, HttpError> {
     kv_api::text::json::of_body(body)
         .and_then(|it| serde_json::from_slice(&it).map_err(|it| it.to_string()))
-        .map_err(|error| Problem::invalid(format!("The body is not JSON like {example}: {error}.")))
+        .map_err(|why| invalid_body(&format!("JSON like {example}"), &why))
+}
+
+/// Returns a JSON body that may have values, as UTF-8. Refuses one with a string that is too long
+/// to be parsed, where no value may have more than `value_bytes_max`.
+pub fn checked_json(body: &[u8], value_bytes_max: u64) -> Result<Cow<'_, [u8]>, HttpError> {
+    let json = kv_api::text::json::of_body(body).map_err(|why| invalid_body("JSON", &why))?;
+    // The value of a compare is limited only by the size of its transaction.
+    let base64_bytes = (value_bytes_max as usize).max(TRANSACTION_BYTES_MAX).div_ceil(3) * 4;
+    match long_strings::check(&json, base64_bytes) {
+        Ok(()) => Ok(json),
+        Err(TooLong::Value) => Err(BodyError::TooLarge { bytes_max: value_bytes_max }.into()),
+        Err(TooLong::Other) => Err(Problem::invalid(format!(
+            "The body has a string of more than {} KiB, which only `value` and `value_b64` may be.",
+            STRING_BYTES_MAX >> 10
+        ))),
+    }
+}
+
+/// A 400 error for a body that is not what is `expected`. `why` is cut, because it may quote the body.
+pub fn invalid_body(expected: &str, why: &str) -> HttpError {
+    Problem::invalid(format!("The body is not {expected}: {why:.1000}."))
 }
 
 /// A 500 error for a bug, such as an `Answer` whose type does not match the request. Handlers

@@ -23,6 +23,10 @@ use crate::node::access::rights::{digest_of, random_secret};
 use crate::node::admin::rights::{Changed, change, new_token};
 
 const BODY_BYTES_MAX: u64 = 1 << 20;
+/// Enough to revoke and to grant every role of a store. A change takes far more memory than a name.
+const NAMED_ROLES_MAX: usize = 20_000;
+/// More changes than this are checked and encoded in the background.
+const QUICK_CHANGES_MAX: usize = 100;
 
 type Reply = Result<Response, HttpError>;
 
@@ -176,8 +180,14 @@ pub(super) async fn apply(
     if changes.is_empty() {
         return Err(bad_param("the body changes nothing".to_owned()));
     }
-    let Changed { version, unreached } =
-        change(context.node, &context.client, changes, context.deadline).await?;
+    let (shared, is_quick) = (&context.api.shared, changes.len() <= QUICK_CHANGES_MAX);
+    let (node, client, deadline) =
+        (Arc::clone(&shared.node), context.client.clone(), context.deadline);
+    let changing = async move { change(&node, &client, changes, deadline).await };
+    let Changed { version, unreached } = match is_quick {
+        true => changing.await?,
+        false => shared.run_in_background(changing).await?,
+    };
     let status = if unreached.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED };
     let unreached = unreached.iter().map(ToString::to_string).collect();
     let token_id = token.as_deref().map(|it| TokenId::of(&digest_of(it)).to_string());
@@ -194,20 +204,23 @@ fn current_rights(context: &mut RequestContext<'_>) -> Result<Arc<Rights>, HttpE
     context.local_admin().map(|_| rights)
 }
 
-async fn body<T: DeserializeOwned>(
+async fn body<T: DeserializeOwned + Send + 'static>(
     context: &mut RequestContext<'_>,
-    example: &str,
+    example: &'static str,
 ) -> Result<T, HttpError> {
     let body = context.read_body(BODY_BYTES_MAX).await?;
-    // The parser's message could quote a password.
-    parse_json(&body.bytes, example).map_err(|error| {
-        match body.bytes.windows(8).any(|it| it == b"password") {
-            true => bad_param(format!(
-                "the body is not JSON like {example}, with `password` as a string"
-            )),
-            false => error,
-        }
-    })
+    let parsing = context.api.shared.parse(body.bytes.clone(), move |json| {
+        // The parser's message could quote a password.
+        parse_json(&json, example).map_err(|error| {
+            match json.windows(8).any(|it| it == b"password") {
+                true => bad_param(format!(
+                    "the body is not JSON like {example}, with `password` as a string"
+                )),
+                false => error,
+            }
+        })
+    });
+    parsing.await
 }
 
 fn name_in_path(context: &RequestContext<'_>) -> Result<String, HttpError> {
@@ -222,6 +235,9 @@ async fn changes_of(
     update: UserUpdate,
 ) -> Result<Vec<Change>, HttpError> {
     check_name(name)?;
+    if NAMED_ROLES_MAX < update.revoke.len() + update.grant.len() {
+        return Err(bad_param(format!("the body may name at most {NAMED_ROLES_MAX} roles")));
+    }
     let user = || name.to_owned();
     let revoked = update.revoke.into_iter().map(|role| Change::RevokeRole { user: user(), role });
     let granted = update.grant.into_iter().map(|role| Change::GrantRole { user: user(), role });

@@ -107,7 +107,9 @@ async fn read_map(
     admin: Admin<'_>,
     file: &[u8],
 ) -> Result<(ClusterName, Bytes, ShardMap), AdminError> {
-    let json = kv_api::text::json::read(file)
+    let file = file.to_vec();
+    let json = compute(move || kv_api::text::json::read(&file[..]))
+        .await?
         .map(Bytes::from)
         .map_err(|why| explain_map_error(ShardMapError::InvalidJson(why.to_string())))?;
     let no_name = "This cluster has no name yet: start its nodes with --cluster-name.";

@@ -1,5 +1,6 @@
 //! A single node in the test process.
 
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use clap::Parser;
@@ -77,6 +78,18 @@ impl OneNode {
     pub fn wait_for_member_ids(&self) -> u64 {
         let map = || Some(shard_map_at(self.port())).filter(has_member_ids);
         wait_for("the map has the ids of all members", map).epoch().0
+    }
+
+    /// Runs `action` while the threads for background work do nothing else, as during a long request.
+    pub fn while_background_is_busy(&self, action: impl FnOnce()) {
+        let occupy = |_| {
+            let ((started, has_started), (release, released)) = (channel(), channel::<()>());
+            self.runtime.spawn(async move { started.send(()).map(|()| released.recv()) });
+            has_started.recv().expect("the task starts");
+            release
+        };
+        let _releases = Vec::from_iter((0..self.runtime.metrics().num_workers()).map(occupy));
+        action();
     }
 
     fn start_server(&mut self) {

@@ -66,8 +66,9 @@ use easy_ext::ext;
 use kv_api::key_range::KeyRange;
 use kv_api::keys::{Expiry, KEY_BYTES_MAX, ListQuery, ListShape};
 use kv_api::transaction::{
-    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, NO_TTL_VERSION, Operation, Predicate, Query,
-    RecordField, Relation, SortBy, decode_number,
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, NO_TTL_VERSION, OPERATION_BYTES_MIN,
+    Operation, Predicate, Query, RecordField, Relation, SortBy, TRANSACTION_BYTES_MAX,
+    decode_number,
 };
 use raft_core::internal::buffer;
 use raft_core::state_machine::Malformed;
@@ -114,22 +115,37 @@ pub impl Command {
 
     /// Decodes what [`encode`](Command::encode) returned. Keys and values are slices of `bytes`.
     fn decode(bytes: &Bytes) -> Result<Command, Malformed> {
-        let mut reader = Reader::new("command", bytes);
-        let version = reader.u8("version")?;
-        if version != TRANSACTION_TAG {
-            return Err(reader
-                .malformed(format_args!("version {version}, only {TRANSACTION_TAG} is known")));
-        }
-        let command = Command::decode_lists(&mut reader, NESTING_DEPTH_MAX)?;
-        reader.finish()?;
-        Ok(command)
+        decode_command(bytes, u64::MAX)
     }
+}
+
+/// Decodes the transaction of a request, which nobody may have validated yet. It stops before it has
+/// more items than a valid one, because each takes far more memory than bytes.
+pub(crate) fn decode_requested(bytes: &Bytes) -> Result<Command, Malformed> {
+    decode_command(bytes, (TRANSACTION_BYTES_MAX / OPERATION_BYTES_MIN) as u64)
+}
+
+fn decode_command(bytes: &Bytes, mut items_left: u64) -> Result<Command, Malformed> {
+    let mut reader = Reader::new("command", bytes);
+    let version = reader.u8("version")?;
+    if version != TRANSACTION_TAG {
+        return Err(
+            reader.malformed(format_args!("version {version}, only {TRANSACTION_TAG} is known"))
+        );
+    }
+    let command = Command::decode_lists(&mut reader, NESTING_DEPTH_MAX, &mut items_left)?;
+    reader.finish()?;
+    Ok(command)
 }
 
 #[ext]
 impl Command {
     /// `levels_left` is the number of nesting levels still allowed, including this transaction.
-    fn decode_lists(reader: &mut Reader<'_>, levels_left: usize) -> Result<Command, Malformed> {
+    fn decode_lists(
+        reader: &mut Reader<'_>,
+        levels_left: usize,
+        items_left: &mut u64,
+    ) -> Result<Command, Malformed> {
         if levels_left == 0 {
             return Err(reader.malformed(format_args!("more than {NESTING_DEPTH_MAX} levels")));
         }
@@ -146,17 +162,25 @@ impl Command {
             otherwise: Vec::with_capacity(capacity(otherwise_count)),
         };
         for _ in 0..compare_count {
+            count_item(reader, items_left)?;
             command.compares.push(Compare::decode(reader)?);
         }
         for (list, count) in
             [(&mut command.then, then_count), (&mut command.otherwise, otherwise_count)]
         {
             for _ in 0..count {
-                list.push(Operation::decode(reader, levels_left)?);
+                count_item(reader, items_left)?;
+                list.push(Operation::decode(reader, levels_left, items_left)?);
             }
         }
         Ok(command)
     }
+}
+
+fn count_item(reader: &Reader<'_>, items_left: &mut u64) -> Result<(), Malformed> {
+    let too_many = || reader.malformed(format_args!("too many operations and compares"));
+    *items_left = items_left.checked_sub(1).ok_or_else(too_many)?;
+    Ok(())
 }
 
 /// Encodes a command from its three lists.
@@ -427,7 +451,11 @@ impl Operation {
         }
     }
 
-    fn decode(reader: &mut Reader<'_>, levels_left: usize) -> Result<Operation, Malformed> {
+    fn decode(
+        reader: &mut Reader<'_>,
+        levels_left: usize,
+        items_left: &mut u64,
+    ) -> Result<Operation, Malformed> {
         match reader.u8("operation")? {
             tag @ (1 | 10) => {
                 let value_length = reader.varint("value length")?;
@@ -452,6 +480,7 @@ impl Operation {
             5 => Ok(Operation::Transaction(Box::new(Command::decode_lists(
                 reader,
                 levels_left - 1,
+                items_left,
             )?))),
             tag @ 6..=8 => {
                 let key = read_key(reader)?;

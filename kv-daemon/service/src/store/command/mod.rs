@@ -20,7 +20,8 @@ use easy_ext::ext;
 use kv_api::failure::{Denial, Reason};
 use kv_api::keys::{Expiry, KEY_BYTES_MAX, TTL_MS_RANGE, TransactionResult};
 use kv_api::transaction::{
-    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, Operation, Predicate, routing_key,
+    Command, Compare, KeyOrRange, NESTING_DEPTH_MAX, OPERATION_BYTES_MIN, Operation, Predicate,
+    routing_key,
 };
 use raft_core::state_machine::Malformed;
 
@@ -28,15 +29,12 @@ use crate::request::{Condition, Encoded, Request, RevisionMatch};
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
 
+pub use kv_api::transaction::TRANSACTION_BYTES_MAX;
+
 pub use self::encoding::CommandEncoding;
-pub(crate) use self::encoding::{COMPACT_TAG, TRANSACTION_TAG, decode_compact, encode_compact};
-
-/// The maximum size of a transaction, in bytes, not counting its largest value. Each operation and
-/// compare counts as at least `OPERATION_BYTES_MIN`.
-pub const TRANSACTION_BYTES_MAX: usize = 8 << 20;
-
-/// The approximate memory needed to execute an operation, not counting its value.
-const OPERATION_BYTES_MIN: usize = 64;
+pub(crate) use self::encoding::{
+    COMPACT_TAG, TRANSACTION_TAG, decode_compact, decode_requested, encode_compact,
+};
 
 /// The result of applying a command. It is the same on every replica.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -55,9 +55,12 @@ pub async fn handle_request(mut context: RequestContext<'_>) -> Result<Response,
     let invalid_body = |why: String| {
         Problem::invalid(format!("The body is not a valid inter-cluster request: {why}."))
     };
-    let request = remove_checksum(body.bytes.clone());
-    let request = request.ok_or_else(|| invalid_body("its checksum is wrong".to_owned()))?;
-    let request = decode_request(&request).map_err(|error| invalid_body(error.0))?;
+    let decode = |bytes| {
+        let request = remove_checksum(bytes).ok_or_else(|| "its checksum is wrong".to_owned())?;
+        decode_request(&request).map_err(|error| error.0)
+    };
+    let request = context.api.shared.parse(body.bytes.clone(), decode).await;
+    let request = request.map_err(invalid_body)?;
     let (client, request) = context.client.open(request);
     let origin = RequestOrigin { client, map_epoch: None, ..context.origin()? };
     // Rights may have been turned on while the body arrived.

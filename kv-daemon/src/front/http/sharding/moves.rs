@@ -92,7 +92,10 @@ pub async fn attach(mut context: RequestContext<'_>) -> Result<Response, HttpErr
     let body = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
     let AttachRequest { clusters, forget, accept_data_loss, new_store } = match body.is_empty() {
         true => AttachRequest::default(),
-        false => parse_json(&body, r#"{"clusters":{"b":["http://127.0.0.1:8002"]}}"#)?,
+        false => {
+            let example = r#"{"clusters":{"b":["http://127.0.0.1:8002"]}}"#;
+            context.api.shared.parse(body, |json| parse_json(&json, example)).await?
+        }
     };
     let wish = Wish {
         clusters: clusters.into_iter().map(|(name, urls)| Member::new(name, urls)).collect(),

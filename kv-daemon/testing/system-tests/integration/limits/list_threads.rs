@@ -6,6 +6,7 @@ use serde_json::json;
 
 use crate::support::daemon::Setup;
 use crate::support::etcd::{base64, post_json};
+use crate::support::http::Request;
 use crate::support::sandbox::Sandbox;
 use crate::support::wait_until;
 
@@ -38,7 +39,16 @@ fn the_pages_of_both_apis_are_spread_over_several_threads() {
         let range = json!({ "key": base64("k/"), "range_end": base64("k0"), "limit": 500 });
         assert_eq!(post_json(setup.port, "kv/range", range)["count"], "4");
     };
-    for list in [&http as &dyn Fn(), &etcd] {
+    let ask = |method, target, body: &str| {
+        let request = Request { method, target, headers: &[], body: body.as_bytes() };
+        assert_eq!(daemon.call(&request).unwrap().status, 200);
+    };
+    // These are small requests with long work, which used to stay on the thread of their connection.
+    let with_body = || ask("GET", "/kv?prefix=k/", "{}");
+    let long_read = || ask("POST", "/txn", r#"{"success":[{"list":{"limit":2000,"keys":true}}]}"#);
+    let gets = [r#"{"get":{"key":"k/0"}}"#; 7].join(",");
+    let long_result = || ask("POST", "/txn", &format!(r#"{{"success":[{gets}]}}"#));
+    for list in [&http as &dyn Fn(), &etcd, &with_body, &long_read, &long_result] {
         let before = sleeps_of_list_threads(daemon.pid());
         wait_until("several threads have been woken for lists", || {
             list();

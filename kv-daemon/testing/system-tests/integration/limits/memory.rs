@@ -70,6 +70,29 @@ fn stalled_readers_of_overwritten_values_in_memory_are_cancelled() {
     });
 }
 
+/// Parsing such a body used to take ten times its size.
+#[test]
+fn a_body_that_would_expand_is_refused_within_the_memory_limit() {
+    let limit = MemoryLimit::new(320 * MIB);
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.spawn_node_with_wrapper(0, limit.wrapper());
+    cluster.settle();
+    for (method, path, start, unit, end, why) in [
+        ("POST", "/txn", r#"{"success":["#, r#"{"get":{"key":"a"}},"#, "0]}", "at most 8 MiB"),
+        ("POST", "/txn", r#"{"success":""#, "\x7f", r#""}"#, "more than 64 KiB"),
+        ("PUT", "/api/v1/kv/a", r#"{""#, "x", r#"":1}"#, "more than 64 KiB"),
+    ] {
+        let body = [start, &unit.repeat(32 * MIB / unit.len()), end].concat();
+        let request = Request { method, target: path, headers: &[], body: body.as_bytes() };
+        let response = cluster.call(0, &request);
+        assert!(
+            response.status == 400 && response.text().contains(why),
+            "{:.300}",
+            response.text()
+        );
+    }
+}
+
 /// The leader has room, but no majority has.
 #[test]
 fn while_snapshots_fail_the_log_keeps_its_share_and_deletes_work() {
