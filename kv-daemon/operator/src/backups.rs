@@ -38,8 +38,11 @@ pub async fn reconcile(
 ) -> Result<()> {
     let (cluster, name) = (objects.cluster, objects.cluster.name_with("backup"));
     let Some(backups) = &cluster.spec.backups else {
-        if !cluster.spec.paused && objects.get_own::<CronJob>(&name).await?.is_some() {
-            objects.api::<CronJob>().delete(&name, &DeleteParams::background()).await?;
+        if !cluster.spec.paused
+            && let Some(it) = objects.get_own::<CronJob>(&name).await?
+        {
+            let uid = it.uid().unwrap_or_default();
+            objects.delete::<CronJob>(&name, &uid, DeleteParams::background()).await?;
         }
         return Ok(());
     };

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -62,12 +62,22 @@ impl Objects<'_> {
         self.patch(manifest, true).await
     }
 
+    /// Deletes the object with this UID. Fails if another one has taken its name.
+    pub async fn delete<K: Object>(&self, name: &str, uid: &str, how: DeleteParams) -> Result<()> {
+        self.api::<K>().delete(name, &how.preconditions(same_object(uid))).await?;
+        Ok(())
+    }
+
     async fn patch<K: Object>(&self, mut manifest: Value, dry_run: bool) -> Result<K> {
         manifest["apiVersion"] = json!(K::api_version(&()));
         manifest["kind"] = json!(K::kind(&()));
         let params = PatchParams { dry_run, ..PatchParams::apply("kv-operator").force() };
         Ok(self.api().patch(name_in(&manifest), &params, &Patch::Apply(&manifest)).await?)
     }
+}
+
+pub fn same_object(uid: &str) -> Preconditions {
+    Preconditions { uid: Some(uid.to_owned()), resource_version: None }
 }
 
 fn name_in(manifest: &Value) -> &str {

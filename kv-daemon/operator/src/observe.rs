@@ -14,7 +14,7 @@ use crate::Result;
 use crate::manifests::{self, CLUSTER_ID_ANNOTATION, RESTORE_DIR};
 use crate::nodes::Nodes;
 use crate::objects::{CLUSTER_LABEL, Object, Objects};
-use crate::resource::REPLICAS_MAX;
+use crate::resource::{KvCluster, REPLICAS_MAX};
 use crate::view::{Claim, Pod, Start, StatefulSet, View};
 
 /// How long a pod may be unready, or outlive its grace period, before it is given up.
@@ -48,7 +48,7 @@ pub async fn observe(objects: Objects<'_>, nodes: &Nodes<'_>) -> Result<View> {
     }
     // Claims are found by their names, as the StatefulSet does it, whatever their labels are.
     let claims = list(objects, ListParams::default(), |it| cluster.claim_name(it)).await?;
-    view.claims = claims.into_iter().map(|(ordinal, claim)| (ordinal, claim_of(&claim))).collect();
+    view.claims = claims.iter().map(|(ordinal, it)| (*ordinal, claim_of(cluster, it))).collect();
     Ok(view)
 }
 
@@ -85,6 +85,7 @@ async fn observe_set(
     let wanted = objects.preview::<apps::StatefulSet>(manifest).await;
     let observed_generation = set.status.as_ref().and_then(|status| status.observed_generation);
     StatefulSet {
+        uid: set.uid().unwrap_or_default(),
         replicas: replicas.min(REPLICAS_MAX),
         volume_size,
         is_current: wanted.is_ok_and(|wanted| {
@@ -183,9 +184,14 @@ fn describe_exit(exit: core::ContainerStateTerminated) -> String {
     }
 }
 
-fn claim_of(claim: &PersistentVolumeClaim) -> Claim {
+/// A claim gets the labels that its StatefulSet selects by. That of the plain manifest, whose claims the operator
+/// takes over, has `app`.
+pub fn claim_of(cluster: &KvCluster, claim: &PersistentVolumeClaim) -> Claim {
+    let label = claim.labels().get(CLUSTER_LABEL).or(claim.labels().get("app"));
     let capacity = claim.status.as_ref().and_then(|it| it.capacity.as_ref()?.get("storage"));
     Claim {
+        uid: claim.uid().unwrap_or_default(),
+        is_own: label == Some(&cluster.name_any()),
         size: size_of_claim(claim).unwrap_or_default(),
         capacity: capacity.map(|it| it.0.clone()).unwrap_or_default(),
         is_bound: claim.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound"),

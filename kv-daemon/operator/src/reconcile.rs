@@ -7,14 +7,14 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::runtime::controller::Action;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::nodes::{Credentials, Nodes};
-use crate::objects::Objects;
+use crate::objects::{Objects, same_object};
 use crate::observe::{observe, serving_ordinal};
 use crate::resource::KvCluster;
 use crate::status::{Status, describe};
@@ -118,7 +118,7 @@ async fn pass(context: &Context, mut cluster: KvCluster, status: &mut Status) ->
     Ok(matches!(step, Step::Done | Step::Paused))
 }
 
-async fn carry_out(
+pub async fn carry_out(
     objects: Objects<'_>,
     nodes: &Nodes<'_>,
     view: &View,
@@ -127,10 +127,6 @@ async fn carry_out(
     let cluster = objects.cluster;
     let (pods, claims) = (objects.api::<Pod>(), objects.api::<PersistentVolumeClaim>());
     let serving = serving_ordinal(view).unwrap_or_default();
-    let same_pod = |ordinal| {
-        let uid = view.pods.get(ordinal).map(|pod| pod.uid.clone());
-        DeleteParams::default().preconditions(Preconditions { uid, resource_version: None })
-    };
     match step {
         Step::Found { backup } => {
             write_start(objects, &Start::Found { backup: backup.clone() }, None, view).await?;
@@ -145,10 +141,8 @@ async fn carry_out(
             objects.apply::<StatefulSet>(set).await?;
         }
         Step::OrphanPods => {
-            objects
-                .api::<StatefulSet>()
-                .delete(&cluster.name_any(), &DeleteParams::orphan())
-                .await?;
+            let uid = view.set.as_ref().map_or("", |set| &set.uid);
+            objects.delete::<StatefulSet>(&cluster.name_any(), uid, DeleteParams::orphan()).await?;
         }
         Step::GrowClaim(ordinal) => {
             let requests = json!({"storage": cluster.spec.storage.size});
@@ -156,7 +150,8 @@ async fn carry_out(
             claims.patch(&cluster.claim_name(*ordinal), &PatchParams::default(), &patch).await?;
         }
         Step::DeleteClaim(ordinal) => {
-            claims.delete(&cluster.claim_name(*ordinal), &DeleteParams::default()).await?;
+            let (name, uid) = (cluster.claim_name(*ordinal), &view.claims[ordinal].uid);
+            objects.delete::<PersistentVolumeClaim>(&name, uid, DeleteParams::default()).await?;
         }
         Step::EvictPod(ordinal) => {
             // `Api::evict` misspells `deleteOptions`, so the API server would ignore the UID.
@@ -165,13 +160,14 @@ async fn carry_out(
                 "apiVersion": "policy/v1",
                 "kind": "Eviction",
                 "metadata": {"name": name},
-                "deleteOptions": same_pod(ordinal),
+                "deleteOptions": {"preconditions": same_object(&view.pods[ordinal].uid)},
             });
             let params = PostParams::default();
             pods.create_subresource::<_, Value>("eviction", &name, &params, &eviction).await?;
         }
         Step::DeletePod(ordinal) => {
-            pods.delete(&cluster.pod_name(*ordinal), &same_pod(ordinal)).await?;
+            let (name, uid) = (cluster.pod_name(*ordinal), &view.pods[ordinal].uid);
+            objects.delete::<Pod>(&name, uid, DeleteParams::default()).await?;
         }
         Step::TransferLeadership { to } => {
             nodes.client(serving)?.transfer_leadership(Some(&cluster.pod_name(*to))).await?;

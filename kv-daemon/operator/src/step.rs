@@ -5,7 +5,8 @@
 //! 1. No step leaves fewer healthy voters than a majority. Only a linearizable read shows that a
 //!    voter is healthy. The update of a single replica is the one exception.
 //! 2. The spec says how many members there are, and not the pods that happen to run.
-//! 3. A claim is deleted only after the removal of its member is committed.
+//! 3. A claim is deleted only after the removal of its member is committed, and only if it has the
+//!    cluster's labels.
 //! 4. A cluster is founded once, and only if nothing is left of an earlier one.
 //! 5. No message advises deleting a claim, unless a majority serves without it.
 
@@ -219,13 +220,13 @@ impl<'a> Planner<'a> {
         if let Some((&ordinal, _)) = view.pods.range(set.replicas..).next() {
             return Break(self.wait_for_pod(ordinal));
         }
-        let is_shrinking = view.claims.range(replicas..).next().is_some();
+        let is_shrinking = view.claims.range(replicas..).any(|(_, claim)| claim.is_own);
         let mut staying = view.pods.range(..replicas).filter(|_| is_shrinking);
         if let Some((ordinal, _)) = staying.find(|(_, pod)| pod.is_damaged()) {
             let name = self.cluster.pod_name(*ordinal);
             return wait(format!("{name} to heal its damage, for which it may need the others"));
         }
-        for (&ordinal, claim) in view.claims.range(set.replicas..) {
+        for (&ordinal, claim) in view.claims.range(set.replicas..).filter(|(_, it)| it.is_own) {
             if claim.is_terminating {
                 return wait(format!("{} to be deleted", self.cluster.claim_name(ordinal)));
             } else if !view.has_member(ordinal) {
@@ -378,7 +379,9 @@ impl<'a> Planner<'a> {
 
     /// How many replicas the StatefulSet needs so that everything that may be a member runs.
     fn replicas_with_data(&self) -> u32 {
-        let ordinals = self.view.pods.keys().chain(self.view.claims.keys());
+        let claims = self.view.claims.iter();
+        let claims = claims.filter(|(it, claim)| claim.is_own || **it < self.cluster.spec.replicas);
+        let ordinals = self.view.pods.keys().chain(claims.map(|(ordinal, _)| ordinal));
         ordinals.max().map_or(1, |ordinal| ordinal + 1)
     }
 

@@ -30,6 +30,7 @@ pub enum Start {
 
 #[derive(Clone, Debug, Default)]
 pub struct StatefulSet {
+    pub uid: String,
     pub replicas: u32,
     /// The size in its template for claims, which cannot be changed.
     pub volume_size: String,
@@ -81,6 +82,9 @@ pub struct Node {
 
 #[derive(Clone, Debug, Default)]
 pub struct Claim {
+    pub uid: String,
+    /// Whether its labels say that it was made for this cluster.
+    pub is_own: bool,
     /// The size that was requested.
     pub size: String,
     /// The size that its volume has; empty if it has none.

@@ -1,6 +1,7 @@
 //! Tests without Kubernetes. `scenarios/` has those with the real API server and real nodes.
 
 mod causes;
+mod deletes;
 mod model;
 mod platforms;
 mod steps;

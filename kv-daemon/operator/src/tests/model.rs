@@ -357,6 +357,8 @@ impl World {
                     capacity: it.size.clone(),
                     is_bound: true,
                     is_terminating: it.is_terminating,
+                    is_own: true,
+                    ..Claim::default()
                 },
             )
         };
@@ -373,7 +375,7 @@ impl World {
                 replicas: set.replicas,
                 volume_size: set.volume_size.clone(),
                 is_current: set.image == self.cluster.spec.image,
-                is_pending: false,
+                ..StatefulSet::default()
             }),
             pods: self.pods.iter().map(pod).collect(),
             claims: self.volumes.iter().map(claim).collect(),

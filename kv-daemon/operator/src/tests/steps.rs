@@ -19,7 +19,13 @@ pub fn healthy(replicas: u32) -> View {
         }),
         ..Pod::default()
     };
-    let claim = || Claim { size: size(), capacity: size(), is_bound: true, is_terminating: false };
+    let claim = || Claim {
+        size: size(),
+        capacity: size(),
+        is_bound: true,
+        is_own: true,
+        ..Claim::default()
+    };
     let member = |it| Member { node_id: format!("n{it}"), ordinal: Some(it), is_voter: true };
     View {
         cluster_id: Some(cluster_id()),
@@ -28,7 +34,7 @@ pub fn healthy(replicas: u32) -> View {
             replicas,
             volume_size: size(),
             is_current: true,
-            is_pending: false,
+            ..StatefulSet::default()
         }),
         pods: (0..replicas).map(|ordinal| (ordinal, pod(ordinal))).collect(),
         claims: (0..replicas).map(|ordinal| (ordinal, claim())).collect(),
