@@ -216,6 +216,9 @@ impl App for Kv {
                 let header_digest = mix(mix(1, u64::from(*succeeded)), *revision);
                 operations.iter().map(digest_result).fold(header_digest, mix)
             }
+            Reply::Rights { report, revision } => {
+                Self::digest_reply(&Reply::Transaction(report.clone().into_result(*revision)))
+            }
             Reply::Aborted(_) => 2,
             Reply::Compacted { oldest } => mix(8, *oldest),
             Reply::Malformed(_) | Reply::Denied(_) => 3,

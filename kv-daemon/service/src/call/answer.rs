@@ -61,6 +61,7 @@ pub fn answer_of(request: &Request, reply: Reply) -> Result<Answer, Reason> {
         Reply::Transaction(result) => {
             answer_of_transaction(request, result).ok_or(Reason::IdempotencyKeyReused)
         }
+        Reply::Rights { report, revision } => Ok(Answer::Transaction(report.into_result(revision))),
         Reply::Aborted(refusal) => Err(refusal.into()),
         Reply::NoLease { id } => Err(Reason::NoLease { id }),
         Reply::Granted { id, ttl_ms } => Ok(Answer::LeaseGranted { id, ttl_ms }),

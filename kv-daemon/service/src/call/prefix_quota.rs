@@ -22,7 +22,7 @@ use crate::quota::holds::HeldRoom;
 use crate::quota::{CommandAdditions, Shortage};
 use crate::request::{LeaseAction, Request};
 use crate::store::Store;
-use crate::store::prefix_usage::{KEY_OVERHEAD_BYTES, PrefixUsage, charge};
+use crate::store::prefix_usage::{KEY_OVERHEAD_BYTES, PrefixUsage, Quota, charge};
 
 /// The range deletes of a branch make room for its puts with at most this many keys.
 const CREDITED_KEYS_MAX: usize = 1000;
@@ -37,6 +37,9 @@ struct Growth {
     /// The greatest charge of a key that grows.
     largest: u64,
 }
+
+/// By the prefix of the quota.
+type Growths<'a> = BTreeMap<&'a [u8], (&'a Quota, Growth)>;
 
 struct Check<'a> {
     store: &'a Store,
@@ -72,11 +75,11 @@ pub(super) fn check_ahead(store: &Store, request: &Request, length: usize) -> Re
         return Ok(());
     };
     let check = Check { store, usage, staged: length, uncovered_bytes: 0 };
-    let mut growths = check.worse_growths(&command, request).into_iter();
-    growths.try_for_each(|(number, growth)| growth.room_in(usage, number).map(drop))
+    let mut growths = check.worse_growths(&command, request).into_values();
+    growths.try_for_each(|(quota, growth)| growth.room_in(quota).map(drop))
 }
 
-impl Check<'_> {
+impl<'a> Check<'a> {
     fn admit(&mut self, call: &Call, now: Time) -> Checked<HeldRoom> {
         let mut room = HeldRoom::default();
         match &call.request {
@@ -101,10 +104,10 @@ impl Check<'_> {
             return Ok(room);
         }
         room = HeldRoom::default();
-        for (number, growth) in self.worse_growths(&command, &call.request) {
-            let free = growth.room_in(self.usage, number).map_err(|it| call.refuse_write(it))?;
+        for (quota, growth) in self.worse_growths(&command, &call.request).into_values() {
+            let free = growth.room_in(quota).map_err(|it| call.refuse_write(it))?;
             // A write that needs the room of its own deletes runs alone, since another might count on the same.
-            let (quota, gross) = (&self.usage.quotas[number], growth.gross);
+            let gross = growth.gross;
             if gross != 0 && room.hold(&quota.held, gross, free.max(gross)).is_none() {
                 return Err(call.lack_room(Shortage::Taken, now));
             }
@@ -114,23 +117,23 @@ impl Check<'_> {
 
     /// Holds room as for a new key. Returns whether there is as much.
     fn hold_whole(&mut self, room: &mut HeldRoom, key: &[u8], bytes: u64) -> bool {
-        let Some(number) = self.usage.number_of(key) else {
+        let Some(quota) = self.usage.quota_of(key) else {
             self.uncovered_bytes += bytes;
             return true;
         };
-        let quota = &self.usage.quotas[number];
-        let free = quota.limit.saturating_sub(self.usage.used_bytes[number]);
+        let free = quota.limit.saturating_sub(quota.used_bytes);
         room.hold(&quota.held, bytes, free).is_some()
     }
 
     /// For each quota, the worse of the two branches. The repetition of an applied write adds nothing.
-    fn worse_growths(&self, command: &Command, request: &Request) -> BTreeMap<usize, Growth> {
+    fn worse_growths(&self, command: &Command, request: &Request) -> Growths<'a> {
         if self.store.has_answered(request) {
             return BTreeMap::new();
         }
         let mut growths = self.growths(&command.then);
-        for (number, other) in self.growths(&command.otherwise) {
-            let Growth { gross, net, largest } = growths.entry(number).or_default();
+        for (prefix, (quota, other)) in self.growths(&command.otherwise) {
+            let (_, Growth { gross, net, largest }) =
+                growths.entry(prefix).or_insert((quota, Growth::default()));
             (*gross, *net) = (other.gross.max(*gross), other.net.max(*net));
             *largest = other.largest.max(*largest);
         }
@@ -138,7 +141,7 @@ impl Check<'_> {
     }
 
     /// What a branch adds to each quota. A nested transaction may make any of its puts, and frees nothing.
-    fn growths(&self, branch: &[Operation]) -> BTreeMap<usize, Growth> {
+    fn growths(&self, branch: &[Operation]) -> Growths<'a> {
         let Check { store, usage, staged, .. } = *self;
         let before = |key: &[u8]| store.charges_of(key);
         let (mut after, mut credited_count) = (BTreeMap::<&[u8], [u64; 2]>::new(), 0);
@@ -178,11 +181,11 @@ impl Check<'_> {
         }
         // A key that does not exist gets no time to live.
         let sum = |[bytes, ttl]: [u64; 2]| if bytes == 0 { 0 } else { bytes + ttl };
-        let mut growths = BTreeMap::<usize, Growth>::new();
+        let mut growths = Growths::new();
         for (key, after) in after {
-            let Some(number) = usage.number_of(key) else { continue };
-            let (growth, before, after) =
-                (growths.entry(number).or_default(), sum(before(key)), sum(after));
+            let Some(quota) = usage.quota_of(key) else { continue };
+            let (_, growth) = growths.entry(&quota.prefix).or_insert((quota, Growth::default()));
+            let (before, after) = (sum(before(key)), sum(after));
             growth.gross += after.saturating_sub(before);
             growth.net += after as i64 - before as i64;
             growth.largest = growth.largest.max(if before < after { after } else { 0 });
@@ -192,7 +195,7 @@ impl Check<'_> {
 }
 
 impl Growth {
-    fn room_in(self, usage: &PrefixUsage, number: usize) -> Result<u64, Denial> {
-        usage.room_for(number, self.net.max(0).unsigned_abs(), self.largest)
+    fn room_in(self, quota: &Quota) -> Result<u64, Denial> {
+        quota.room_for(self.net.max(0).unsigned_abs(), self.largest)
     }
 }

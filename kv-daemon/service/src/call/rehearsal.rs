@@ -63,7 +63,7 @@ impl UndoPlan {
             refusal(self).is_none()
         };
         let prefixes =
-            store.prefix_quotas().map(|it| Limit::of_prefix(it.prefix, it.used, it.limit));
+            store.prefix_quotas(b"").map(|it| Limit::of_prefix(it.prefix, it.used, it.limit));
         let mut limits = Vec::from_iter(prefixes);
         let prefix_count = limits.len();
         let meters = [quota].into_iter().chain(quota.disk());
@@ -125,17 +125,17 @@ fn check_prefixes(store: &Store, puts: &[(&[u8], usize)]) -> Result<(), Reason> 
     let Some(usage) = store.enforced_usage() else {
         return Ok(());
     };
-    let mut growths = BTreeMap::<usize, (u64, u64)>::new();
+    let mut growths = BTreeMap::new();
     for &(key, length) in puts {
-        let Some(number) = usage.number_of(key) else { continue };
+        let Some(quota) = usage.quota_of(key) else { continue };
         let (now, then) = (store.charges_of(key).iter().sum::<u64>(), charge(key, length));
-        let (needed, largest) = growths.entry(number).or_default();
+        let (_, needed, largest) = growths.entry(&quota.prefix[..]).or_insert((quota, 0, 0));
         if now < then {
             (*needed, *largest) = (*needed + then - now, then.max(*largest));
         }
     }
-    for (number, (needed, largest)) in growths {
-        usage.room_for(number, needed, largest)?;
+    for (quota, needed, largest) in growths.into_values() {
+        quota.room_for(needed, largest)?;
     }
     Ok(())
 }

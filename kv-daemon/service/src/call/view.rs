@@ -124,12 +124,19 @@ impl Viewer {
         }))
     }
 
-    /// The quotas of those prefixes whose keys the user may all read.
-    pub fn prefix_quotas(&self, store: &SharedStore) -> Result<Vec<PrefixQuota>, Reason> {
+    /// The quotas that cover any key with this prefix, and whose keys the user may all read.
+    pub fn prefix_quotas(
+        &self,
+        store: &SharedStore,
+        prefix: &[u8],
+    ) -> Result<Vec<PrefixQuota>, Reason> {
         let store = copy_of(store)?;
         let access = self.access(&store)?;
         let may_read = |range| access.is_none_or(|it| it.check_range(&range, Modes::READ).is_ok());
-        Ok(store.prefix_quotas().filter(|it| may_read(KeyRange::with_prefix(&it.prefix))).collect())
+        Ok(store
+            .prefix_quotas(prefix)
+            .filter(|it| may_read(KeyRange::with_prefix(&it.prefix)))
+            .collect())
     }
 
     /// Why the quota of a prefix has no room for an allowed write, once its empty value has this length.

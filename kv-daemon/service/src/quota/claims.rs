@@ -44,14 +44,15 @@ impl Unclaimed {
 impl Meter {
     /// `None` if the quotas claim nothing.
     pub(super) fn unclaimed(&self, store: &Store) -> Option<Unclaimed> {
-        let mut teams = store.rights().users().values().filter(|it| !it.is_root());
+        let mut teams = store.rights().users().filter(|(_, it)| !it.is_root());
         self.left_by_quotas(store).filter(|_| store.rights().is_enabled && teams.nth(1).is_some())
     }
 
     fn left_by_quotas(&self, store: &Store) -> Option<Unclaimed> {
         let (total, quota) = (store.enforced_usage()?.total, self.limit());
-        let limit =
-            quota.checked_sub(total.limit).filter(|it| quota / QUOTA_PER_UNCLAIMED_MIN <= *it)?;
+        let limit = quota
+            .checked_sub(total.limit.try_into().unwrap_or(u64::MAX))
+            .filter(|it| quota / QUOTA_PER_UNCLAIMED_MIN <= *it)?;
         let covered = self.measure.of_keys(total.used_bytes, total.filed);
         let used = self.measure.of_store(store).saturating_sub(covered) + total.excess_bytes;
         Some(Unclaimed { limit, used, reserve: quota / QUOTA_PER_RESERVE })
@@ -103,7 +104,7 @@ impl Meter {
         let team = store.owner_for(who).filter(|it| bytes != 0 && is_team(it, store));
         let Some((room, team)) = room.zip(team) else { return Ok(()) };
         let (Unclaimed { limit, used, reserve }, held) = (room, self.uncovered_of(&team, store));
-        let user_count = store.rights().users().len() as u64;
+        let user_count = store.rights().user_count() as u64;
         let admits = |bytes| {
             used + bytes <= limit
                 || held + bytes <= used / 2 && used + bytes <= limit + reserve / 2
@@ -145,13 +146,13 @@ impl Meter {
 
 impl Store {
     pub(super) fn has_quota_for(&self, key: &[u8]) -> bool {
-        self.enforced_usage().is_some_and(|it| it.number_of(key).is_some())
+        self.enforced_usage().is_some_and(|it| it.quota_of(key).is_some())
     }
 }
 
 /// Whether any quota is another's.
 fn is_team(owner: &Owner<'_>, store: &Store) -> bool {
-    let mut quotas = store.enforced_usage().into_iter().flat_map(|it| it.quotas.iter());
+    let mut quotas = store.enforced_usage().into_iter().flat_map(|it| it.quotas());
     !owner.is_admin()
         && quotas.any(|it| !owner.access.writable.covers(&KeyRange::with_prefix(&it.prefix)))
 }

@@ -85,8 +85,8 @@ pub fn release_abandoned_room(meter: &Meter, store: &SharedStore, applied: Index
         }
         applied < *index
     });
-    let quotas = store.with_store(|it| it.prefix_usage.as_ref().map(|it| Arc::clone(&it.quotas)));
-    let of_prefixes = quotas.iter().flat_map(|it| it.iter()).map(|it| &it.held);
+    let usage = store.with_store(|it| it.prefix_usage.clone());
+    let of_prefixes = usage.iter().flat_map(|it| it.quotas()).map(|it| &it.held);
     for held in of_prefixes.chain([&meter.uncovered]) {
         let bytes = held.abandoned_bytes.swap(0, Ordering::SeqCst);
         abandoned.extend((bytes != 0).then(|| (Index(u64::MAX), Arc::clone(held), bytes)));

@@ -88,8 +88,8 @@ fn largest_holder(
     tokens: &[Principal],
     held_by: impl Fn(&Owner<'_>) -> u64,
 ) -> Option<(u64, String)> {
-    let users = store.rights().users().keys();
-    let users = users.map(|name| Principal::user(name, Proof::Certificate, false));
+    let users = store.rights().users();
+    let users = users.map(|(name, _)| Principal::user(name, Proof::Certificate, false));
     let (mut largest, mut ranges_left) = (None, RANGES_MAX);
     for who in users.chain(tokens.iter().cloned()) {
         if let Some(it) = store.owner_for(&who).filter(|it| !it.access.writable.is_everything()) {

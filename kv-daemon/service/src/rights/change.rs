@@ -1,7 +1,7 @@
 //! The changes of the rights. Those of one request take effect together, or not at all.
 
-use std::collections::btree_map::Entry;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kv_api::failure::Denial;
@@ -10,8 +10,12 @@ use kv_api::key_range::KeyRange;
 use kv_api::keys::KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::{Principal, Proof, ROOT, Rights, Secret, Token, TokenId, User, describe_range};
-use crate::store::codec;
+use super::index::Index;
+use super::{
+    Cached, Grants, Map, Principal, Proof, ROOT, Rights, Secret, Tables, Token, TokenId, User,
+    describe_range,
+};
+use crate::store::codec::encoded_length;
 
 const NAME_BYTES_MAX: usize = 128;
 const USERS_MAX: usize = 10_000;
@@ -75,31 +79,43 @@ pub enum Change {
 }
 
 impl Rights {
-    /// The rights after these changes, with the same version.
+    /// The rights after these changes, with the same version. They share all that stays with these rights.
     pub fn after(&self, changes: impl IntoIterator<Item = Change>) -> Result<Rights, Denial> {
-        let mut next = self.clone();
-        changes.into_iter().try_for_each(|change| next.apply(change))?;
-        if next.is_enabled && !next.users.values().any(User::is_root) {
+        let (mut next, mut index) = (self.clone(), self.index().clone());
+        changes.into_iter().try_for_each(|change| next.apply(change, &mut index))?;
+        next.forget_changed_access(self, index.follow(&next.tables));
+        index.follow(&next.tables);
+        if next.is_enabled && index.users_by_role.len_of(ROOT) == 0 {
             return Err(Denial::LastRoot);
         }
-        let mut encoded = Vec::new();
-        codec::encode(&next, &mut encoded);
-        let held_roles =
-            next.users.values().flat_map(|it| &it.roles).filter_map(|it| next.roles.get(it));
-        let grant_count = held_roles.chain(next.roles.values()).map(|it| it.len()).sum();
+        let Rights { version, is_enabled, secret, tables, bytes, index: _ } = &next;
+        let counts @ [user_count, role_count, token_count] =
+            [tables.users.len(), tables.roles.len(), tables.tokens.len()];
+        let bytes =
+            encoded_length(&(version, is_enabled, secret, counts, bytes)) + index.entry_bytes;
         for (count, max, what) in [
-            (next.users.len(), USERS_MAX, "users"),
-            (next.roles.len(), ROLES_MAX, "roles"),
-            (next.tokens.len(), TOKENS_MAX, "tokens"),
-            (grant_count, GRANTS_MAX, "grants, counted again for each user that has them"),
-            (encoded.len(), BYTES_MAX, "bytes of rights"),
+            (user_count, USERS_MAX, "users"),
+            (role_count, ROLES_MAX, "roles"),
+            (token_count, TOKENS_MAX, "tokens"),
+            (index.grant_count, GRANTS_MAX, "grants, counted again for each user that has them"),
+            (bytes, BYTES_MAX, "bytes of rights"),
         ] {
             if max < count {
                 let why = format!("A store has at most {max} {what}: remove some first.");
                 return Err(Denial::NotPossible(why));
             }
         }
-        Ok(Rights { bytes: encoded.len() as u64, ..next })
+        Ok(Rights { bytes: bytes as u64, index: Cached(index.into()), ..next })
+    }
+
+    /// Replaces the users whose roles have other grants than in `before`, which may cache their access at any time.
+    fn forget_changed_access(&mut self, before: &Rights, index: &Index) {
+        let Tables { users, roles, .. } = &mut self.tables;
+        for (role, ..) in roles.differences(&before.tables.roles, Map::is_clone_of) {
+            for name in index.users_by_role.members_of(role) {
+                Arc::make_mut(users.get_mut(name).expect("an indexed user exists"));
+            }
+        }
     }
 
     /// Refuses to go on to `next` if the administrators would be locked out sooner. That needs no clock: a token
@@ -117,79 +133,97 @@ impl Rights {
     /// When the last way in of an administrator ends, in seconds since 1970: 0 if there is none, and `u64::MAX` if
     /// one has no end. The store knows of a certificate or a file of tokens only because `asker` has used it.
     pub fn locked_out_at(&self, asker: &Principal) -> u64 {
-        let is_root = |name: &String| self.users.get(name).is_some_and(User::is_root);
+        let is_root = |name: &str| self.user(name).is_ok_and(User::is_root);
         let has_own_way = match asker {
             Principal::Trusted | Principal::Declared(_) => true,
             Principal::User(claim) => claim.proof == Proof::Certificate && is_root(&claim.name),
             Principal::Anonymous => false,
         };
-        if has_own_way || self.users.values().any(|it| it.is_root() && it.password_hash.is_some()) {
+        if has_own_way || self.index().root_password_count != 0 {
             return u64::MAX;
         }
-        let tokens = self.tokens.values().filter(|it| is_root(&it.user));
-        tokens.map(|it| it.ends_at.unwrap_or(u64::MAX)).max().unwrap_or(0)
+        let last = self.index().root_tokens_by_end.last_up_to(&(u64::MAX, TokenId(u64::MAX)));
+        last.map_or(0, |((end, _), ())| *end)
     }
 
-    fn apply(&mut self, change: Change) -> Result<(), Denial> {
+    /// `index` may lack earlier changes, and is brought up to date where it is needed.
+    fn apply(&mut self, change: Change, index: &mut Index) -> Result<(), Denial> {
+        let tables = &mut self.tables;
         match change {
             Change::Enable(_) if self.is_enabled => {}
-            Change::Enable(secret) if self.users.values().any(User::is_root) => {
+            Change::Enable(secret) => {
+                if index.follow(tables).users_by_role.len_of(ROOT) == 0 {
+                    return Err(Denial::NoRoot { has_root_user: tables.users.get(ROOT).is_some() });
+                }
                 (self.is_enabled, self.secret) = (true, secret);
-            }
-            Change::Enable(_) => {
-                return Err(Denial::NoRoot { has_root_user: self.users.contains_key(ROOT) });
             }
             Change::Disable => self.is_enabled = false,
             Change::EnsureRoot => {
-                self.roles.entry(ROOT.to_owned()).or_default();
-                let root = User { roles: [ROOT.to_owned()].into(), ..User::default() };
-                if !self.users.entry(ROOT.to_owned()).or_insert(root).is_root() {
-                    return Err(Denial::NoRoot { has_root_user: true });
+                tables.ensure_role(ROOT);
+                match tables.users.get(ROOT) {
+                    Some(user) if user.is_root() => {}
+                    Some(_) => return Err(Denial::NoRoot { has_root_user: true }),
+                    None => {
+                        let mut root = User::default();
+                        root.roles.insert(ROOT.into(), ());
+                        tables.users.insert(ROOT.into(), root.into());
+                    }
                 }
             }
-            Change::AddUser(name) => match self.users.entry(check_name(&name).map(|()| name)?) {
-                Entry::Vacant(entry) => _ = entry.insert(User::default()),
-                Entry::Occupied(entry) => return Err(Denial::UserExists(entry.key().clone())),
-            },
-            Change::DeleteUser(name) => {
-                self.tokens.retain(|_, it| it.user != name);
-                self.users.remove(&name).ok_or(Denial::NoUser(name))?;
+            Change::AddUser(name) => {
+                check_name(&name)?;
+                if tables.users.insert(name[..].into(), Arc::default()).is_some() {
+                    return Err(Denial::UserExists(name));
+                }
             }
-            Change::SetPassword { user, hash } => self.user_mut(user)?.password_hash = hash,
+            Change::DeleteUser(name) => {
+                for id in index.follow(tables).tokens_by_user.members_of(&name) {
+                    tables.tokens.remove(id);
+                }
+                tables.users.remove(&*name).ok_or(Denial::NoUser(name))?;
+            }
+            Change::SetPassword { user, hash } => tables.user_mut(&user)?.password_hash = hash,
             Change::GrantRole { user, role } => {
-                let is_known = role == ROOT || self.roles.contains_key(&role);
-                let user = self.user_mut(user)?;
+                let is_known = role == ROOT || tables.roles.get(&*role).is_some();
+                let user = tables.user_mut(&user)?;
                 if !is_known {
                     return Err(Denial::NoRole(role));
                 }
-                user.roles.insert(role);
+                user.roles.insert(role.into(), ());
             }
             Change::RevokeRole { user, role } => {
-                self.user_mut(user)?.roles.take(&role).ok_or(Denial::RoleNotGranted)?;
+                tables.user_mut(&user)?.roles.remove(&*role).ok_or(Denial::RoleNotGranted)?;
             }
             Change::AddToken { token, unix_time } => {
-                self.user(&token.user)?;
-                self.tokens.retain(|_, it| !it.has_ended(unix_time));
-                if self.tokens.insert(TokenId::of(&token.digest), token).is_some() {
+                if tables.users.get(&*token.user).is_none() {
+                    return Err(Denial::NoUser(token.user));
+                }
+                let by_end = index.follow(tables).tokens_by_end.keys();
+                for (_, id) in by_end.take_while(|(end, _)| *end <= unix_time) {
+                    tables.tokens.remove(id);
+                }
+                if tables.tokens.insert(TokenId::of(&token.digest), token.into()).is_some() {
                     return Err(Denial::NotPossible(
                         "The id of this token is taken: try again.".into(),
                     ));
                 }
             }
-            Change::RevokeToken(id) => _ = self.tokens.remove(&id).ok_or(Denial::NoSuchToken)?,
-            Change::AddRole(name) if self.roles.contains_key(&name) => {
+            Change::RevokeToken(id) => _ = tables.tokens.remove(&id).ok_or(Denial::NoSuchToken)?,
+            Change::AddRole(name) if tables.roles.get(&*name).is_some() => {
                 return Err(Denial::RoleExists(name));
             }
             Change::AddRole(name) | Change::EnsureRole(name) => {
                 check_name(&name)?;
-                self.roles.entry(name).or_default();
+                tables.ensure_role(&name);
             }
             Change::DeleteRole(name) if name == ROOT && self.is_enabled => {
                 return Err(Denial::LastRoot);
             }
             Change::DeleteRole(name) => {
-                self.users.values_mut().for_each(|user| _ = user.roles.remove(&name));
-                self.roles.remove(&name).ok_or(Denial::NoRole(name))?;
+                for user in index.follow(tables).users_by_role.members_of(&name) {
+                    tables.user_mut(user)?.roles.remove(&*name);
+                }
+                tables.roles.remove(&*name).ok_or(Denial::NoRole(name))?;
             }
             Change::Grant { role, range, modes, replaces } => {
                 let is_valid = range.ends_after(&range.start) && modes != Modes::default();
@@ -197,26 +231,39 @@ impl Rights {
                     let why = "A grant needs a mode, and keys of at most 4096 bytes that end after they start.";
                     return Err(Denial::Invalid(why.to_owned()));
                 }
-                let grants = self.roles.get_mut(&role).ok_or(Denial::NoRole(role))?;
-                let old = grants.entry(bounds_of(range)).or_default();
-                *old = if replaces { modes } else { *old | modes };
+                let (grants, bounds) = (tables.grants_mut(role)?, bounds_of(range));
+                let kept = grants.get(&bounds).copied().filter(|_| !replaces).unwrap_or_default();
+                grants.insert(bounds, kept | modes);
             }
             Change::Revoke { role, range, modes } => {
-                let (grants, bounds) =
-                    (self.roles.get_mut(&role).ok_or(Denial::NoRole(role))?, bounds_of(range));
+                let (grants, bounds) = (tables.grants_mut(role)?, bounds_of(range));
                 let old = grants.remove(&bounds).ok_or(Denial::RangeNotGranted)?;
                 let left =
                     Modes { read: old.read && !modes.read, write: old.write && !modes.write };
-                grants.extend((left != Modes::default()).then_some((bounds, left)));
+                if left != Modes::default() {
+                    grants.insert(bounds, left);
+                }
             }
-            Change::SetQuota { prefix, limit } => self.set_quota(prefix, limit)?,
-            Change::RemoveQuota(prefix) => self.remove_quota(&prefix)?,
+            Change::SetQuota { prefix, limit } => tables.set_quota(prefix, limit)?,
+            Change::RemoveQuota(prefix) => tables.remove_quota(&prefix)?,
         }
         Ok(())
     }
+}
 
-    fn user_mut(&mut self, name: String) -> Result<&mut User, Denial> {
-        self.users.get_mut(&name).ok_or(Denial::NoUser(name))
+impl Tables {
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, Denial> {
+        self.users.get_mut(name).map(Arc::make_mut).ok_or_else(|| Denial::NoUser(name.to_owned()))
+    }
+
+    pub(super) fn grants_mut(&mut self, role: String) -> Result<&mut Grants, Denial> {
+        self.roles.get_mut(&*role).ok_or(Denial::NoRole(role))
+    }
+
+    pub(super) fn ensure_role(&mut self, name: &str) {
+        if self.roles.get(name).is_none() {
+            self.roles.insert(name.into(), Grants::default());
+        }
     }
 }
 

@@ -26,14 +26,15 @@ impl Rights {
         let signature = blake3::Hash::from_hex(fields.next()?).ok()?;
         let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
         let name: Vec<u8> = fields.next()?.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
-        let (name, user) = self.users.get_key_value(str::from_utf8(&name).ok()?)?;
+        let name = str::from_utf8(&name).ok()?;
+        let (name, user) = self.tables.users.last_up_to(name).filter(|it| **it.0 == *name)?;
         // Hashes are compared in constant time.
         (self.signature(name, ends_at)? == signature)
-            .then_some((name, Proof::Login(user.password_stamp()?)))
+            .then_some((&**name, Proof::Login(user.password_stamp()?)))
     }
 
     fn signature(&self, name: &str, ends_at: u64) -> Option<blake3::Hash> {
-        let hash = self.users.get(name)?.password_hash.as_ref()?;
+        let hash = self.tables.users.get(name)?.password_hash.as_ref()?;
         let text = format!("{ends_at}\n{name}\n{hash}");
         (self.secret != Secret::default())
             .then(|| blake3::keyed_hash(&self.secret, text.as_bytes()))

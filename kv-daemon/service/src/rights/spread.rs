@@ -55,8 +55,9 @@ pub enum RightsCommand {
 }
 
 /// What a cluster says about its rights.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Report {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The version that it has.
     pub version: u64,
     /// Unless nobody needs them.
     pub rights: Option<Arc<Rights>>,
@@ -130,6 +131,7 @@ impl Rights {
 }
 
 impl Report {
+    /// The form in which it travels between nodes.
     pub fn into_result(self, revision: u64) -> TransactionResult {
         let mut value = Vec::new();
         codec::encode(&self, &mut value);

@@ -13,6 +13,7 @@
 //! its first key, so it finds the answer there. A write that names only ranges may have changed any
 //! slot, so its answer goes with every move, as one that [is void](is_void).
 
+use std::borrow::Cow;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -309,17 +310,12 @@ impl SavedAnswers {
     }
 
     /// Forgets the answers of those who can repeat no request any more.
-    pub fn forget_owners(&mut self, is_gone: impl Fn(&str) -> bool) {
-        if !self.owners.holdings().any(|it| is_gone(&it.owner)) {
-            return;
-        }
-        for (position @ (_, key), packed) in &self.by_position.clone() {
-            if self.owners.owner_of(key).is_some_and(&is_gone) {
-                self.by_position.remove(position);
-                self.index_by_key.remove(key);
-                self.owners.remove(key);
-                self.total_bytes -= packed.memory_bytes;
-            }
+    pub fn forget_owners<'a>(&mut self, owners: impl Iterator<Item = Cow<'a, str>>) {
+        for key in self.owners.items_of(owners) {
+            let index = self.index_by_key.remove(&key);
+            self.owners.remove(&key);
+            let packed = index.and_then(|it| self.by_position.remove(&(it, key)));
+            self.total_bytes -= packed.map_or(0, |it| it.memory_bytes);
         }
     }
 

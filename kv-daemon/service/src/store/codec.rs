@@ -3,6 +3,7 @@
 //! variable length. bincode stores no names, so reordering fields or variants changes the format.
 
 use bincode::config::{Configuration, LittleEndian, Varint};
+use bincode::enc::write::SizeWriter;
 use bincode::serde::decode_from_slice;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,6 +20,14 @@ pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
     let length = bincode::serde::encode_into_std_write(value, out, FORMAT);
     let length = length.expect("numbers, bytes and lists can be encoded");
     assert!(length <= BYTES_MAX, "a part of the store takes more than 3 GiB");
+}
+
+/// How many bytes [`encode`] appends.
+pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
+    let mut counter = SizeWriter::default();
+    let result = bincode::serde::encode_into_writer(value, &mut counter, FORMAT);
+    result.expect("numbers, bytes and lists can be encoded");
+    counter.bytes_written
 }
 
 /// Decodes a value, which must use up all of `bytes`. The error says why they are invalid.

@@ -1,5 +1,7 @@
 //! Who may do what with a lease. That follows from its keys, which several teams may have attached.
 
+use std::collections::BTreeSet;
+
 use kv_api::failure::Denial;
 use kv_api::json::rights::Modes;
 use kv_api::keys::LeaseInfo;
@@ -11,7 +13,7 @@ use super::level::LEASE_HOLDER_LEVEL;
 use super::owners::Owner;
 use super::record::Key;
 use super::{LogCommand, Store, codec};
-use crate::rights::{Access, KeySet, Principal};
+use crate::rights::{Access, KeySet, Principal, Rights};
 
 impl Store {
     /// Whoever may write all keys of a lease may revoke it.
@@ -79,15 +81,20 @@ impl Store {
     }
 
     /// Called when the rights have changed. A stamp that returns must not bring back a lock that was taken in between.
-    pub(super) fn forget_changed_holders(&mut self) {
-        if self.leases.holders.len() == 0 {
+    pub(super) fn forget_changed_holders(&mut self, before: &Rights) {
+        let (rights, holders) = (&self.rights.rights, &mut self.leases.holders);
+        if holders.len() == 0 {
             return;
         }
-        let stamps = self.rights().stamps_of_users();
-        let changed = self.leases.holders.iter().filter(|(_, stamp)| !stamps.contains(stamp));
-        for number in Vec::from_iter(changed.map(|(number, _)| *number)) {
-            self.leases.holders.remove(&number);
-        }
+        let numbers: Vec<u64> = if before.user_count() == 0 {
+            // A cluster that has given up its users for those of its store still has their stamps.
+            let stamps = BTreeSet::from_iter(rights.stamps_of_users());
+            holders.iter().filter(|(_, it)| !stamps.contains(it)).map(|it| *it.0).collect()
+        } else {
+            // 0 is the stamp of the tokens of the file.
+            rights.ended_stamps(before).chain([0]).flat_map(|it| holders.leases_of(it)).collect()
+        };
+        numbers.iter().for_each(|number| holders.remove(number));
     }
 
     /// Like [`Store::apply_at`], and notes the holder of a new lease. The saved answer to a retry makes none.
@@ -126,9 +133,7 @@ impl Store {
         let (holders, rest): (Vec<(u64, u64)>, _) = codec::decode_start(bytes)?;
         let is_valid = holders.is_sorted_by(|a, b| a.0 < b.0)
             && holders.iter().all(|it| self.leases.get(it.0).is_some());
-        holders
-            .into_iter()
-            .for_each(|(number, stamp)| _ = self.leases.holders.insert(number, stamp));
+        holders.into_iter().for_each(|(number, stamp)| self.leases.holders.insert(number, stamp));
         is_valid.then_some(rest).ok_or("the holders do not fit the leases".to_owned())
     }
 }

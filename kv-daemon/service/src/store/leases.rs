@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::Store;
+use super::holders::Holders;
 use super::ordered_map::{OrderedMap, Weight};
 use super::owners::{Owner, Owners};
 use super::record::{COUNTER_MAX, Key};
@@ -118,8 +119,7 @@ pub(crate) struct Leases {
     attached_keys: OrderedMap<(u64, Key), ()>,
     /// Maps each key that has a lease to the internal number of that lease.
     number_by_key: OrderedMap<Key, u64>,
-    /// By internal number: the stamp of the user that has asked for a lease in this cluster.
-    pub(super) holders: OrderedMap<u64, u64>,
+    pub holders: Holders,
     /// By internal number.
     pub owners: Owners<u64>,
     /// The internal number of the newest lease.

@@ -33,6 +33,7 @@ pub mod files;
 pub mod fingerprint;
 pub mod folders;
 mod history;
+mod holders;
 pub mod imported;
 mod lease_rights;
 pub(crate) mod leases;

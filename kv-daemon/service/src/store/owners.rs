@@ -2,7 +2,7 @@
 //! at the limits that users share, and has no right by being one. What moves to another cluster has none there.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -86,6 +86,14 @@ impl<K: Ord + Clone> Owners<K> {
     /// The number and the size of the items of an owner.
     pub fn held_by(&self, owner: &str) -> (u64, u64) {
         self.by_owner.get(owner).map_or((0, 0), |it| (it.count, it.bytes))
+    }
+
+    /// The items of these owners. If there are any, it passes those of others too.
+    pub fn items_of<'a>(&self, owners: impl Iterator<Item = Cow<'a, str>>) -> Vec<K> {
+        let owners = BTreeSet::from_iter(owners.filter(|it| self.held_by(it).0 != 0));
+        let count: u64 = owners.iter().map(|it| self.held_by(it).0).sum();
+        let items = self.by_item.iter().filter(|(_, (owner, _))| owners.contains(&**owner));
+        items.take(count as usize).map(|(item, _)| item.clone()).collect()
     }
 
     pub fn holdings(&self) -> impl Iterator<Item = &Holding> {

@@ -12,39 +12,39 @@ use kv_api::key_range::KeyRange;
 use super::Store;
 use super::files::Filed;
 use super::level::TTL_CHARGE_LEVEL;
+use super::ordered_map::OrderedMap;
 use super::shared::SharedStore;
+use crate::rights::Rights;
 
 /// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
 pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;
 
-/// The quotas of a store that has any. The *number* of a quota is its index in each list.
-#[derive(Clone, Debug)]
+/// The quotas of a store that has any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PrefixUsage {
-    /// In the order of their prefixes.
-    pub quotas: Arc<[Quota]>,
-    /// With the hidden keys of a move.
-    pub used_bytes: Vec<u64>,
-    /// How much of that is in files.
-    filed: Vec<Filed>,
+    /// By their prefixes.
+    quotas: OrderedMap<Bytes, Quota>,
     pub total: Total,
-    /// That of the last change. It spares an overwrite its second search.
-    last_number: usize,
 }
 
 /// The sums over all quotas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Total {
-    pub limit: u64,
+    pub limit: u128,
     pub used_bytes: u64,
     pub filed: Filed,
     /// What prefixes use beyond their quotas.
     pub excess_bytes: u64,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Quota {
     pub prefix: Bytes,
     pub limit: u64,
+    /// With the hidden keys of a move.
+    pub used_bytes: u64,
+    /// How much of that is in files.
+    filed: Filed,
     /// The room of the writes that this node has admitted, and that have no outcome yet.
     pub held: Arc<Held>,
 }
@@ -69,18 +69,26 @@ pub struct PrefixQuota {
 }
 
 impl PrefixUsage {
+    /// All quotas, in the order of their prefixes.
+    pub fn quotas(&self) -> impl Iterator<Item = &Quota> {
+        self.quotas.iter().map(|(_, quota)| quota)
+    }
+
     /// The quota that covers a key.
-    pub fn number_of(&self, key: &[u8]) -> Option<usize> {
-        let number = self.quotas.partition_point(|it| it.prefix[..] <= *key).checked_sub(1)?;
-        key.starts_with(&self.quotas[number].prefix).then_some(number)
+    pub fn quota_of(&self, key: &[u8]) -> Option<&Quota> {
+        self.quotas.last_up_to(key).map(|(_, quota)| quota).filter(|it| key.starts_with(&it.prefix))
+    }
+
+    /// The quota that covers a key, and those after the key.
+    fn quotas_from<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Quota> + use<'a> {
+        let first = self.quota_of(key).map_or(key, |it| &it.prefix);
+        self.quotas.range(Bound::Included(first)).map(|(_, quota)| quota)
     }
 
     /// The parts of a range that no quota covers.
     pub fn uncovered_parts(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let following = || self.quotas.partition_point(|it| it.prefix < range.start);
-        let first = self.number_of(&range.start).unwrap_or_else(following);
         let (mut parts, mut start) = (Vec::new(), range.start.clone());
-        for Quota { prefix, .. } in &self.quotas[first..] {
+        for Quota { prefix, .. } in self.quotas_from(&range.start) {
             if !range.ends_after(prefix) {
                 break;
             }
@@ -96,18 +104,48 @@ impl PrefixUsage {
 
     /// What the prefixes that begin in a range use beyond their quotas.
     pub fn excess_in(&self, range: &KeyRange) -> u64 {
-        let first = self.quotas.partition_point(|it| it.prefix < range.start);
-        let quotas = self.quotas[first..].iter().take_while(|it| range.ends_after(&it.prefix));
-        quotas.zip(&self.used_bytes[first..]).map(|(it, used)| used.saturating_sub(it.limit)).sum()
+        let quotas = self.quotas.range(Bound::Included(&range.start));
+        quotas.take_while(|it| range.ends_after(it.0)).map(|it| it.1.excess_bytes()).sum()
     }
 
-    /// The free bytes of a quota, unless they are fewer than `needed`. `largest` is the greatest
-    /// charge of a key that the write grows.
-    pub fn room_for(&self, number: usize, needed: u64, largest: u64) -> Result<u64, Denial> {
-        let (limit, used) = (self.quotas[number].limit, self.used_bytes[number]);
+    /// Changes the counts that a key belongs to.
+    pub fn count(usage: &mut Arc<Self>, key: &[u8], bytes: i64, refile: impl Fn(&mut Filed)) {
+        let Some(length) = usage.quota_of(key).map(|it| it.prefix.len()) else { return };
+        let PrefixUsage { quotas, total } = Arc::make_mut(usage);
+        let quota = quotas.get_mut(&key[..length]).expect("the key begins with its prefix");
+        total.subtract(quota);
+        quota.used_bytes = quota.used_bytes.saturating_add_signed(bytes);
+        refile(&mut quota.filed);
+        total.add(quota);
+    }
+}
+
+impl Total {
+    fn add(&mut self, quota: &Quota) {
+        self.limit += u128::from(quota.limit);
+        self.used_bytes += quota.used_bytes;
+        self.excess_bytes += quota.excess_bytes();
+        self.filed.bytes += quota.filed.bytes;
+        self.filed.chunk_count += quota.filed.chunk_count;
+    }
+
+    fn subtract(&mut self, quota: &Quota) {
+        self.limit -= u128::from(quota.limit);
+        self.used_bytes -= quota.used_bytes;
+        self.excess_bytes -= quota.excess_bytes();
+        self.filed.bytes -= quota.filed.bytes;
+        self.filed.chunk_count -= quota.filed.chunk_count;
+    }
+}
+
+impl Quota {
+    /// Its free bytes, unless they are fewer than `needed`. `largest` is the greatest charge of a key
+    /// that the write grows.
+    pub fn room_for(&self, needed: u64, largest: u64) -> Result<u64, Denial> {
+        let (limit, used) = (self.limit, self.used_bytes);
         let free = limit.saturating_sub(used);
         if free < needed {
-            let prefix = self.quotas[number].prefix.escape_ascii().to_string();
+            let prefix = self.prefix.escape_ascii().to_string();
             let never_fits = limit < needed.max(largest);
             return Err(Denial::OverQuota(
                 OverQuota { prefix, used, limit, needed, never_fits }.into(),
@@ -116,70 +154,43 @@ impl PrefixUsage {
         Ok(free)
     }
 
-    /// Changes the counts that a key belongs to.
-    pub fn count(usage: &mut Arc<Self>, key: &[u8], bytes: i64, refile: impl Fn(&mut Filed)) {
-        let last = Some(usage.last_number).filter(|it| key.starts_with(&usage.quotas[*it].prefix));
-        let Some(number) = last.or_else(|| usage.number_of(key)) else { return };
-        let PrefixUsage { quotas, used_bytes, filed, total, last_number } = Arc::make_mut(usage);
-        let (limit, before) = (quotas[number].limit, used_bytes[number]);
-        let after = before.saturating_add_signed(bytes);
-        (used_bytes[number], *last_number) = (after, number);
-        total.used_bytes = total.used_bytes + after - before;
-        total.excess_bytes =
-            total.excess_bytes + after.saturating_sub(limit) - before.saturating_sub(limit);
-        refile(&mut filed[number]);
-        refile(&mut total.filed);
+    fn excess_bytes(&self) -> u64 {
+        self.used_bytes.saturating_sub(self.limit)
     }
 }
 
-/// The prefixes and limits are compared with the rights.
-impl PartialEq for PrefixUsage {
-    fn eq(&self, other: &PrefixUsage) -> bool {
-        (&self.used_bytes, &self.filed, self.total)
-            == (&other.used_bytes, &other.filed, other.total)
+/// What is held belongs to one node.
+impl PartialEq for Quota {
+    fn eq(&self, other: &Quota) -> bool {
+        (&self.prefix, self.limit, self.used_bytes, self.filed)
+            == (&other.prefix, other.limit, other.used_bytes, other.filed)
     }
 }
 
-impl Eq for PrefixUsage {}
+impl Eq for Quota {}
 
 impl Store {
-    /// Called after the rights were replaced. Visits the keys of each prefix that had no quota before.
-    pub(super) fn follow_quotas(&mut self) {
-        let old = self.prefix_usage.take();
-        let (mut quotas, mut used_bytes, mut filed) = (Vec::new(), Vec::new(), Vec::new());
-        let mut total = Total::default();
-        for (prefix, limit) in self.rights().quotas() {
-            let known = old.as_ref().and_then(|old| {
-                let number = old.number_of(prefix).filter(|it| old.quotas[*it].prefix == prefix)?;
-                let counts = (old.used_bytes[number], old.filed[number]);
-                Some((Arc::clone(&old.quotas[number].held), counts))
-            });
-            let (held, (used, in_files)) =
-                known.unwrap_or_else(|| (Arc::default(), self.count_prefix(prefix)));
-            quotas.push(Quota { prefix: prefix.clone(), limit, held });
-            used_bytes.push(used);
-            filed.push(in_files);
-            total.limit = total.limit.saturating_add(limit);
-            total.used_bytes += used;
-            total.excess_bytes += used.saturating_sub(limit);
-            total.filed.bytes += in_files.bytes;
-            total.filed.chunk_count += in_files.chunk_count;
+    /// Called after the rights have replaced `before`. Visits the keys of each prefix that had no quota.
+    pub(super) fn follow_quotas(&mut self, before: &Rights) {
+        for prefix in self.rights().changed_quotas(before) {
+            let mut usage = Arc::unwrap_or_clone(self.prefix_usage.take().unwrap_or_default());
+            let old = usage.quotas.remove(&prefix).inspect(|it| usage.total.subtract(it));
+            if let Some(limit) = self.rights().quota(&prefix) {
+                let known = old.map(|it| (it.held, (it.used_bytes, it.filed)));
+                let (held, (used_bytes, filed)) =
+                    known.unwrap_or_else(|| (Arc::default(), self.count_prefix(&prefix)));
+                let quota = Quota { prefix: prefix.clone(), limit, used_bytes, filed, held };
+                usage.total.add(&quota);
+                usage.quotas.insert(prefix, quota);
+            }
+            self.prefix_usage = (usage.quotas.len() != 0).then(|| Arc::new(usage));
         }
-        self.prefix_usage = (!quotas.is_empty()).then(|| {
-            Arc::new(PrefixUsage {
-                quotas: quotas.into(),
-                used_bytes,
-                filed,
-                total,
-                last_number: 0,
-            })
-        });
     }
 
-    /// Called when the leases were replaced, or begin to count.
+    /// Called when the rights or the leases were loaded, or when the leases begin to count.
     pub(super) fn recount_quotas(&mut self) {
         self.prefix_usage = None;
-        self.follow_quotas();
+        self.follow_quotas(&Rights::default());
     }
 
     /// A snapshot has the leases before the keys, so each is counted by itself.
@@ -236,19 +247,23 @@ impl Store {
         }
     }
 
-    pub(crate) fn prefix_quotas(&self) -> impl Iterator<Item = PrefixQuota> {
-        let quotas = self.prefix_usage.iter().flat_map(|it| it.quotas.iter().zip(&it.used_bytes));
-        quotas.map(|(quota, used)| PrefixQuota {
+    /// The quotas that cover any key with this prefix.
+    pub(crate) fn prefix_quotas(&self, prefix: &[u8]) -> impl Iterator<Item = PrefixQuota> {
+        let quotas =
+            self.prefix_usage.as_ref().map(|it| it.quotas_from(prefix)).into_iter().flatten();
+        let overlaps =
+            move |it: &&Quota| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix);
+        quotas.take_while(overlaps).map(|quota| PrefixQuota {
             prefix: quota.prefix.clone(),
             limit: quota.limit,
-            used: *used,
+            used: quota.used_bytes,
         })
     }
 }
 
 /// All quotas, for a node's own reports. Clients get theirs from a `Viewer`.
 pub fn prefix_quotas(store: &SharedStore) -> Vec<PrefixQuota> {
-    store.with_store(|it| it.prefix_quotas().collect())
+    store.with_store(|it| it.prefix_quotas(b"").collect())
 }
 
 /// What a key counts towards its quota, whether its value is in memory or in a file.

@@ -12,7 +12,7 @@ use super::command::Reply;
 use super::entry::Entry;
 use super::files::FileCommand;
 use super::level::{ADMINISTRATION_LEVEL, LOCKOUT_LEVEL};
-use super::owners::user_of;
+use super::owners::owner_name;
 use super::ownership::WrongCluster;
 use super::shared::SharedStore;
 use super::{LeaseCommand, LogCommand, Store};
@@ -100,15 +100,12 @@ impl Store {
     /// Called when this cluster gets its first map. It gives up its own rights for those of the coordinator.
     pub(super) fn await_rights_of_store(&mut self) {
         if self.knows_rights() && self.ownership.as_deref().and_then(other_coordinator).is_some() {
-            let mut own = if self.rights().is_enabled {
-                (**self.rights()).clone()
-            } else {
-                Rights::default()
-            };
+            let before = Arc::clone(self.rights());
+            let mut own = if before.is_enabled { (*before).clone() } else { Rights::default() };
             own.version = 0;
             self.rights =
                 ClusterRights { rights: Arc::new(own), is_awaited: true, is_ordering: false };
-            self.follow_quotas();
+            self.follow_quotas(&before);
         }
     }
 
@@ -223,13 +220,11 @@ impl Store {
             }
             RightsCommand::Fetch { .. } => Report::default(),
         };
-        self.forget_changed_holders();
-        let (old, new) = (before.users(), self.rights.rights.users());
-        self.saved_answers.forget_owners(|it| {
-            user_of(it).is_some_and(|it| old.contains_key(it) && !new.contains_key(it))
-        });
-        self.follow_quotas();
-        Reply::Transaction(report.into_result(self.revision))
+        self.forget_changed_holders(&before);
+        let deleted = self.rights.rights.deleted_users(&before);
+        self.saved_answers.forget_owners(deleted.map(|it| owner_name(it, false)));
+        self.follow_quotas(&before);
+        Reply::Rights { report: report.into(), revision: self.revision }
     }
 
     fn change_rights(&mut self, changes: Vec<Change>, asker: &Principal) -> Result<Report, Denial> {
@@ -304,5 +299,6 @@ pub fn import_rights(target: &mut SharedStore, mut rights: Rights) {
     let mut store = target.view();
     rights.version = 1;
     store.rights = ClusterRights { rights: Arc::new(rights), is_awaited: false, is_ordering: true };
+    store.recount_quotas();
     target.replace(store);
 }

@@ -353,7 +353,7 @@ impl SharedStore {
         let took_effect = match entry {
             Entry::Guarded(who, command) => return self.try_apply(position, &command, Some(&who)),
             Entry::Rights(command) => {
-                // Copying the rights takes too long for the lock.
+                // Adopting rights, or counting the keys of a new quota, takes too long for the lock.
                 let mut next_store = self.view();
                 let reply =
                     next_store.apply_rights(command, guard.unwrap_or(&Principal::Anonymous));

@@ -33,6 +33,7 @@ mod restores;
 mod retention;
 mod retries;
 mod rights;
+mod rights_changes;
 mod room;
 mod scatter;
 mod snapshot;

@@ -201,7 +201,7 @@ fn a_name_that_comes_back_gets_none_of_its_old_rights() {
     let again = rights.after([Change::DeleteUser(name()), Change::AddUser(name())]).unwrap();
     assert_eq!((again.find_token(&[7; 32], 0), again.find_login(&login, 0)), (None, None));
     let again = rights.after([Change::DeleteRole(name()), Change::AddRole(name())]).unwrap();
-    assert!(again.user("pay").unwrap().roles.is_empty());
+    assert_eq!(again.user("pay").unwrap().roles().count(), 0);
 }
 
 #[test]

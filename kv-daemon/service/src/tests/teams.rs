@@ -429,7 +429,7 @@ proptest! {
         let (usage, range) = (store.enforced_usage().unwrap(), KeyRange { start: bytes(&start), end: bytes(&end) });
         let parts = usage.uncovered_parts(&range);
         for key in ["a", "a/", "a/a", "a0", "b", "c", "c/", "c/z", "c0", "d/", "d0", "e"].map(str::as_bytes) {
-            let is_uncovered = range.contains(key) && usage.number_of(key).is_none();
+            let is_uncovered = range.contains(key) && usage.quota_of(key).is_none();
             prop_assert_eq!(parts.iter().filter(|it| it.contains(key)).count(), usize::from(is_uncovered));
         }
     }

@@ -112,8 +112,7 @@ pub async fn enable(context: Arc<Context>, _: AuthEmptyRequest) -> Done {
     let node = &context.shared.node;
     if node.tokens.is_none() && !node.tls.names_clients && node.catch_up(true).await {
         let rights = node.rights();
-        let has_root = rights.users().values().any(|it| it.is_root());
-        if has_root && rights.locked_out_at(context.client.principal()) <= unix_time() {
+        if rights.has_root() && rights.locked_out_at(context.client.principal()) <= unix_time() {
             let why = "No user with the role `root` could log in: give one a password first, or use kv auth \
                        enable, which makes a token.";
             return Err(status_from_denial(Denial::NotPossible(why.to_owned())));
@@ -172,7 +171,8 @@ pub async fn get_user(
     AuthNameRequest { name }: AuthNameRequest,
 ) -> Result<AuthRolesResponse, Status> {
     let rights = readable_rights(&context, |caller, _| caller == name).await?;
-    let roles = rights.user(&name).map_err(status_from_denial)?.roles.iter().cloned().collect();
+    let roles =
+        rights.user(&name).map_err(status_from_denial)?.roles().map(str::to_owned).collect();
     Ok(AuthRolesResponse { header: context.response_header(), roles })
 }
 
@@ -180,7 +180,8 @@ pub async fn list_users(
     context: Arc<Context>,
     _: AuthEmptyRequest,
 ) -> Result<AuthUserListResponse, Status> {
-    let users = readable_rights(&context, |_, _| false).await?.users().keys().cloned().collect();
+    let users =
+        readable_rights(&context, |_, _| false).await?.users().map(|it| it.0.to_owned()).collect();
     Ok(AuthUserListResponse { header: context.response_header(), users })
 }
 
@@ -224,9 +225,8 @@ pub async fn get_role(
     request: AuthRoleRequest,
 ) -> Result<AuthRoleGetResponse, Status> {
     let role = request.role;
-    let has_role = |caller: &str, rights: &Rights| {
-        rights.user(caller).is_ok_and(|it| it.roles.contains(&role))
-    };
+    let has_role =
+        |caller: &str, rights: &Rights| rights.user(caller).is_ok_and(|it| it.has_role(&role));
     let rights = readable_rights(&context, has_role).await?;
     let perm = rights.grants(&role).map_err(status_from_denial)?.map(permission_of).collect();
     Ok(AuthRoleGetResponse { header: context.response_header(), perm })
@@ -236,7 +236,8 @@ pub async fn list_roles(
     context: Arc<Context>,
     _: AuthEmptyRequest,
 ) -> Result<AuthRolesResponse, Status> {
-    let roles = readable_rights(&context, |_, _| false).await?.role_names().cloned().collect();
+    let roles =
+        readable_rights(&context, |_, _| false).await?.role_names().map(str::to_owned).collect();
     Ok(AuthRolesResponse { header: context.response_header(), roles })
 }
 

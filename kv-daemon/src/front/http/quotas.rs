@@ -16,8 +16,7 @@ use super::rights::apply;
 pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let prefix = take_prefix(&mut context).unwrap_or_default();
     context.refuse_unknown_params_and_conditions()?;
-    let mut quotas = context.node.prefix_quotas(&context.client, context.deadline).await?;
-    quotas.retain(|it| it.prefix.starts_with(&prefix) || prefix.starts_with(&it.prefix));
+    let quotas = context.node.prefix_quotas(&context.client, &prefix, context.deadline).await?;
     let ownership = context.require_serving()?.ownership();
     // All clusters have the same quotas, but each counts only its own keys.
     if !quotas.is_empty() {

@@ -1,6 +1,5 @@
 //! `/auth`: users, roles and tokens. Each request makes its changes together, or not at all.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kv_api::failure::{Denial, Failure};
@@ -48,7 +47,7 @@ pub async fn status(mut context: RequestContext<'_>) -> Reply {
         name: access.map(|it| it.name.clone()),
         from_file: matches!(who, Principal::Declared(_)),
         root: access.is_none_or(|it| it.role == rights::Role::Admin),
-        roles: user.iter().flat_map(|it| it.roles.clone()).collect(),
+        roles: user.iter().flat_map(|it| it.roles()).map(str::to_owned).collect(),
         read: list(access.map(|it| &it.readable)),
         write: list(access.map(|it| &it.writable)),
     }))
@@ -69,13 +68,13 @@ pub async fn disable(context: RequestContext<'_>) -> Reply {
 /// `GET /auth/users`
 pub async fn list_users(mut context: RequestContext<'_>) -> Reply {
     let all = current_rights(&mut context)?;
-    Ok(context.json(&users(&all, all.users().iter())))
+    Ok(context.json(&Vec::from_iter(all.users().map(|(name, it)| user(&all, name, it)))))
 }
 
 /// `GET /auth/users/{name}`
 pub async fn show_user(mut context: RequestContext<'_>) -> Reply {
     let (all, name) = (current_rights(&mut context)?, name_in_path(&context)?);
-    Ok(context.json(&users(&all, [(&name, all.user(&name)?)].into_iter())[0]))
+    Ok(context.json(&user(&all, &name, all.user(&name)?)))
 }
 
 /// `POST /auth/users`
@@ -261,24 +260,16 @@ fn grants_for(role: &str, grants: &[Grant]) -> Result<Vec<Change>, HttpError> {
     grants.iter().map(change).collect()
 }
 
-fn users<'a>(
-    all: &Rights,
-    users: impl Iterator<Item = (&'a String, &'a rights::User)>,
-) -> Vec<User> {
-    let mut tokens: BTreeMap<&str, Vec<UserToken>> = BTreeMap::new();
-    for (id, token) in all.tokens() {
-        tokens
-            .entry(&token.user)
-            .or_default()
-            .push(UserToken { id: id.to_string(), ends_at: token.ends_at });
-    }
-    let describe = |(name, user): (&String, &rights::User)| User {
-        name: name.clone(),
-        roles: user.roles.iter().cloned().collect(),
+fn user(all: &Rights, name: &str, user: &rights::User) -> User {
+    let tokens = all.tokens_of(name);
+    User {
+        name: name.to_owned(),
+        roles: user.roles().map(str::to_owned).collect(),
         has_password: user.password_hash.is_some(),
-        tokens: tokens.remove(&**name).unwrap_or_default(),
-    };
-    users.map(describe).collect()
+        tokens: tokens
+            .map(|(id, it)| UserToken { id: id.to_string(), ends_at: it.ends_at })
+            .collect(),
+    }
 }
 
 fn role(all: &Rights, name: &str) -> Result<Role, Denial> {

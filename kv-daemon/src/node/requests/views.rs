@@ -99,10 +99,12 @@ impl KvNode {
     pub async fn prefix_quotas(
         &self,
         client: &Client,
+        prefix: &[u8],
         deadline: Instant,
     ) -> Result<Vec<PrefixQuota>, Reason> {
         self.barrier(ReadLevel::Linearizable, deadline).await?;
-        self.local_prefix_quotas(client)
+        let (viewer, store) = self.viewer(client)?;
+        viewer.prefix_quotas(store, prefix)
     }
 
     /// Refuses an upload that the leader would refuse at its end, if it has at least this length.
@@ -128,7 +130,7 @@ impl KvNode {
     /// The quotas that a client may see, however stale.
     pub fn local_prefix_quotas(&self, client: &Client) -> Result<Vec<PrefixQuota>, Reason> {
         let (viewer, store) = self.viewer(client)?;
-        viewer.prefix_quotas(store)
+        viewer.prefix_quotas(store, b"")
     }
 
     /// See [`Viewer::leases`].

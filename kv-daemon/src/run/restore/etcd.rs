@@ -58,7 +58,7 @@ impl EtcdSnapshot {
         let Contents { keys, leases, revision, .. } = &self.contents;
         let key_count = keys.keys().filter(|key| is_valid_key(key)).count();
         let rights = self.rights.as_ref().map_or(String::new(), |it| {
-            let (users, roles) = (it.users().len(), it.role_names().count());
+            let (users, roles) = (it.user_count(), it.role_names().count());
             let state = if it.is_enabled() { "on" } else { "off" };
             format!(", with {users} users and {roles} roles (rights are {state})")
         });

@@ -26,6 +26,7 @@ use kv_api::transaction::{
 use raft_core::state_machine::Malformed;
 
 use crate::request::{Condition, Encoded, Request, RevisionMatch};
+use crate::rights::Report;
 use crate::store::answers::{ValuesInAnswer, encode_with_idempotency_key};
 use crate::store::ownership::WrongCluster;
 
@@ -84,6 +85,14 @@ pub enum Reply {
     Compacted {
         /// The oldest revision that can be read.
         oldest: u64,
+    },
+    /// A command about the rights was carried out. The report may have all rights, so it is encoded only for a
+    /// caller that waits for it.
+    Rights {
+        /// The state of the rights after the command.
+        report: Box<Report>,
+        /// The store's revision.
+        revision: u64,
     },
     /// The rights do not allow the command. Nothing was changed.
     Denied(Denial),

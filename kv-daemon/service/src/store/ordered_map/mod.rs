@@ -25,6 +25,8 @@
 //! The map inspects values only to sum their [`Weight`]. It orders the keys by the `Ord` implementation of `K`.
 
 mod build;
+mod differences;
+mod encoding;
 mod iter;
 mod remove;
 #[cfg(test)]
@@ -117,6 +119,14 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
         }
     }
 
+    /// The entry with the greatest key that is at most `key`. Unlike an iterator, this needs no allocation.
+    pub fn last_up_to<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        self.root.last_up_to(key).map(|(key, value)| (key, value))
+    }
+
     /// Returns the value of a key, to change it. This copies the nodes on the path that are shared
     /// with a view.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
@@ -158,6 +168,21 @@ impl<K: Ord + Clone, V: Clone, const WIDTH: usize> OrderedMap<K, V, WIDTH> {
 }
 
 impl<K: Ord + Clone, V: Clone, const WIDTH: usize> Node<K, V, WIDTH> {
+    fn last_up_to<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&(K, V)>
+    where
+        K: Borrow<Q>,
+    {
+        match self {
+            Node::Leaf(entries) => {
+                entries[..find_key(entries, key).map_or_else(|at| at, |at| at + 1)].last()
+            }
+            Node::Inner(inner) => {
+                let children = &inner.children[..=inner.child_index_for(key)];
+                children.iter().rev().find_map(|it| it.last_up_to(key))
+            }
+        }
+    }
+
     /// Gives the entry back if the last leaf is full, or has a key that is not less.
     fn push_to_last_leaf(&mut self, key: K, value: V) -> Result<(), (K, V)> {
         match self {

@@ -1,7 +1,7 @@
 //! Compares the map with the standard `BTreeMap`, checks that views (clones) do not change, and
 //! measures how full the nodes are.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use proptest::collection::vec;
@@ -95,11 +95,17 @@ proptest! {
             prop_assert_eq!(tree.weight_before::<u16>(None), [weight; 3]);
             prop_assert_eq!(tree.first(), model.first_key_value());
         }
+        for (view, old) in &views {
+            let keys = BTreeSet::from_iter(old.keys().chain(model.keys()));
+            let expected = keys.into_iter().map(|key| (key, old.get(key), model.get(key)));
+            prop_assert!(tree.differences(view, u32::eq).eq(expected.filter(|it| it.1 != it.2)));
+        }
         views.push((tree, model));
         for (view, model) in views {
             prop_assert!(view.iter().eq(&model), "{view:?} should be {model:?}");
             for key in 0..400 {
                 prop_assert_eq!(view.get(&key), model.get(&key));
+                prop_assert_eq!(view.last_up_to(&key), model.range(..=key).next_back());
                 prop_assert_eq!(view.rank(&key), model.range(..key).count());
                 let weight: u64 = model.range(..key).map(|it| u64::from(*it.1)).sum();
                 prop_assert_eq!(view.weight_before(Some(&key)), [weight; 3]);

@@ -337,7 +337,7 @@ impl SnapshotDecoder {
                     [] => {}
                     _ if self.store.knows_rights() => {
                         self.store.rights = codec::decode(rest).map_err(invalid)?;
-                        self.store.follow_quotas();
+                        self.store.recount_quotas();
                     }
                     _ => return Err(invalid(format!("{} bytes after the end", rest.len()))),
                 }
