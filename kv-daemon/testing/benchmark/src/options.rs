@@ -55,7 +55,7 @@ pub(crate) enum Part {
     Distance,
     /// Sustained writes, reads and lists of values from 4 KiB to 1 MB
     Sizes,
-    /// Counts, pages, old revisions, updates, locks and leases, and how their cost grows with the store
+    /// Counts, pages, old revisions, updates, locks, leases and rights, and how their cost grows with the store
     Shapes,
     /// Kubernetes' API server creates, lists and updates many objects
     Kubernetes,
@@ -114,6 +114,8 @@ pub(crate) struct Sizes {
     pub hot_keys: u64,
     /// The number of keys in a large store.
     pub keys: u64,
+    /// The numbers of users that `shapes` compares.
+    pub users: [usize; 2],
     /// How often each kind of failure is caused.
     pub failures: usize,
     /// How long a leader is slow before `slow-leader` measures.
@@ -145,6 +147,7 @@ impl Options {
             live_bytes: 200_000_000,
             hot_keys: 10_000,
             keys: 1_000_000,
+            users: [500, 5000],
             failures: 7,
             settle_time: Duration::from_secs(15),
             slowed_systems: &[System::RaftKv, System::Etcd],
@@ -179,6 +182,7 @@ impl Options {
                 live_bytes: 1_000_000,
                 hot_keys: 200,
                 keys: 2000,
+                users: [2, 20],
                 failures: 1,
                 settle_time: Duration::from_millis(200),
                 slowed_systems: &[System::RaftKv],

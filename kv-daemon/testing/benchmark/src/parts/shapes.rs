@@ -1,6 +1,7 @@
 //! Requests in the shapes that programs for etcd send, with one gRPC client for both systems.
 
 mod requests;
+mod rights;
 
 use self::requests::{FilledStore, Shape};
 use crate::cluster::System;
@@ -73,11 +74,13 @@ pub async fn measure(run: &Run) -> Result<String> {
         ]
     });
 
+    let rights = rights::measure(run).await?;
+
     let [few, many] = [few, many].map(|keys| format!("CPU at {}, µs", count(keys, "key")));
     let small_values = format!("values of {SMALL_VALUE_BYTES} bytes");
     let objects = format!("{} of {OBJECT_BYTES} bytes", count(objects, "value"));
     Ok(format!(
-        "{}\n\n{}\n\n{} of {:?} for each row; the puts are among {}. {failures}",
+        "{}\n\n{}\n\n{rights}\n\n{} of {:?} for each row of the first two tables; the puts are among {}. {failures}",
         table(
             &[&small_values, &few, &many, "growth", "times etcd there", threads::COLUMN],
             &growth

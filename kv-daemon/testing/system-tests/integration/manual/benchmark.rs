@@ -60,7 +60,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         ("throughput", 2 * 4 * (2 + etcd)),
         ("distance", 2 * 4),
         ("sizes", 2 * 5 * (1 + etcd)),
-        ("shapes", 8 + 7),
+        ("shapes", 8 + 7 + 3),
         ("failover", 2 * (1 + 2 * etcd)),
         ("slow-leader", 2 + usize::from(has_slow_links)),
         ("restart", 1 + etcd),
