@@ -118,6 +118,32 @@ impl FrameDecoder {
             .saturating_sub(buffer.len())
     }
 
+    /// Compares the length of the first frame in `buffer` with the lengths in its head. Returns
+    /// `false` if the head has not arrived yet.
+    ///
+    /// The checksum shows a damaged length only at the end that this length announces. If it is too
+    /// large, the frame would take in all later messages, for days on a quiet connection.
+    pub(crate) fn check_length(buffer: &[u8]) -> Result<bool, Malformed> {
+        let Some((prefix, rest)) = buffer.split_at_checked(PREFIX_BYTES + HEAD_LEN_BYTES) else {
+            return Ok(false);
+        };
+        let len = read_u32_le(&prefix[..4]) as usize;
+        let head_len = read_u32_le(&prefix[PREFIX_BYTES..]) as usize;
+        if HEAD_BYTES_MAX.min(len) < head_len {
+            return Err(Malformed::new(format!("a head of {head_len} bytes in a frame of {len}")));
+        }
+        let Some(head) = rest.get(..head_len) else { return Ok(false) };
+        let Head { body, .. } = decode_value(head, "a head")?;
+        let expected =
+            body.payload_lengths().fold(HEAD_LEN_BYTES + head_len, usize::saturating_add);
+        if len != expected {
+            return Err(Malformed::new(format!(
+                "a frame of {len} bytes, whose head says {expected}"
+            )));
+        }
+        Ok(true)
+    }
+
     /// Removes the first message from the front of `buffer`, and returns it with the cluster it
     /// belongs to. Returns `None` if the first frame is not complete yet. After an error the rest
     /// of the stream cannot be decoded.

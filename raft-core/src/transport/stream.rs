@@ -86,6 +86,8 @@ pub struct Incoming {
     buffer: BytesMut,
     /// Whether the buffer was enlarged for a large frame. Such a buffer is freed once empty.
     is_buffer_large: bool,
+    /// Whether the length of the incomplete frame in the buffer is known to be right.
+    is_length_checked: bool,
 }
 
 /// About how many bytes are encoded at a time: enough for one write to the connection. The other
@@ -268,7 +270,8 @@ impl Incoming {
         frame_bytes_max: usize,
     ) -> Incoming {
         let decoder = FrameDecoder::new(frame_bytes_max);
-        Incoming { link, kind, direction, decoder, buffer: BytesMut::new(), is_buffer_large: false }
+        let (buffer, is_buffer_large, is_length_checked) = (BytesMut::new(), false, false);
+        Incoming { link, kind, direction, decoder, buffer, is_buffer_large, is_length_checked }
     }
 
     /// The sender and the receiver.
@@ -294,8 +297,11 @@ impl Incoming {
             if self.buffer.is_empty() && std::mem::take(&mut self.is_buffer_large) {
                 self.buffer = BytesMut::new();
             }
+            self.is_length_checked =
+                self.is_length_checked || FrameDecoder::check_length(&self.buffer)?;
             return Ok(None);
         };
+        self.is_length_checked = false;
         let link = PeerLink { cluster, from: message.from, to: message.to };
         if link != self.link {
             return Err(Malformed::new(format!("a frame on {link}, expected {}", self.link)));
@@ -513,6 +519,25 @@ mod tests {
             assert!(matches!(incoming.take_message(), Ok(Some(_))), "the valid frame is delivered");
             let error = incoming.take_message().expect_err(expected).to_string();
             assert!(error.contains(expected), "{expected} is not in {error}");
+        }
+    }
+
+    /// Regression: a length that was too large hid all later messages.
+    #[test]
+    fn a_damaged_length_is_refused_without_waiting_for_the_end_that_it_announces() {
+        let mut outgoing = outgoing();
+        outgoing.push(at(0), append(1, 1000));
+        let frame = write(&mut outgoing, usize::MAX);
+        for bit in 0..32 {
+            let mut incoming = Incoming::new(LINK, StreamKind::Log, Direction::Requests, 1 << 30);
+            for byte in &frame {
+                incoming.buffer().extend_from_slice(&[*byte]);
+                incoming.take_message().expect("the first frame is intact");
+            }
+            let mut damaged = frame.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            incoming.buffer().extend_from_slice(&damaged);
+            assert!(incoming.take_message().is_err(), "bit {bit}");
         }
     }
 

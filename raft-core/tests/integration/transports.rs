@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use raft_core::codec::encode_frame;
@@ -173,6 +173,23 @@ fn tcp_drops_damaged_frames_and_frames_of_other_clusters() {
     assert!(is_closed_by_peer(send(&[b"GET / HTTP/1.1\r\n".repeat(3), frame(7, 3)])));
     let _stream = send(&[handshake_bytes(), frame(8, 4), frame(7, 5)]);
     assert_eq!(received_ids.recv_timeout(TIMEOUT), Ok(5));
+}
+
+/// Regression: the frame never ended, and the receiver kept confirming that bytes arrive.
+#[test]
+fn tcp_closes_a_connection_on_which_the_length_of_a_frame_is_damaged() {
+    let transport = bind_tcp(AllowedPeers::Loopback);
+    let (_echo_node, _received_ids) = serve_echo(&transport, "");
+    let mut frame = BytesMut::new();
+    encode_frame(ClusterId(7), &message(1), &mut frame);
+    frame[3] |= 0x10;
+    let mut stream = TcpStream::connect(transport.address()).unwrap();
+    stream.write_all(&[&handshake_bytes(), &frame[..]].concat()).unwrap();
+    let (ping, deadline) = ([0; 4], Instant::now() + TIMEOUT);
+    while stream.write_all(&ping).is_ok() {
+        assert!(Instant::now() < deadline, "the connection stays open");
+        std::thread::sleep(Duration::from_millis(50));
+    }
 }
 
 /// The sender reconnects if its connection stays open but silent, as after a network failure.

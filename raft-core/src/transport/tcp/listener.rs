@@ -160,6 +160,8 @@ fn read_messages(
     let decoder = FrameDecoder::new(FRAME_BYTES_MAX);
     let (mut buffer, mut chunk) = (BytesMut::new(), vec![0; READ_CHUNK_BYTES]);
     let (mut last_pong_at, mut is_buffer_large) = (Instant::now(), false);
+    let mut is_length_checked = false;
+    let invalid_data = |why| io::Error::new(io::ErrorKind::InvalidData, why);
     loop {
         let bytes_read = match stream.read(&mut chunk) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -179,9 +181,14 @@ fn read_messages(
             while buffer.starts_with(&PING) {
                 buffer.advance(PING.len());
             }
-            let decoded = decoder.decode(&mut buffer);
-            let decoded = decoded.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
-            let Some((cluster, message)) = decoded else { break };
+            let Some((cluster, message)) = decoder.decode(&mut buffer).map_err(invalid_data)?
+            else {
+                // The pongs would keep a connection alive on which no frame ever ends.
+                is_length_checked = is_length_checked
+                    || FrameDecoder::check_length(&buffer).map_err(invalid_data)?;
+                break;
+            };
+            is_length_checked = false;
             // The message is for a node that had this address before. Closing the connection makes
             // the sender look up the name again.
             if node.id() != message.to {
