@@ -1,11 +1,11 @@
 //! Tells the user and the service manager (systemd) that a node listens, serves requests, or stops.
 
+use std::ffi::OsStr;
 use std::io::{self, Write as _};
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{self, Path};
 use std::sync::Arc;
 use std::time::Duration;
-
-use sd_notify::NotifyState;
 
 use crate::config::security::SecurityConfig;
 use crate::node::KvNode;
@@ -25,7 +25,7 @@ pub async fn announce_startup(node: Arc<KvNode>, data_dir: String, tls_options: 
     while node.cluster().is_some() && node.raft().is_none() {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
-    notify_service_manager(NotifyState::Ready);
+    notify_service_manager("READY=1");
     while status::checks(&node).iter().any(|check| check.problem.is_some()) {
         tokio::time::sleep(READY_CHECK_INTERVAL).await;
     }
@@ -62,10 +62,25 @@ pub fn shell_word(file: &Path) -> String {
 
 /// Tells systemd about the state of this process, if systemd started the process with
 /// `Type=notify`.
-pub fn notify_service_manager(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        log::warn!("the service manager cannot be notified: {error}");
+pub fn notify_service_manager(state: &str) {
+    let Some(name) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let sent = socket_address(&name).and_then(|address| {
+        UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address)
+    });
+    if let Err(error) = sent {
+        let name = name.display();
+        log::warn!("the service manager cannot be notified at NOTIFY_SOCKET={name}: {error}");
     }
+}
+
+/// A path, or after `@` a name in Linux's abstract namespace.
+fn socket_address(name: &OsStr) -> io::Result<SocketAddr> {
+    #[cfg(target_os = "linux")]
+    if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {
+        use std::os::linux::net::SocketAddrExt;
+        return SocketAddr::from_abstract_name(name);
+    }
+    SocketAddr::from_pathname(name)
 }
 
 /// Prints on a thread of its own, because stdout may block. Errors are ignored, because the server

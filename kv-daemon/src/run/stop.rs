@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use kv_service::store::shared::SharedStore;
 use raft_core::internal::{check_files, findings};
 use raft_core::node::Handle;
-use sd_notify::NotifyState;
 
 use super::Server;
 use super::announce::notify_service_manager;
@@ -40,7 +39,7 @@ impl Server {
     /// connections. This takes less than 5 s, even without a majority. A single node whose files are
     /// damaged takes up to 5 s more.
     pub async fn stop(self) {
-        notify_service_manager(NotifyState::Stopping);
+        notify_service_manager("STOPPING=1");
         self.shut_down().await;
     }
 

@@ -387,6 +387,31 @@ fn a_node_that_replaces_its_directory_does_not_tell_systemd_that_it_stops() {
     assert!(has_received("STOPPING=1"));
 }
 
+/// Regression: the name was taken for a path.
+#[test]
+#[cfg(target_os = "linux")]
+fn systemd_is_notified_at_an_abstract_socket() {
+    use std::os::linux::net::SocketAddrExt;
+    use std::os::unix::net::SocketAddr;
+
+    let mut cluster = Cluster::prepare(1, &[]);
+    let name = cluster.sandbox.path("notify").display().to_string();
+    let systemd = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let next_message = || {
+        let mut buffer = [0; 256];
+        let length = wait_for("systemd gets a message", || systemd.recv(&mut buffer).ok());
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+    let setup = cluster.node_setup_mut(0).clone();
+    let mut command = setup.command();
+    command.env("NOTIFY_SOCKET", format!("@{name}"));
+    let mut node = setup.start_with_command(command);
+    assert_eq!(next_message(), "READY=1\n");
+    node.terminate();
+    assert_eq!(next_message(), "STOPPING=1\n");
+}
+
 /// The names of metrics in a text.
 fn metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
