@@ -242,10 +242,7 @@ async fn accept_connections(
         let security = Arc::clone(&security);
         let connection = workers.spawn(&mut connections, async move {
             if let Ok(stream) = TcpStream::from_std(stream) {
-                // Keep-alive detects clients and other nodes whose machine has failed.
-                let _ = stream.set_nodelay(true).and_then(|()| enable_keep_alive(&stream));
-                #[cfg(target_os = "linux")]
-                let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+                let _ = configure_socket(&stream, &limits);
                 let prefers_http2 = seat.may_serve_clients();
                 let handshake =
                     security.accept(stream, remote_address, prefers_http2, departure.started());
@@ -264,6 +261,23 @@ async fn accept_connections(
         seats.insert(connection.id(), (connection, weak_seat));
     }
     while connections.join_next().await.is_some() {}
+}
+
+/// Makes the kernel end the connection if the machine at its other end vanishes.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux needs limits"))]
+fn configure_socket(stream: &TcpStream, limits: &HttpLimits) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    enable_keep_alive(stream)?;
+    #[cfg(target_os = "linux")]
+    {
+        let socket = socket2::SockRef::from(stream);
+        // Keep-alive rests while sent bytes are unacknowledged, as the events of a watch would be,
+        // and the kernel repeats those for a quarter of an hour. This limit also ends a connection
+        // whose receive window stays full, so it must not be shorter than a slow reader's time.
+        socket.set_tcp_user_timeout(Some(limits.write_timeout))?;
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    }
+    Ok(())
 }
 
 /// Refuses a client that exceeds the connection limit. The server must not wait for this client,
@@ -527,6 +541,16 @@ where
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_kernel_waits_for_a_full_window_as_long_as_the_server_waits_for_a_slow_reader() {
+        let listener = listen("127.0.0.1", 0).await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let limits = HttpLimits::default();
+        configure_socket(&stream, &limits).unwrap();
+        let timeout = socket2::SockRef::from(&stream).tcp_user_timeout().unwrap();
+        assert_eq!(timeout, Some(limits.write_timeout));
+    }
 
     #[tokio::test]
     async fn hundreds_of_connections_can_wait_to_be_accepted() {

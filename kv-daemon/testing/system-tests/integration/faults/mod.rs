@@ -13,3 +13,5 @@ mod pause;
 mod planned_restarts;
 mod shutdown;
 mod signals;
+#[cfg(target_os = "linux")]
+mod vanished_clients;
