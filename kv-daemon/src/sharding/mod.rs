@@ -16,6 +16,7 @@ pub mod acceptance;
 pub mod initial_map;
 pub mod page_ttls;
 pub mod read_details;
+mod relayed_body;
 pub mod remote;
 pub mod serving;
 pub mod written_in;

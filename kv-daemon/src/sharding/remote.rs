@@ -14,6 +14,7 @@
 mod wire;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -42,8 +43,8 @@ use kv_service::store::store_id::StoreIdOf;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
-use super::page_ttls;
 use super::read_details::ReadDetails;
+use super::{page_ttls, relayed_body};
 use crate::connection::user_header;
 
 /// The HTTP path that receives requests from other clusters.
@@ -407,7 +408,8 @@ impl RemoteClusters {
         (user, mut call): (&Principal, HttpRequest),
         kind: RelayKind,
         deadline: Instant,
-    ) -> Result<(Parts, impl Stream<Item = hyper::Result<Bytes>> + use<>), Outcome> {
+    ) -> Result<(Parts, impl Stream<Item = io::Result<Bytes>> + use<>), Outcome> {
+        let time_left = deadline.saturating_duration_since(Instant::now());
         let permit = Arc::clone(&self.permits).acquire_owned();
         let permit = timeout_at(deadline.into(), permit).await.map_err(|_| Outcome::NotApplied)?;
         let mut outcome = Outcome::NotApplied;
@@ -458,7 +460,7 @@ impl RemoteClusters {
             drop(permit);
             Ok(Bytes::new())
         });
-        Ok((head, body.into_data_stream().chain(end)))
+        Ok((head, relayed_body::chunks(body, member.id.clone(), time_left).chain(end)))
     }
 
     /// Leaves the node that has given this result, unless [`forward`](Self::forward) has done so.

@@ -53,6 +53,8 @@ pub use self::long_poll::wait_for_change;
 /// How often an idle watch sends a `progress` event with the revision that the watch has reached.
 /// Sending also shows whether the connection still works.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+/// How late that event may come from another cluster.
+const PROGRESS_DELAY_MAX: Duration = Duration::from_secs(10);
 
 pub static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -143,7 +145,10 @@ pub fn of_other_cluster<'a>(
         };
         // A node that hangs sends no `progress`.
         let chunks = stream::unfold(body.into_data_stream(), |mut chunks| async move {
-            Some((timeout(2 * PROGRESS_INTERVAL, chunks.next()).await.ok()??, chunks))
+            Some((
+                timeout(PROGRESS_INTERVAL + PROGRESS_DELAY_MAX, chunks.next()).await.ok()??,
+                chunks,
+            ))
         });
         let body = warp::reply::stream(chunks.take_until(end));
         Ok(event_stream(Response::from_parts(head, body.into_response().into_body())))
