@@ -17,7 +17,6 @@ use kv_client::tls::ClientTls;
 
 use super::headers::problem_detail;
 use super::peer::Peer;
-use super::queue::QueueBody;
 use super::shared::Shared;
 
 pub(crate) type RequestBody = BoxBody<Bytes, std::convert::Infallible>;
@@ -153,9 +152,11 @@ pub(crate) fn full_body(bytes: Bytes) -> RequestBody {
     http_body_util::Full::new(bytes).boxed()
 }
 
-/// A request body that streams the data from `queue` until the queue is closed.
-pub(super) fn streaming_body<T: Send + 'static>(queue: QueueBody<T>) -> RequestBody {
-    BodyExt::boxed(StreamBody::new(queue.map(|chunk| chunk.map(Frame::data))))
+/// A request body that is sent as its `chunks` come.
+pub(super) fn streaming_body(
+    chunks: impl futures_util::Stream<Item = Bytes> + Send + Sync + 'static,
+) -> RequestBody {
+    BodyExt::boxed(StreamBody::new(chunks.map(|chunk| Ok(Frame::data(chunk)))))
 }
 
 /// Reads a whole response body of at most `bytes_max` bytes.

@@ -28,11 +28,18 @@
 //! Every Raft request can also be sent as a single HTTP request, for example with curl. The HTTP
 //! response then waits for the answer of the core (`pending_responses.rs`).
 //!
+//! A connection can stop delivering while TCP finds nothing wrong, as when a proxy swallows its
+//! bytes. Each is therefore replaced when its answers stay away: the control stream by
+//! `Outgoing::answer_deadline`, the log stream and forwarding by `answer_timer.rs`, and the others
+//! by a timeout for each request.
+//!
 //! The transport contains no Raft logic. Messages may get lost (a full queue, a broken connection),
 //! which the core tolerates. A forwarded request that may have left this node is never sent again,
 //! because a write could otherwise be applied twice.
 
 mod accepted_streams;
+mod answer_timer;
+mod append_timer;
 mod config;
 pub mod discovery;
 mod endpoints;

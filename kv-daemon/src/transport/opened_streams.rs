@@ -7,8 +7,8 @@
 //! `GET /raft/log`. After the response `101` the connection carries framed Raft messages. No
 //! message is sent before that response, so a peer that refuses a stream gets no message on it.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::append_timer::AppendTimer;
 use super::config::PeersConfig;
 use super::headers::{KV_ADDRESS, PROBLEM_CONTENT_TYPE, UPGRADE_PROTOCOL, insert_peer_headers};
 use super::http1::{
@@ -50,6 +51,8 @@ const ANSWER_BYTES_MAX: usize = 64 << 10;
 pub(super) struct OpenedStreams {
     control: MessageWriter,
     log: MessageWriter,
+    /// Tells when the log stream has stalled.
+    pub(super) append_timer: Mutex<AppendTimer>,
     /// Notified when a message was queued while the streams were not open.
     pub(super) message_queued: Notify,
 }
@@ -57,6 +60,8 @@ pub(super) struct OpenedStreams {
 enum StreamEnd {
     /// The peer has not answered on the control stream in time.
     AnswerOverdue,
+    /// The peer answers heartbeats, but no appends.
+    LogStalled,
     /// One of the connections broke, for this reason.
     Broken(String),
     /// This node is stopping.
@@ -73,6 +78,7 @@ impl OpenedStreams {
         OpenedStreams {
             control: MessageWriter::new(new_outgoing(QUEUED_CONTROL_BYTES_MAX)),
             log: MessageWriter::new(new_outgoing(QUEUED_LOG_BYTES_MAX)),
+            append_timer: Mutex::new(AppendTimer::new(config.deadlines().work)),
             message_queued: Notify::new(),
         }
     }
@@ -125,6 +131,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                         answer_was_overdue = true;
                         peer.record_unreachable("no answer in time");
                     }
+                    StreamEnd::LogStalled => peer.record_stall("the log stream"),
                     StreamEnd::Broken(reason) => {
                         log::debug!("the streams to {} ended: {reason}", peer.id);
                         if opened_at.elapsed() < STABLE_DURATION_MIN {
@@ -142,6 +149,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         // Drop the queued messages: they will be out of date when the peer can be reached again.
         peer.opened_streams.control.disconnect();
         peer.opened_streams.log.disconnect();
+        lock(&peer.opened_streams.append_timer).reset();
         peer.reachability.wait_to_retry().await;
     }
 }
@@ -230,16 +238,20 @@ async fn exchange_messages(
             ANSWER_BYTES_MAX,
         )
     };
+    let deliver = |now, answers| {
+        lock(&streams.append_timer).on_answers(now, Vec::as_slice(&answers));
+        shared.deliver(answers);
+    };
     let control_reader = MessageReader::new(control.read_half, new_incoming(StreamKind::Control));
     let read_control = control_reader.deliver_all(|answers| {
         let now = shared.now();
         streams.control.with_outgoing(|outgoing| {
             answers.iter().for_each(|answer| outgoing.on_message(now, answer));
         });
-        shared.deliver(answers);
+        deliver(now, answers);
     });
     let read_log = MessageReader::new(log.read_half, new_incoming(StreamKind::Log))
-        .deliver_all(|answers| shared.deliver(answers));
+        .deliver_all(|answers| deliver(shared.now(), answers));
     // The thread that sends a message usually writes it to the socket at once (`flush` in
     // `stream_io.rs`), but leaves large appends in the queue. The task below writes whatever is
     // left in the queue of the log stream. The task runs on the `bulk` runtime (the threads for
@@ -258,19 +270,22 @@ async fn exchange_messages(
         reason = read_control => StreamEnd::Broken(reason),
         reason = read_log => StreamEnd::Broken(reason),
         _ = &mut write_log.0 => StreamEnd::Broken("writing to the log stream failed".to_owned()),
-        () = wait_for_overdue_answer(shared, peer) => StreamEnd::AnswerOverdue,
+        end = wait_for_overdue_answer(shared, peer) => end,
         _ = stopping.wait_for(|stop| *stop) => StreamEnd::Stopping,
     }
 }
 
-/// Returns when an answer of the peer on the control stream is overdue.
-async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
+/// Returns when an answer of the peer on either stream is overdue.
+async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) -> StreamEnd {
     loop {
         let answer_deadline =
             peer.opened_streams.control.with_outgoing(|outgoing| outgoing.answer_deadline());
         let now = shared.now();
         if answer_deadline <= now {
-            return;
+            return StreamEnd::AnswerOverdue;
+        }
+        if lock(&peer.opened_streams.append_timer).is_stalled() {
+            return StreamEnd::LogStalled;
         }
         if answer_deadline == Time::NEVER {
             // The streams are open and no answer is outstanding, so the peer is reachable. Record
@@ -285,7 +300,7 @@ async fn wait_for_overdue_answer(shared: &Shared, peer: &Peer) {
 }
 
 /// Cancels a spawned task when this guard is dropped.
-struct AbortOnDrop<T>(JoinHandle<T>);
+pub(super) struct AbortOnDrop<T>(pub(super) JoinHandle<T>);
 
 impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {

@@ -49,8 +49,9 @@ pub(super) struct Peer {
     /// arrives.
     pub(super) newest_large_message: watch::Sender<u64>,
     pub(super) newest_value_message: watch::Sender<u64>,
-    /// The tasks that read requests forwarded by the peer, oldest first.
-    pub(super) forwarded_request_readers: Mutex<VecDeque<AbortHandle>>,
+    /// The tasks that read requests forwarded by the peer, oldest first: for small requests, and
+    /// for large ones.
+    pub(super) forwarded_request_readers: [Mutex<VecDeque<AbortHandle>>; 2],
     /// The next snapshot chunk to send to the peer.
     pub(super) next_chunk: BulkQueue,
     pub(super) value_messages: BulkQueue,
@@ -122,7 +123,7 @@ impl Peer {
             reconnect_count: watch::Sender::new(0),
             newest_large_message: watch::Sender::new(0),
             newest_value_message: watch::Sender::new(0),
-            forwarded_request_readers: Mutex::default(),
+            forwarded_request_readers: Default::default(),
             next_chunk: BulkQueue::new(1),
             value_messages: BulkQueue::new(VALUE_MESSAGES_MAX),
             address_hint: Mutex::default(),
@@ -144,6 +145,13 @@ impl Peer {
     pub(super) fn record_failure(&self, cause: Cause, error: &str) {
         self.error_count.fetch_add(1, Ordering::Relaxed);
         self.reachability.record_failure(cause, error);
+    }
+
+    /// Counts and logs that one connection is replaced, while the peer may be reachable on others.
+    pub(super) fn record_stall(&self, connection: &str) {
+        self.error_count.fetch_add(1, Ordering::Relaxed);
+        let name = self.reachability.peer_name();
+        log::warn!("answers of peer {name} are overdue on {connection}, connecting anew");
     }
 
     /// Records why a request to the peer failed.

@@ -16,7 +16,7 @@ use futures_util::Stream;
 use super::shared::lock;
 
 /// Queued items are combined into chunks of about this many bytes, one for each write.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) struct SendQueue<T> {
     state: Mutex<State<T>>,

@@ -92,6 +92,10 @@ impl Reachability {
         lock(&self.state).peer_name = peer_name;
     }
 
+    pub(super) fn peer_name(&self) -> String {
+        lock(&self.state).peer_name.clone()
+    }
+
     /// Waits until the next attempt may begin.
     pub(super) async fn wait_to_retry(&self) {
         loop {

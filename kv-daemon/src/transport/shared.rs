@@ -102,6 +102,9 @@ impl Shared {
             }
             return self.ensure_task_started(&peer, task);
         };
+        if kind == StreamKind::Log {
+            lock(&peer.opened_streams.append_timer).on_sent(now, &message);
+        }
         let writer = peer.opened_streams.writer(kind);
         if writer.queue(now, message) {
             if should_flush {

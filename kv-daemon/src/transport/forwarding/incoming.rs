@@ -18,6 +18,7 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use warp::reply::{Reply, Response};
 
+use super::CONNECTIONS_MAX;
 use crate::spawn;
 use crate::transport::endpoints::{BodyChunks, with_content_type};
 use crate::transport::headers::FRAMES_CONTENT_TYPE;
@@ -27,8 +28,6 @@ use crate::transport::shared::{Shared, lock, warn_malformed};
 /// How many requests of one connection may be in progress at a time. Further requests are answered
 /// with "busy".
 const REQUESTS_IN_PROGRESS_MAX: usize = 4096;
-/// How many forwarding connections one peer may have open.
-const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// How long a peer may pause in the middle of a request.
 const MID_REQUEST_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The maximum total size of the answers queued for one connection.
@@ -62,14 +61,13 @@ impl Shared {
         } else {
             spawn::task(read_requests)
         };
-        // Limit the connections per peer by closing the oldest. A peer uses only two at a time: one
-        // for small requests and one for large requests. Any further connections are old ones that
-        // broke without this node noticing.
+        // Limit the connections by closing the oldest, which the peer has replaced. Each size has a
+        // limit of its own, so that the trouble of one does not close the connection of the other.
         let peer = self.peer(sender);
-        let mut readers = lock(&peer.forwarded_request_readers);
+        let mut readers = lock(&peer.forwarded_request_readers[usize::from(is_large)]);
         readers.retain(|reader| !reader.is_finished());
         readers.push_back(reader_task.abort_handle());
-        if CONNECTIONS_PER_PEER_MAX < readers.len() {
+        if CONNECTIONS_MAX < readers.len() {
             readers.pop_front().into_iter().for_each(|oldest| oldest.abort());
         }
         with_content_type(FRAMES_CONTENT_TYPE, warp::reply::stream(response_body).into_response())

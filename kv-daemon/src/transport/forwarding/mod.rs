@@ -9,7 +9,12 @@
 //!
 //! [`ForwardResult::NothingSent`]: kv_service::call::ForwardResult::NothingSent
 
+mod connection;
 mod incoming;
 mod outgoing;
 
 pub(super) use self::outgoing::{ForwardQueue, forward, run};
+
+/// How many connections a node may have to one peer for small requests, and how many for large
+/// ones. It sends on the newest; the others are retired, and only finish what they carry.
+const CONNECTIONS_MAX: usize = 4;

@@ -7,3 +7,4 @@ mod names;
 mod peers_forward;
 mod peers_messages;
 mod peers_silence;
+mod peers_stalls;
