@@ -40,6 +40,8 @@ pub use crate::storage::snapshot::{
 };
 use crate::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 use crate::storage::{WAL_DIR, founding, salvage, types_file};
+pub use crate::transport::socket_monitor::SocketMonitor;
+pub use crate::transport::stalls::{SocketState, StallDetector};
 pub use crate::typed::shape::StoredTypes;
 pub use crate::value_job::ValueJob;
 use crate::values::ValueStore;

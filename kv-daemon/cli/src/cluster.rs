@@ -56,7 +56,9 @@ pub async fn health(session: &Session) -> Result<(), CliError> {
         // The node itself may be well, but the store is not.
         let problems = json.iter().flat_map(|it| it["problems"].as_array()).flatten();
         let store_problem = problems
-            .filter(|it| it["code"] == "shard-map" || it["code"] == "split-cluster")
+            .filter(|it| {
+                matches!(it["code"].as_str(), Some("shard-map" | "split-cluster" | "uncommitted"))
+            })
             .find_map(|it| it["message"].as_str());
         let is_healthy = health.as_ref().is_some_and(Health::is_ok) && store_problem.is_none();
         healthy_count += usize::from(is_healthy);

@@ -56,6 +56,7 @@ mod queue;
 mod reachability;
 mod shared;
 mod snapshots;
+mod stalls;
 mod stream_io;
 #[cfg(test)]
 #[path = "../../tests/wire/peers.rs"]

@@ -16,6 +16,7 @@ use futures_util::future::try_join;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
 use hyper::{HeaderMap, Request, StatusCode};
 use kv_client::internal::tls_errors::is_needs_tls;
+use raft_core::internal::StallDetector;
 use raft_core::transport::stream::{Direction, Incoming, Outgoing, StreamKind};
 use raft_core::types::Time;
 use tokio::sync::Notify;
@@ -32,6 +33,7 @@ use super::http1::{
 use super::levels::Program;
 use super::peer::Peer;
 use super::shared::{Shared, lock};
+use super::stalls;
 use super::stream_io::{MessageReader, MessageWriter, Socket, UpgradedStream};
 use crate::spawn;
 
@@ -105,6 +107,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     // node's other connections to the peer may be stuck too. `notify_streams_replaced` tells the
     // tasks of those connections as soon as new streams are open.
     let mut answer_was_overdue = false;
+    let mut stall_detector = StallDetector::default();
     loop {
         while !peer.opened_streams.has_queued_messages() {
             tokio::select! {
@@ -126,7 +129,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                     peer.notify_streams_replaced();
                 }
                 let opened_at = Instant::now();
-                match exchange_messages(&shared, &peer, control, log).await {
+                match exchange_messages(&shared, &peer, control, log, &mut stall_detector).await {
                     StreamEnd::AnswerOverdue => {
                         answer_was_overdue = true;
                         peer.record_unreachable("no answer in time");
@@ -150,6 +153,7 @@ pub(super) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         peer.opened_streams.control.disconnect();
         peer.opened_streams.log.disconnect();
         lock(&peer.opened_streams.append_timer).reset();
+        stalls::report(&shared, peer.id, stall_detector.record_close());
         peer.reachability.wait_to_retry().await;
     }
 }
@@ -228,6 +232,7 @@ async fn exchange_messages(
     peer: &Arc<Peer>,
     control: Socket,
     log: Socket,
+    stall_detector: &mut StallDetector,
 ) -> StreamEnd {
     let streams = &peer.opened_streams;
     let new_incoming = |kind| {
@@ -271,6 +276,7 @@ async fn exchange_messages(
         reason = read_log => StreamEnd::Broken(reason),
         _ = &mut write_log.0 => StreamEnd::Broken("writing to the log stream failed".to_owned()),
         end = wait_for_overdue_answer(shared, peer) => end,
+        never = stalls::watch(shared, peer.id, log.monitor, stall_detector) => match never {},
         _ = stopping.wait_for(|stop| *stop) => StreamEnd::Stopping,
     }
 }

@@ -15,8 +15,8 @@ use raft_core::membership::Membership;
 use raft_core::message::Message;
 use raft_core::node::Handle;
 use raft_core::state_machine::StateMachine;
-use raft_core::transport::Transport;
 use raft_core::transport::stream::StreamKind;
+use raft_core::transport::{StallReport, Transport};
 use raft_core::types::{ClusterId, NodeId};
 
 use super::config::{PeerThreads, PeersConfig};
@@ -34,6 +34,8 @@ pub trait LocalNode: Send + Sync + 'static {
     fn receive_and_sync(&self, messages: Vec<Message>);
     /// Tells the node that this peer's process seems to have ended.
     fn peer_down(&self, id: NodeId);
+    /// Tells the node how the log stream to this peer fares.
+    fn report_stall(&self, _id: NodeId, _report: StallReport) {}
     /// The current members with their addresses.
     fn membership(&self) -> Membership;
     /// Whether this peer is known to be up, but slow. Its answers get more time.
@@ -195,6 +197,10 @@ where
 
     fn peer_down(&self, id: NodeId) {
         Handle::peer_down(self, id);
+    }
+
+    fn report_stall(&self, id: NodeId, report: StallReport) {
+        Handle::report_stall(self, id, report);
     }
 
     fn membership(&self) -> Membership {

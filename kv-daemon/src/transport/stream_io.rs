@@ -19,6 +19,7 @@ use hyper_util::rt::TokioIo;
 use kv_client::internal::connect::configure_socket;
 use kv_client::internal::stream::Stream;
 use log::warn;
+use raft_core::internal::SocketMonitor;
 use raft_core::message::Message;
 use raft_core::transport::stream::{Incoming, Outgoing};
 use raft_core::types::Time;
@@ -40,6 +41,7 @@ const POLL_BYTES_MAX: usize = 1 << 20;
 /// A connection after its HTTP upgrade, in a form that can be moved to any tokio runtime.
 pub(super) struct UpgradedStream {
     stream: MovableStream,
+    monitor: SocketMonitor,
     /// Bytes that the HTTP implementation has read beyond the end of the HTTP message.
     read_ahead: Bytes,
 }
@@ -56,6 +58,7 @@ enum MovableStream {
 pub(super) struct Socket {
     pub(super) read_half: Box<dyn AsyncRead + Send + Unpin>,
     pub(super) write_half: Box<dyn AsyncWrite + Send + Unpin>,
+    pub(super) monitor: SocketMonitor,
 }
 
 /// Sends messages on a stream. While there is no connection, messages are queued.
@@ -88,11 +91,12 @@ impl UpgradedStream {
             }
         };
         configure_socket(stream.socket())?;
+        let monitor = SocketMonitor::new(stream.socket().local_addr(), stream.socket().peer_addr());
         let stream = match stream {
             Stream::Plain(stream) => MovableStream::Plain(stream.into_std()?),
             Stream::Tls(stream) => MovableStream::Tls(stream),
         };
-        Ok(UpgradedStream { stream, read_ahead })
+        Ok(UpgradedStream { stream, monitor, read_ahead })
     }
 
     /// A second handle to the same connection, for reading on another runtime. Returns `None` for a
@@ -123,6 +127,7 @@ impl UpgradedStream {
                 Socket {
                     read_half: Box::new(read_ahead.chain(read_half)),
                     write_half: Box::new(write_half),
+                    monitor: self.monitor,
                 }
             }
             MovableStream::Tls(stream) => {
@@ -130,6 +135,7 @@ impl UpgradedStream {
                 Socket {
                     read_half: Box::new(read_ahead.chain(read_half)),
                     write_half: Box::new(write_half),
+                    monitor: self.monitor,
                 }
             }
         })

@@ -4,14 +4,18 @@
 //! Whatever shows that a follower gets our appends clears it of suspicion: an acknowledgement, the
 //! refusal of a probe, or a heartbeat's answer that includes the entries. The first append that is
 //! sent afterwards has to show the same in time. Nothing here affects `last_contact`.
+//!
+//! That time allows for the narrowest link. The allowance is not needed while the transport reports a
+//! *stall*: the follower's machine acknowledges no bytes at all.
 
 use std::time::Duration;
 
+use super::event::StallReport;
 use super::leader::Leader;
 use super::loss_timer::NANOS_PER_BYTE_MAX;
 use super::quorum::{self, VoteResult};
 use super::raft::{CommonState, Raft, Role};
-use crate::types::{Index, Time};
+use crate::types::{Index, NodeId, Time};
 
 /// The time for a small append, unless [`PATIENCE_TIMEOUTS`] election timeouts are longer. In this
 /// time TCP repeats a packet four times.
@@ -30,13 +34,20 @@ pub(crate) struct Undelivered {
     pub(crate) last: Index,
     /// When it would have arrived, behind all that was in flight, on the narrowest link that is supported.
     due_at: Time,
+    /// The times of the first and the latest report of a stall that has not ended.
+    stall: Option<(Time, Time)>,
 }
 
 impl Undelivered {
     pub(crate) fn new(last: Index, bytes_in_flight: u64, now: Time) -> Undelivered {
         let transfer_time =
             Duration::from_nanos(bytes_in_flight.saturating_mul(NANOS_PER_BYTE_MAX));
-        Undelivered { last, due_at: now + transfer_time }
+        Undelivered { last, due_at: now + transfer_time, stall: None }
+    }
+
+    fn is_overdue(&self, patience: Duration, now: Time) -> bool {
+        self.due_at + patience <= now
+            || self.stall.is_some_and(|(first_at, latest_at)| first_at + patience <= latest_at)
     }
 }
 
@@ -49,6 +60,24 @@ pub(crate) struct Resignation {
 }
 
 impl Raft {
+    pub(crate) fn handle_stall(&mut self, peer: NodeId, report: StallReport) {
+        let Raft { common: CommonState { now, .. }, role: Role::Leader(leader) } = self else {
+            return;
+        };
+        let Some(progress) = leader.progress.get_mut(&peer) else { return };
+        if report == StallReport::Stalled {
+            // The answer to an earlier append may have ended the wait for those behind it.
+            progress.await_delivery(*now);
+        }
+        let Some(Undelivered { stall, .. }) = &mut progress.undelivered else { return };
+        match report {
+            StallReport::Stalled => stall.get_or_insert((*now, *now)).1 = *now,
+            StallReport::Resumed => *stall = None,
+            // The appends are repeated without the usual wait, which shows whether the stall lasts.
+            StallReport::Closed => progress.loss_timer.reset(),
+        }
+    }
+
     /// Returns whether this leader has stepped down.
     pub(crate) fn resign_if_undelivered(&mut self) -> bool {
         let Raft { common, role: Role::Leader(leader) } = self else { return false };
@@ -77,7 +106,7 @@ impl Leader {
     fn starves_a_quorum(&self, common: &CommonState, patience: Duration) -> bool {
         let is_starved = |id| {
             let progress = self.progress.get(&id).filter(|it| it.is_responsive(common))?;
-            Some(progress.undelivered?.due_at + patience <= common.now)
+            Some(progress.undelivered?.is_overdue(patience, common.now))
         };
         quorum::vote_result(common.membership(), is_starved) == VoteResult::Won
     }

@@ -60,6 +60,8 @@ pub enum Event {
     /// refused at each of its addresses. This is only a hint: it shortens timeouts, and safety does
     /// not depend on it.
     PeerDown(NodeId),
+    /// What the transport knows about its connection for appends to this peer. This is only a hint too.
+    Stall(NodeId, StallReport),
     /// Transfer leadership to the node `to`, or to the most up-to-date follower if `to` is `None`.
     /// The result is in [`Effects::transfers`].
     Transfer {
@@ -73,6 +75,20 @@ pub enum Event {
         /// What changes.
         change: MembershipChange,
     },
+}
+
+/// What a transport can tell about the connection that carries its appends to a peer. With these
+/// reports, a leader whose links drop large packets steps down within seconds, whatever is in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StallReport {
+    /// The peer's machine has room for more bytes, but acknowledges none. Repeat this a few times a
+    /// second, because a stall counts only from its first report to its latest.
+    Stalled,
+    /// A large packet has arrived since the stall began, or the peer has no room for one.
+    Resumed,
+    /// The stalled connection was closed, so its appends are lost. The stall may go on in the next one.
+    Closed,
 }
 
 /// The actions that the core has requested since the last `take_effects`.

@@ -141,15 +141,19 @@ impl Progress {
     /// Records that the append `id` was sent, with entries up to `last`.
     pub(crate) fn record_sent(&mut self, id: u64, last: Index, bytes: u64, now: Time) {
         self.loss_timer.record_sent(id, bytes, now);
-        self.undelivered.get_or_insert(Undelivered::new(
-            last,
-            self.loss_timer.bytes_in_flight(),
-            now,
-        ));
         self.inflight.push_back((last, bytes));
         self.inflight_bytes += bytes;
+        self.await_delivery(now);
         if self.state == ProgressState::Replicate {
             self.next = last.next();
+        }
+    }
+
+    /// Waits for the newest append in flight to arrive, unless the leader waits for an older one.
+    pub(crate) fn await_delivery(&mut self, now: Time) {
+        if let (None, Some((last, _))) = (self.undelivered, self.inflight.back()) {
+            let bytes = self.loss_timer.bytes_in_flight();
+            self.undelivered = Some(Undelivered::new(*last, bytes, now));
         }
     }
 

@@ -182,6 +182,7 @@ impl Raft {
             Event::SnapshotWritten(meta) => self.handle_snapshot_written(meta),
             Event::ChunkToSend { request, data } => self.send_chunk(request, data),
             Event::PeerDown(peer) => self.handle_peer_down(peer),
+            Event::Stall(peer, report) => self.handle_stall(peer, report),
             Event::Transfer { to } => self.transfer_on_request(to),
             Event::ChangeMembership { id, change } => self.change_membership(id, change),
         }

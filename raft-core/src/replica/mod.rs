@@ -273,6 +273,7 @@ impl<S: StateMachine> Replica<S> {
                 self.admit(now, id, (change, LevelReport::default()), deadline);
             }
             Input::PeerDown(peer) => self.cx.raft.step(now, Event::PeerDown(peer)),
+            Input::Stall(peer, report) => self.cx.raft.step(now, Event::Stall(peer, report)),
             Input::Stop => self.end(UnknownOutcomeCause::Stopped),
         }
     }

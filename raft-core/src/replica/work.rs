@@ -6,7 +6,8 @@
 use bytes::Bytes;
 
 use crate::consensus::event::{
-    ChunkRequest, MembershipChange, MembershipRefusal, Note, ReadRefusal, TransferFailure,
+    ChunkRequest, MembershipChange, MembershipRefusal, Note, ReadRefusal, StallReport,
+    TransferFailure,
 };
 use crate::integrity::Acknowledged;
 use crate::membership::Membership;
@@ -103,6 +104,9 @@ pub enum Input {
     /// The process of this peer has ended. This is only a hint, which lets a dead leader be
     /// replaced sooner.
     PeerDown(NodeId),
+    /// What the transport knows about its connection for appends to this peer. This is only a hint,
+    /// which lets a leader whose appends do not arrive step down sooner.
+    Stall(NodeId, StallReport),
     /// The node stops. The replica answers all open requests now, and then ends.
     Stop,
 }

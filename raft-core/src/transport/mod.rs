@@ -25,7 +25,8 @@
 //!
 //! A transport *may* lose, duplicate, delay and reorder messages: Raft resends as needed.
 //! Replication is much faster, though, if appends to one peer usually keep their order. A transport
-//! *may* call [`Endpoint::peer_down`] when it knows that a peer's process has ended.
+//! *may* call [`Endpoint::peer_down`] when it knows that a peer's process has ended, and
+//! [`Endpoint::report_stall`] when it knows that its bytes stay unacknowledged.
 //!
 //! **Requests** ([`MemberTransport::request`], [`Endpoint::answer`]): opaque bytes that get one
 //! answer. Nodes use requests to form and join clusters, and to forward submitted commands to the
@@ -43,7 +44,8 @@
 
 pub mod conformance;
 mod in_memory;
-
+pub(crate) mod socket_monitor;
+pub(crate) mod stalls;
 pub mod stream;
 mod tcp;
 
@@ -59,6 +61,7 @@ pub use in_memory::{InMemoryNetwork, InMemoryTransport};
 pub use tcp::Tls;
 pub use tcp::{AllowedPeers, TcpOptions, TcpTransport};
 
+pub use crate::consensus::event::StallReport;
 use crate::message::Message;
 use crate::types::{ClusterId, NodeId};
 
@@ -123,6 +126,10 @@ pub trait Endpoint: Send + Sync {
     /// was refused. This hint lets the cluster replace a crashed leader before the election
     /// timeout.
     fn peer_down(&self, peer: NodeId);
+
+    /// Reports on the connection that carries appends to `peer`. Without this hint, a leader whose
+    /// appends do not arrive waits a second for each 10 kB in flight before it steps down.
+    fn report_stall(&self, _peer: NodeId, _report: StallReport) {}
 }
 
 /// Why a request has no answer. The strings are human-readable explanations.

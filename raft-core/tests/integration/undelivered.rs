@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use raft_core::config::Config;
 use raft_core::message::Body;
+use raft_core::replica::Input;
+use raft_core::transport::StallReport::{self, Closed, Resumed, Stalled};
 use raft_core::types::{NodeId, Time};
 
 use crate::support::story::Story;
@@ -32,6 +34,81 @@ fn seconds_led(story: &mut Story) -> usize {
         story.leads(1)
     };
     (0..60).take_while(still_leads).count()
+}
+
+/// Like [`seconds_led`], while the transport repeats these reports about `peers`, one a second.
+fn seconds_led_with(story: &mut Story, peers: &[u64], reports: &[StallReport]) -> usize {
+    let still_leads = |it: &&StallReport| {
+        report(story, peers, **it);
+        story.run("run 1s");
+        story.leads(1)
+    };
+    reports.iter().cycle().take(60).take_while(still_leads).count()
+}
+
+fn report(story: &mut Story, peers: &[u64], report: StallReport) {
+    for peer in peers {
+        story.cluster.step(NodeId(1), Input::Stall(NodeId(*peer), report));
+    }
+}
+
+/// A megabyte is in flight, for which the narrowest link needs 100 s.
+fn start_blocked() -> Story {
+    let mut story = start(3);
+    run(&mut story, "hold 1->2 append; hold 1->3 append");
+    put(&mut story, 1_000_000);
+    story
+}
+
+#[test]
+fn a_stall_ends_the_lead_whatever_is_in_flight_even_across_connections() {
+    for reports in [&[Stalled][..], &[Stalled, Closed]] {
+        let mut story = start_blocked();
+        assert_eq!(seconds_led_with(&mut story, &[2, 3], reports), 4);
+        story.run("run 1s");
+        assert!(story.cluster.leader().is_some_and(|it| it != NodeId(1)));
+    }
+}
+
+#[test]
+fn a_stall_does_not_count_if_it_ends_is_not_confirmed_or_spares_a_follower() {
+    let mut story = start_blocked();
+    assert_eq!(seconds_led_with(&mut story, &[2, 3], &[Stalled, Stalled, Stalled, Resumed]), 60);
+    assert_eq!(seconds_led_with(&mut start_blocked(), &[2], &[Stalled]), 60);
+    let mut story = start_blocked();
+    report(&mut story, &[2, 3], Stalled);
+    assert_eq!(seconds_led(&mut story), 60);
+}
+
+#[test]
+fn a_stall_does_not_count_while_the_followers_have_all_entries() {
+    for commands in ["", "hold-sync 2; hold-sync 3; put 1 a"] {
+        let mut story = start(3);
+        run(&mut story, commands);
+        assert_eq!(seconds_led_with(&mut story, &[2, 3], &[Stalled]), 60, "{commands}");
+    }
+}
+
+#[test]
+fn a_stall_counts_at_once_behind_an_append_that_has_arrived() {
+    let mut story = start(3);
+    run(&mut story, "hold 1->2 append; hold 1->3 append; put 1 a; run 10ms");
+    let small_appends = std::mem::take(&mut story.cluster.in_transit);
+    put(&mut story, 1_000_000);
+    story.run("run 10ms");
+    small_appends.into_iter().for_each(|it| story.cluster.receive(it.message));
+    story.run("run 10ms");
+    assert_eq!(seconds_led_with(&mut story, &[2, 3], &[Stalled]), 4);
+}
+
+#[test]
+fn the_appends_of_a_stalled_connection_are_repeated_as_soon_as_it_is_closed() {
+    let mut story = start_blocked();
+    report(&mut story, &[2], Stalled);
+    run(&mut story, "run 10ms; drop; free");
+    report(&mut story, &[2], Closed);
+    story.run("run 300ms");
+    assert_eq!([2, 3].map(|id| story.applied(id).len()), [1, 0]);
 }
 
 #[test]

@@ -35,7 +35,7 @@ use super::lock;
 use super::submit_thread::BatchAnswer;
 use crate::bootstrap::{Hello, Identity};
 use crate::cluster::{Driver, Rivalry, Standing};
-use crate::consensus::event::ProposalRefusal;
+use crate::consensus::event::{ProposalRefusal, StallReport};
 use crate::deadlines::Deadlines;
 use crate::level::LevelReport;
 use crate::message::Message;
@@ -272,6 +272,12 @@ impl<S: StateMachine, T: MemberTransport> Endpoint for MemberNode<S, T> {
     fn peer_down(&self, peer: NodeId) {
         if let Some(node) = self.node.get() {
             node.peer_down(peer);
+        }
+    }
+
+    fn report_stall(&self, peer: NodeId, report: StallReport) {
+        if let Some(node) = self.node.get() {
+            node.report_stall(peer, report);
         }
     }
 }

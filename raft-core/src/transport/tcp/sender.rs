@@ -4,7 +4,8 @@
 //!
 //! TCP may take minutes to notice that a peer is gone, and just as long to resume after an
 //! interruption. So the sender sends pings, and the receiver sends pongs to confirm that bytes
-//! arrive. If the pongs stop, the sender replaces the connection.
+//! arrive. If the pongs stop, the sender replaces the connection. The sender of appends also tells
+//! the node when its connection is stalled (`stalls.rs`).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -18,6 +19,9 @@ use super::{PING, PING_INTERVAL, Shared, is_retryable};
 use crate::codec::FrameBuffer;
 use crate::message::Message;
 use crate::node::{lock, wait_timeout};
+use crate::transport::StallReport;
+use crate::transport::socket_monitor::SocketMonitor;
+use crate::transport::stalls::StallDetector;
 use crate::transport::stream::{StreamKind, message_size};
 use crate::types::NodeId;
 
@@ -43,10 +47,12 @@ struct Sender {
     peer: NodeId,
     purpose: Purpose,
     queue: Arc<Queue>,
+    stalls: StallDetector,
 }
 
 struct Connection {
     stream: Stream,
+    monitor: SocketMonitor,
     address: String,
     opened_at: Instant,
     last_checked_at: Instant,
@@ -64,8 +70,13 @@ pub(super) fn send(shared: &Arc<Shared>, messages: Vec<Message>) {
         } else if node.address_of(peer).is_some() {
             let queue = Arc::<Queue>::default();
             queue.push(message, shared.options.queue_bytes_max);
-            let sender =
-                Sender { shared: Arc::clone(shared), peer, purpose, queue: Arc::clone(&queue) };
+            let sender = Sender {
+                shared: Arc::clone(shared),
+                peer,
+                purpose,
+                queue: Arc::clone(&queue),
+                stalls: StallDetector::default(),
+            };
             match thread::Builder::new().name("tcp-send".to_owned()).spawn(move || sender.run()) {
                 Ok(_) => drop(senders.insert((peer, purpose), queue)),
                 Err(error) => log::warn!("cannot start a thread to send to {peer}: {error}"),
@@ -108,7 +119,7 @@ impl Queue {
 }
 
 impl Sender {
-    fn run(self) {
+    fn run(mut self) {
         let (mut connection, mut last_message_at, mut is_failure_logged) =
             (None, Instant::now(), false);
         while self.shared.node().is_some() {
@@ -128,6 +139,7 @@ impl Sender {
                     connection = Some(open_connection);
                 }
                 Err(error) => {
+                    self.report_stall(StallDetector::record_close);
                     // To avoid repeated warnings about one peer, warn only for its control
                     // connection, and only for the first of several consecutive failures.
                     let is_first_failure = !std::mem::replace(&mut is_failure_logged, true);
@@ -152,13 +164,15 @@ impl Sender {
 
     /// Writes the messages, and a ping if one is due. After an error the messages are lost.
     fn write(
-        &self,
+        &mut self,
         connection: Option<Connection>,
         messages: Vec<Message>,
     ) -> io::Result<Connection> {
         let mut connection = match connection {
             Some(connection) => connection,
-            None => self.connect()?,
+            None => self
+                .connect()
+                .inspect_err(|_| self.report_stall(|it| it.record_failed_connect()))?,
         };
         let mut frames = FrameBuffer::default();
         if let Some(cluster) = self.shared.node().and_then(|node| node.cluster()) {
@@ -176,6 +190,7 @@ impl Sender {
             }
             let is_ping_due = PING_INTERVAL <= connection.last_checked_at.elapsed();
             if is_ping_due {
+                self.report_stall(|it| it.record(connection.monitor.sample()?));
                 self.check_connection(&mut connection)?;
             }
             if frames.is_empty() && !connection.stream.has_unsent_bytes() {
@@ -195,6 +210,7 @@ impl Sender {
             .map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
         stream.socket.set_write_timeout(Some(PING_INTERVAL))?;
         Ok(Connection {
+            monitor: SocketMonitor::new(stream.socket.local_addr(), stream.socket.peer_addr()),
             stream,
             address,
             opened_at: Instant::now(),
@@ -224,6 +240,16 @@ impl Sender {
         match self.shared.options.timeout {
             timeout if connection.last_pong_at.elapsed() < timeout => Ok(()),
             timeout => Err(io::Error::other(format!("it was silent for {timeout:?}"))),
+        }
+    }
+
+    /// Only the connection for appends is watched.
+    fn report_stall(&mut self, detect: impl FnOnce(&mut StallDetector) -> Option<StallReport>) {
+        if self.purpose == Purpose::Log
+            && let Some(report) = detect(&mut self.stalls)
+            && let Some(node) = self.shared.node()
+        {
+            node.report_stall(self.peer, report);
         }
     }
 

@@ -3,23 +3,33 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+use kv_benchmark::hosts::Hosts;
+use raft_core::prelude::*;
+use serde_json::json;
 
 use crate::support::etcd::is_installed;
-use crate::support::host_cluster::{HostCluster, PORT};
+use crate::support::host_cluster::{HostCluster, PORT, create_hosts};
 use crate::support::http::Request;
 use crate::support::paths::kv_program;
 use crate::support::process::{Exit, Process};
 use crate::support::{TIMEOUT, wait_for, wait_until};
 
 const LARGE: &[u8] = &[b'x'; 2000];
+/// The narrowest link needs longer for so many bytes than a test waits. So the lead moves only if the
+/// transport reports the stall.
+const HUGE_BYTES: usize = 2_000_000;
 
-fn drop_large_packets(cluster: &HostCluster, from: usize, to: usize) {
+fn drop_large_packets(hosts: &Hosts, from: usize, to: usize) {
     let rules = format!(
         "add table ip mtu; add chain ip mtu in {{ type filter hook input priority 0; }}; \
          add rule ip mtu in ip saddr {} meta length gt 1400 drop",
-        cluster.hosts.address(from)
+        hosts.address(from)
     );
-    let output = cluster.hosts.command_on(to).args(["nft", &rules]).output().unwrap();
+    let output = hosts.command_on(to).args(["nft", &rules]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -39,11 +49,21 @@ fn a_node_whose_large_packets_are_lost_gives_up_the_lead_and_says_that_it_is_beh
     let healthy = cluster.others(ill);
     answer(ill, &Request::put("/kv/small", b"a"), 200);
     for other in &healthy {
-        drop_large_packets(&cluster, ill, *other);
-        drop_large_packets(&cluster, *other, ill);
+        drop_large_packets(&cluster.hosts, ill, *other);
+        drop_large_packets(&cluster.hosts, *other, ill);
     }
 
-    answer(ill, &Request::put("/kv/large?timeout=1s", LARGE), 504);
+    // A single large value would travel in several entries.
+    let put = |i| json!({ "put": { "key": format!("k{i}"), "value": "x".repeat(2000) } });
+    let huge = json!({ "success": Vec::from_iter((0..HUGE_BYTES / 2000).map(put)) }).to_string();
+    wait_for("a healthy node leads", || {
+        let health = |i| Some(cluster.ask(i, &Request::get("/health"))?.json());
+        let own = health(ill)?;
+        if own["role"] == "leader" && own["commit_index"] == own["last_log_index"] {
+            cluster.ask(ill, &Request::post("/txn?timeout=1s", huge.as_bytes()));
+        }
+        healthy.iter().find(|it| health(**it).is_some_and(|it| it["role"] == "leader"))
+    });
     answer(healthy[0], &Request::put("/kv/small?timeout=1s", b"b"), 200);
     let leader = cluster.wait_leader();
     assert_ne!(leader, ill);
@@ -68,10 +88,67 @@ fn a_node_whose_large_packets_are_lost_gives_up_the_lead_and_says_that_it_is_beh
     // No election can help the last two.
     cluster.kill(3 - ill - leader);
     cluster.ask(leader, &Request::put("/kv/small?timeout=1s", b"c"));
-    wait_until("the leader says that it commits nothing", || {
-        let health = cluster.ask(leader, &Request::get("/health"));
-        health.is_some_and(|it| it.text().contains(r#""code":"uncommitted""#))
+    let own_row = wait_for("the leader says that it commits nothing", || {
+        let mut command = cluster.hosts.command_on(leader);
+        command.args([kv_program(), "-s", &format!("127.0.0.1:{PORT}"), "health", "--format=json"]);
+        let report: serde_json::Value =
+            serde_json::from_slice(&command.output().ok()?.stdout).ok()?;
+        let row = report["nodes"][0].clone();
+        let problems = row["health"]["problems"].as_array()?;
+        problems.iter().any(|it| it["code"] == "uncommitted").then_some(row)
     });
+    assert_eq!(own_row["ok"], false, "{own_row}");
+}
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct ByteCount(usize);
+
+impl TypedState for ByteCount {
+    type Command = String;
+    type Reply = ();
+
+    fn apply(&mut self, text: String) {
+        self.0 += text.len();
+    }
+}
+
+#[test]
+fn an_embedded_leader_whose_large_packets_are_lost_gives_up_the_lead() {
+    if !is_installed("nft", &["--version"]) {
+        return;
+    }
+    let Some(hosts) = create_hosts(3) else { return };
+    let addresses = [0, 1, 2].map(|i| format!("{}:{PORT}", hosts.address(i)));
+    let (open_count, ill, successor) = (AtomicUsize::new(0), OnceLock::new(), OnceLock::new());
+    // A node starts threads whenever it needs them, so all its calls are made on its host.
+    let run_node = |i: usize| {
+        let dir = tempfile::tempdir().unwrap();
+        let tcp = TcpOptions { access: AllowedPeers::TrustedNetwork, ..TcpOptions::default() };
+        let transport = TcpTransport::bind_with(&addresses[i], tcp).unwrap();
+        let (members, state) = (MemberOptions::form(&addresses), Typed::new(ByteCount::default()));
+        let node = Node::open_member(dir.path(), members, state, transport).unwrap();
+        open_count.fetch_add(1, Ordering::Relaxed);
+        wait_until("all nodes are open", || open_count.load(Ordering::Relaxed) == 3);
+        wait_until("a healthy node leads", || {
+            let status = node.status();
+            if status.is_leader() && ill.set(i).is_ok() {
+                (0..3).filter(|it| *it != i).for_each(|it| drop_large_packets(&hosts, i, it));
+            }
+            if status.is_leader() && ill.get() != Some(&i) {
+                successor.get_or_init(|| i);
+            } else if status.is_leader() && status.core.committed == status.core.last_entry.index {
+                drop(node.submit("x".repeat(HUGE_BYTES)).wait());
+            }
+            successor.get().is_some()
+        });
+    };
+    thread::scope(|scope| {
+        for i in 0..3 {
+            let (hosts, run_node) = (&hosts, &run_node);
+            scope.spawn(move || hosts.run_on(i, || run_node(i)));
+        }
+    });
+    assert_ne!(ill.get(), successor.get());
 }
 
 #[test]
@@ -113,7 +190,7 @@ fn a_lock_that_waits_at_a_stalled_follower_is_granted_by_another_node() {
         has_watchers(ill, 1)
     });
 
-    drop_large_packets(&cluster, leader, ill);
+    drop_large_packets(&cluster.hosts, leader, ill);
     wait_for("the large put succeeds", || {
         cluster.ask(leader, &Request::put("/kv/large", LARGE)).filter(|it| it.status / 100 == 2)
     });
