@@ -90,6 +90,56 @@ fn only_a_majority_without_the_leader_moves_the_lead() {
     }
 }
 
+fn kill_link(story: &mut Story, (from, to): (u64, u64), is_one_way: bool) {
+    story.cluster.cut_links.insert((NodeId(from), NodeId(to)));
+    story.cluster.cut_links.extend((!is_one_way).then_some((NodeId(to), NodeId(from))));
+}
+
+#[test]
+fn a_slow_leader_with_a_dead_link_hands_over_once_to_the_voter_that_reaches_all() {
+    for (link, is_one_way) in [((1, 3), false), ((1, 3), true), ((3, 1), true)] {
+        let mut story = start(3);
+        kill_link(&mut story, link, is_one_way);
+        assert_stays(&mut story, "run 30s");
+        assert!((1..=3).all(|id| slow_nodes(&mut story, id).is_empty()));
+        assert_eq!(leader_after(&mut story, "delay 1 50ms; run 11s"), 2, "{link:?}");
+        assert_stays(&mut story, "run 30s");
+        assert_eq!(slow_nodes(&mut story, 2), [1]);
+    }
+}
+
+#[test]
+fn a_slow_leader_of_five_with_two_dead_links_hands_over() {
+    let mut story = start(5);
+    assert_stays(&mut story, "cut 1 4; cut 1 5; run 20s");
+    assert!([2, 3].contains(&leader_after(&mut story, "delay 1 50ms; run 11s")));
+}
+
+#[test]
+fn a_dead_link_moves_nothing_unless_another_voter_has_a_much_faster_majority() {
+    for (size, commands) in [
+        (3, "cut 1 3; delay 1 7ms"),
+        (3, "cut 1 3; delay 2 50ms"),
+        (3, "cut 1 3; delay 3 15ms; delay 1 50ms"),
+        (3, "cut 3; delay 1 50ms"),
+        (3, "cut 2 3; delay 1 50ms"),
+        (5, "cut 4; cut 5; delay 1 50ms"),
+    ] {
+        assert_stays(&mut start(size), &format!("{commands}; run 30s"));
+    }
+}
+
+#[test]
+fn a_follower_that_dies_and_returns_does_not_confirm_one_bad_link() {
+    for phase_ms in [0, 250, 500, 750] {
+        let mut story = start(3);
+        delay_link(&mut story, 1, 2, 50);
+        assert_stays(&mut story, &format!("run 12s; run {phase_ms}ms; crash 3; run 10s"));
+        assert_stays(&mut story, "restart 3; avoid-slow-leaders; run 15s");
+        assert_stays(&mut story, "cut 3; run 10s; heal; run 5s");
+    }
+}
+
 #[test]
 fn followers_with_bad_seconds_of_their_own_accuse_nobody() {
     let mut story = start(3);

@@ -240,9 +240,11 @@ impl Slowness {
         }
     }
 
-    fn evidence(&self, cx: &Context) -> Evidence<'_> {
-        let voter_count = cx.raft.log().membership().voters().len();
-        Evidence { reports: &self.reports, voter_count, margin: self.margin() }
+    fn evidence<'a>(&'a self, cx: &'a Context) -> Evidence<'a> {
+        let voters = cx.raft.log().membership().voters();
+        let answers = |id: &&NodeId| cx.is_leader() && !cx.raft.is_silent_follower(**id);
+        let live_links = voters.iter().filter(answers).map(|id| (cx.raft.id(), *id)).collect();
+        Evidence { reports: &self.reports, voters, live_links, margin: self.margin() }
     }
 
     fn margin(&self) -> Duration {
