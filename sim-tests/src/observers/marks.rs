@@ -581,6 +581,12 @@ described_enum! {
     BlockedLeaderLeft,
     /// a leader stayed although a large entry took long on narrow links
     NarrowLeaderStayed,
+    /// a leader whose transport reported a stall was replaced, although much was in flight
+    StalledLeaderLeft,
+    /// a leader with a dead link stayed while it was fast, and handed over once it was slow
+    SlowLeaderWithDeadLinkLeft,
+    /// a slow leader stayed because the others had no majority without it
+    SlowLeaderOfDeadFollowersStayed,
 
     // The marks below are about whose data a cluster has.
     /// a replacement kept its place against a coordinator that returned with maps which nobody had seen

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use raft_core::internal::SocketState;
 use raft_core::types::Time;
 
 use crate::observers::trace::LossReason;
@@ -21,6 +22,8 @@ pub(super) struct Network {
     link_qualities: Vec<Option<LinkQuality>>,
     /// For each link with limited bandwidth: the time at which its queue of messages will be empty.
     busy_until: Vec<Time>,
+    /// For each link: how many bytes have entered that queue.
+    queued_bytes: Vec<u64>,
     /// The links whose connection for appends has lost a message for its size, and so delivers no more.
     blocked: LinkSet,
     /// The faults in effect, oldest first.
@@ -74,6 +77,7 @@ impl Network {
             rng,
             link_qualities,
             busy_until,
+            queued_bytes: vec![0; link_count],
             blocked: LinkSet::default(),
             faults: Vec::new(),
         }
@@ -99,6 +103,7 @@ impl Network {
                 return Delivery::Lost(LossReason::QueueFull);
             }
             self.busy_until[link] = transmit_start + transmit_time(bytes);
+            self.queued_bytes[link] += bytes;
             delay = self.busy_until[link].since(now);
         }
         let rng = &mut self.rng;
@@ -137,6 +142,22 @@ impl Network {
 
     pub(super) fn is_blocked(&self, from: Machine, to: Machine) -> bool {
         self.blocked[usize::from(from.0)].contains(to)
+    }
+
+    /// What the sender's kernel says about the connection for appends. A narrow link acknowledges in
+    /// bursts, as when TCP has to repeat packets.
+    pub(super) fn socket_state(&self, now: Time, from: Machine, to: Machine) -> SocketState {
+        const BURST_BYTES: u64 = 16_000;
+        let link = self.link_index(from, to);
+        let rate = self.link_qualities[link].map_or(0, |it| it.bytes_per_second);
+        let waiting_bytes = self.busy_until[link].since(now).as_millis() as u64 * rate / 1000;
+        let sent_bytes = self.queued_bytes[link].saturating_sub(waiting_bytes);
+        SocketState {
+            acked_bytes: sent_bytes - if waiting_bytes == 0 { 0 } else { sent_bytes % BURST_BYTES },
+            has_unacked_bytes: 0 < waiting_bytes || self.is_blocked(from, to),
+            is_window_full: false,
+            packet_bytes: 1400,
+        }
     }
 
     pub(super) fn has_faults(&self) -> bool {

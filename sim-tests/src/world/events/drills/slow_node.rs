@@ -42,7 +42,8 @@ impl<A: App> World<A> {
             }
         }
         self.run_story(Self::slow_leader_leaves)?;
-        let stories: [Story<A>; 8] = [
+        let stories: [Story<A>; 9] = [
+            Self::leader_has_dead_links,
             Self::large_messages_are_lost,
             Self::links_are_narrow,
             Self::all_are_slow,
@@ -109,6 +110,25 @@ impl<A: App> World<A> {
             return Some(());
         }
         self.lead_stays("only followers are slow", &ill, MOVE_PERIODS)
+    }
+
+    /// It keeps a quorum, and the voters that it reaches are no majority without it.
+    fn leader_has_dead_links(&mut self, leader: Machine, others: &[Machine]) -> Option<()> {
+        let lost = &others[..others.len() / 2];
+        if self.rng.coin() {
+            let mut ill = Vec::from_iter(lost.iter().map(|it| (*it, CutOff)));
+            ill.push((leader, DELAYED));
+            self.lead_stays("no voter has a majority without it", &ill, MOVE_PERIODS)?;
+            self.marks.hit(CoverageMark::SlowLeaderOfDeadFollowersStayed);
+            return Some(());
+        }
+        let mut ill = Vec::from_iter(lost.iter().map(|it| (leader, DeadLinkTo(*it))));
+        self.lead_stays("its links are dead, but it is not slow", &ill, MOVE_PERIODS)?;
+        ill.push((leader, *self.rng.pick(&[DELAYED, THROTTLED])));
+        if self.lead_leaves(&ill, MOVE_PERIODS)? {
+            self.marks.hit(CoverageMark::SlowLeaderWithDeadLinkLeft);
+        }
+        Some(())
     }
 
     fn all_are_slow(&mut self, leader: Machine, others: &[Machine]) -> Option<()> {
@@ -179,8 +199,13 @@ impl<A: App> World<A> {
             blocked_at.set(blocked_at.get().or(is_blocked.then_some(world.now)));
             others.iter().any(|it| world.leadership(*it).is_some())
         };
-        self.begin_write_of(2000, leader);
-        self.run_with_ailments(&[(leader, SizeLimit)], MOVE_PERIODS, has_left)?;
+        // Only the report of a stall ends the wait for a large entry in time, and a proxy hides stalls.
+        let has_large_entry =
+            self.plan.values.is_none() && 400_000 <= self.plan.settings_of(leader).entry_bytes_max;
+        let mut ill = vec![(leader, SizeLimit)];
+        ill.extend((self.rng.coin() && !has_large_entry).then_some((leader, Proxy)));
+        self.begin_write_of(if has_large_entry { 200_000 } else { 2000 }, leader);
+        self.run_with_ailments(&ill, MOVE_PERIODS, has_left)?;
         // The application may have sent the value in small parts.
         let Some(blocked_at) = blocked_at.get() else { return Some(()) };
         let waited = self.now.since(blocked_at);
@@ -188,14 +213,19 @@ impl<A: App> World<A> {
             format!("no entry of {leader} has arrived for {waited:?}, and nobody else leads")
         })?;
         if has_left(self) {
-            self.marks.hit(CoverageMark::BlockedLeaderLeft);
+            self.marks.hit(match has_large_entry {
+                true => CoverageMark::StalledLeaderLeft,
+                false => CoverageMark::BlockedLeaderLeft,
+            });
         }
         Some(())
     }
 
     fn links_are_narrow(&mut self, leader: Machine, _: &[Machine]) -> Option<()> {
         self.begin_write_of(80_000, leader);
-        self.term_stays("its links are only narrow", &[(leader, Narrow)])?;
+        let mut ill = vec![(leader, Narrow)];
+        ill.extend(self.rng.coin().then_some((leader, Proxy)));
+        self.term_stays("its links are only narrow", &ill)?;
         self.marks.hit(CoverageMark::NarrowLeaderStayed);
         Some(())
     }
