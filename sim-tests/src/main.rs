@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Parser};
 use indicatif::{ProgressBar, ProgressStyle};
+use kv_api::text::bounded::FileLimit;
 use rustix::time::{ClockId, clock_gettime};
 use sim_tests::internal::kv::Kv;
 use sim_tests::internal::{Journal, Report, install_library_logger};
@@ -132,7 +133,8 @@ fn replay_option(is_for_library: bool) -> &'static str {
 }
 
 fn read_plan(file: &PathBuf) -> Result<Plan, String> {
-    let text = fs::File::open(file).and_then(kv_api::text::json::read);
+    const PLAN: FileLimit = FileLimit { bytes_max: 64 << 20, what: "a plan" };
+    let text = fs::File::open(file).and_then(|it| kv_api::text::json::read(it, &PLAN));
     let text = text.map_err(|error| format!("{}: {error}", file.display()))?;
     let plan: Plan = text.parse().map_err(|why| format!("{}: {why}", file.display()))?;
     match plan.validation_error() {

@@ -170,7 +170,7 @@ async fn send(
     Ok(())
 }
 
-fn group_by_owner<T>(map: Option<&ShardMap>, items: Vec<(Bytes, T)>) -> Vec<Vec<(Bytes, T)>> {
+pub fn group_by_owner<T>(map: Option<&ShardMap>, items: Vec<(Bytes, T)>) -> Vec<Vec<(Bytes, T)>> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for item in items {
         let owner = map.and_then(|map| map.owner(map.slot(&item.0)));

@@ -16,15 +16,18 @@ use crate::hints::for_missing_key;
 use crate::output::{self, escaped};
 use crate::session::Session;
 use crate::transfer::{self, Source};
+use crate::value_limit::{Input, ValueLimit};
 
 pub async fn put(session: &Session, args: PutArgs) -> Result<(), CliError> {
+    let limit = ValueLimit::of_servers(&session.client, Input::Value);
+    let open = |file| Source::open(file, &limit);
     let value = match (&args.file, args.value.as_deref()) {
-        (Some(path), _) => {
-            File::open(path).and_then(Source::open).map_err(|error| CliError::file(path, error))?
-        }
+        (Some(path), _) => File::open(path)
+            .and_then(open)
+            .map_err(|error| CliError::flag("--file", path, error))?,
         (None, Some(value)) if value == "-" => {
             let stdin = io::stdin().as_fd().try_clone_to_owned();
-            stdin.map(File::from).and_then(Source::open).map_err(stdin_error)?
+            stdin.map(File::from).and_then(open).map_err(stdin_error)?
         }
         (None, value) => Source::Memory(session.bytes(value.unwrap_or_default())?),
     };

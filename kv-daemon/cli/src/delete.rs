@@ -152,17 +152,34 @@ pub async fn require_right_to_write(
     verb: &str,
     ranges: impl IntoIterator<Item = KeyRange>,
 ) -> Result<(), CliError> {
-    let Ok(status) = read::<AuthStatus>(&session.client, "/auth").await else { return Ok(()) };
-    let writable = Vec::from_iter(status.write.iter().filter_map(|it| range_of(it).ok()));
-    let is_writable = |range: &KeyRange| {
-        writable.iter().any(|it| it.clone().intersection(range.clone()) == *range)
-    };
-    let keys = match ranges.into_iter().find(|it| !is_writable(it)) {
-        None => return Ok(()),
-        Some(range) if range == KeyRange::of_key(&range.start) => {
-            format!("`{}`", escaped(&range.start))
-        }
-        Some(_) => "these keys".to_owned(),
-    };
-    Err(CliError::new(DENIED, format!("you may not {verb} {keys}; see kv auth whoami")))
+    WritableKeys::read(session).await.require(verb, ranges)
+}
+
+/// The keys that the user may write. `None` if the server does not say.
+pub struct WritableKeys(Option<Vec<KeyRange>>);
+
+impl WritableKeys {
+    pub async fn read(session: &Session) -> WritableKeys {
+        let status = read::<AuthStatus>(&session.client, "/auth").await.ok();
+        WritableKeys(status.map(|it| it.write.iter().filter_map(|it| range_of(it).ok()).collect()))
+    }
+
+    pub fn require(
+        &self,
+        verb: &str,
+        ranges: impl IntoIterator<Item = KeyRange>,
+    ) -> Result<(), CliError> {
+        let Some(writable) = &self.0 else { return Ok(()) };
+        let is_writable = |range: &KeyRange| {
+            writable.iter().any(|it| it.clone().intersection(range.clone()) == *range)
+        };
+        let keys = match ranges.into_iter().find(|it| !is_writable(it)) {
+            None => return Ok(()),
+            Some(range) if range == KeyRange::of_key(&range.start) => {
+                format!("`{}`", escaped(&range.start))
+            }
+            Some(_) => "these keys".to_owned(),
+        };
+        Err(CliError::new(DENIED, format!("you may not {verb} {keys}; see kv auth whoami")))
+    }
 }

@@ -51,6 +51,11 @@ impl CliError {
         CliError::other(format!("{}: {error}", path.display()))
     }
 
+    /// Like [`CliError::file`], for a file that a flag names.
+    pub fn flag(flag: &str, path: &Path, error: impl Display) -> CliError {
+        CliError::other(format!("{flag} {}: {error}", path.display()))
+    }
+
     /// Like [`CliError::file`], for a change of the file or directory, which needs room.
     pub fn write(path: &Path, error: io::Error) -> CliError {
         CliError { is_disk_full: is_disk_full(&error), ..CliError::file(path, error) }

@@ -74,6 +74,7 @@ mod undo;
 mod unescape;
 mod upgrade;
 mod user_keys;
+mod value_limit;
 mod watch;
 
 use std::ffi::OsString;

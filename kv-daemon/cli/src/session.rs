@@ -14,6 +14,7 @@ use kv_api::headers::{CLUSTER_ID, IDEMPOTENCY_KEY};
 use kv_api::keys::ReadLevel;
 use kv_client::internal::connect::look_up;
 use kv_client::internal::history::{clusters_of, locate_write};
+use kv_client::internal::pem::with_flag;
 use kv_client::internal::pool::ExchangeError;
 use kv_client::tls::{ALPN_HTTP, CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Exchange, KeyRange, Revision, ServerUrl, Settings};
@@ -43,7 +44,11 @@ impl Session {
         if global.timeout.is_zero() {
             return Err(CliError::usage("--timeout must be longer than 0"));
         }
-        let tls = read_tls(global.ca.clone(), global.cert.clone(), global.cert_key.clone())?;
+        let tls = read_given_tls([
+            ("--ca", global.ca.as_ref()),
+            ("--cert", global.cert.as_ref()),
+            ("--cert-key", global.cert_key.as_ref()),
+        ])?;
         let local_url = |port| match &tls {
             None => ServerUrl::local(port),
             Some(_) => ServerUrl::local(port).with_tls(),
@@ -191,20 +196,24 @@ impl log::Log for ClusterWarnings {
     fn flush(&self) {}
 }
 
-/// Reads the files that a client needs for TLS: the certificates of the trusted certificate
-/// authorities, and the client's own certificate and key. Returns `None` if no file is given.
+/// Reads the files that a client needs for TLS, each of which comes with its flag: the certificates
+/// of the trusted certificate authorities, and the client's own certificate and key.
 pub fn read_tls(
-    authorities: Option<PathBuf>,
-    certificate: Option<PathBuf>,
-    key: Option<PathBuf>,
-) -> Result<Option<Arc<ClientTls>>, CliError> {
+    files: [(&str, Option<&PathBuf>); 3],
+    protocol: &[u8],
+) -> Result<Arc<ClientTls>, CliError> {
+    let [authorities, certificate, key] = files.map(|(_, path)| path.cloned());
     let client_certificate =
         certificate.zip(key).map(|(certificate, key)| CertificateFiles { certificate, key });
-    if authorities.is_none() && client_certificate.is_none() {
-        return Ok(None);
-    }
-    let tls = ClientTls::read(TlsFiles { authorities, client_certificate }, ALPN_HTTP, false);
-    Ok(Some(Arc::new(tls.map_err(CliError::usage)?)))
+    let tls = ClientTls::read(TlsFiles { authorities, client_certificate }, protocol, false);
+    tls.map(Arc::new).map_err(|error| CliError::usage(with_flag(error, files)))
+}
+
+/// Like [`read_tls`], for HTTP. Returns `None` if no file is given.
+pub fn read_given_tls(
+    files: [(&str, Option<&PathBuf>); 3],
+) -> Result<Option<Arc<ClientTls>>, CliError> {
+    files.iter().any(|(_, path)| path.is_some()).then(|| read_tls(files, ALPN_HTTP)).transpose()
 }
 
 /// Prints a request as an equivalent curl command, followed by the result.

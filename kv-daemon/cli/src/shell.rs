@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
 use kv_api::text;
+use kv_api::text::bounded::FileLimit;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::history::{DefaultHistory, History};
@@ -13,6 +14,9 @@ use rustyline::{Config, Context, Editor, Helper, Highlighter, Hinter, Validator}
 
 use crate::args::Args;
 use crate::exit::CliError;
+
+/// A line has room for the largest value that a server takes by default, even in quotes.
+const LINE: FileLimit = FileLimit { bytes_max: 256 << 20, what: "a line of kv shell" };
 
 /// Completes the names of commands.
 #[derive(Helper, Highlighter, Hinter, Validator)]
@@ -51,9 +55,7 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
     if !io::stdin().is_terminal() {
         let stdin_error = |error| CliError::other(format!("cannot read standard input: {error}"));
         let input = text::utf8_reader(io::stdin().lock()).map_err(stdin_error)?;
-        for line in
-            text::lines(input, 2 * kv_client::VALUE_BYTES_MAX).map(|it| it.map(text::without_bom))
-        {
+        for line in text::lines(input, &LINE).map(|it| it.map(text::without_bom)) {
             execute_line(&line.map_err(stdin_error)?);
         }
         return Ok(());

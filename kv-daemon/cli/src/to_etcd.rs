@@ -6,14 +6,12 @@
 mod advice;
 
 use std::io::Write;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::grpc::Channel;
 use kv_client::internal::history::current_position;
 use kv_client::internal::{PageDetails, next_page_with_details, with_sizes, with_ttls};
-use kv_client::tls::{CertificateFiles, ClientTls, TlsFiles};
 use kv_client::{Client, Item, KeyRange, ListOptions, Protocol, ServerUrl, Settings};
 use kv_proto::encoding::Message;
 use kv_proto::request_op::Request;
@@ -29,7 +27,7 @@ use crate::exit::{CliError, NO_SERVER};
 use crate::expiring::{ReadAt, ttls_of};
 use crate::mirror::{has_mark, has_mark_name};
 use crate::output::{self, count_with_noun, escaped, format_bytes};
-use crate::session::Session;
+use crate::session::{Session, read_tls};
 use crate::terminal::print_message;
 
 /// What `--check` adds to our revision, so that etcd can be prepared while clients still write.
@@ -207,14 +205,10 @@ impl Etcd {
         advice: Advice,
         limit: Duration,
     ) -> Result<Etcd, CliError> {
-        let DestTlsArgs { dest_ca: authorities, dest_cert, dest_cert_key } = files;
-        let client_certificate = (dest_cert.zip(dest_cert_key))
-            .map(|(certificate, key)| CertificateFiles { certificate, key });
         let mut settings = Settings::new(vec![url.clone()]);
         if url.uses_tls() {
             // Unlike our nodes, etcd serves gRPC only if the handshake has named HTTP/2.
-            let tls = ClientTls::read(TlsFiles { authorities, client_certificate }, b"h2", false);
-            settings.tls = Some(Arc::new(tls.map_err(CliError::usage)?));
+            settings.tls = Some(read_tls(files.files(), b"h2")?);
         }
         let channel = timeout(limit, Client::new(settings).channel(&url)).await;
         let channel = channel.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(|why| {

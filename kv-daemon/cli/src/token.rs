@@ -1,7 +1,7 @@
 //! `kv token`: makes, lists and revokes the tokens in the file that servers read with `--auth-file`.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _};
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -9,6 +9,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kv_api::text;
+use kv_api::text::bounded::{TOKENS, read_bytes};
 use kv_client::internal::token::{advice_for_pattern, check_prefixes};
 use kv_client::tls::crypto_provider;
 use serde::{Deserialize, Serialize};
@@ -186,7 +187,8 @@ fn note_revoked(session: &Session, name: &str, count: usize) {
 }
 
 fn list(session: &Session, path: &Path) -> Result<(), CliError> {
-    let text = File::open(path).and_then(text::read).map_err(|it| CliError::file(path, it))?;
+    let text = File::open(path).and_then(|file| text::read(file, &TOKENS));
+    let text = text.map_err(|it| CliError::flag("--file", path, it))?;
     let tokens = Vec::from_iter(parse(path, &text)?.into_iter().map(|(token, _)| token));
     let mut table = Table::new(&["name", "role", "prefixes", "sha256"]);
     for Token { name, role, prefixes, sha256 } in &tokens {
@@ -220,14 +222,12 @@ impl<'a> TokenFile<'a> {
     fn open(path: &'a Path, may_create: bool) -> Result<TokenFile<'a>, CliError> {
         let open = || {
             let mut options = OpenOptions::new();
-            let mut file =
-                options.read(true).write(true).create(may_create).mode(0o600).open(path)?;
+            let file = options.read(true).write(true).create(may_create).mode(0o600).open(path)?;
             // Some file systems have no locks.
             let _ = file.lock();
-            let mut contents = Vec::new();
-            file.read_to_end(&mut contents).map(|_| (file, contents))
+            read_bytes(&file, &TOKENS).map(|contents| (file, contents))
         };
-        let (file, contents) = open().map_err(|error| CliError::file(path, error))?;
+        let (file, contents) = open().map_err(|error| CliError::flag("--file", path, error))?;
         let text = text::decode(&contents).map_err(|why| CliError::file(path, why))?;
         Ok(TokenFile { path, file, text })
     }

@@ -11,6 +11,7 @@ use kv_api::json::transaction::parse;
 use kv_api::json::transaction_result::TransactionResultJson;
 use kv_api::keys::{OperationResult, TransactionResult};
 use kv_api::text;
+use kv_api::text::bounded::read_bytes;
 use kv_api::transaction::{Command, Compare, KeyOrRange, Operation, Predicate, Relation};
 use kv_client::{Error, KeyRange, Precondition, PutOptions};
 use serde_json::json;
@@ -22,15 +23,18 @@ use crate::exit::{CONDITION_FAILED, CliError};
 use crate::output::{self, escaped};
 use crate::session::Session;
 use crate::transfer::Source;
+use crate::value_limit::{Input, ValueLimit};
 
 /// `kv txn`: executes a transaction and prints its result as JSON.
 pub async fn txn(session: &Session, args: TxnArgs) -> Result<(), CliError> {
+    let limit = ValueLimit::of_servers(&session.client, Input::Transaction);
     let bytes = match args.file.as_str() {
-        "-" => text::read_bytes(io::stdin()),
-        path => File::open(path).and_then(text::read_bytes),
+        "-" => read_bytes(io::stdin(), &limit),
+        path => File::open(path).and_then(|file| read_bytes(file, &limit)),
     };
     let bytes = bytes.map_err(|error| CliError::file(Path::new(&args.file), error))?;
-    let json = text::json::read(&bytes[..]).map_err(|error| error.to_string());
+    let json = text::json::decode(&bytes);
+    drop(bytes);
     let command = json
         .and_then(|json| parse(json.as_bytes()))
         .map_err(|why| CliError::usage(format!("{} is not a transaction: {why}", args.file)))?;

@@ -5,6 +5,7 @@ use std::io::{self, Read, Seek, Write};
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use kv_api::text::bounded::{Limit, Size, read_bytes};
 use kv_client::internal::pool::BUFFERED_BYTES_MAX;
 use kv_client::{Error, PutOptions, PutResult, VALUE_BYTES_MAX, ValueStream};
 
@@ -15,6 +16,9 @@ use crate::{output, terminal};
 /// Smaller values get no progress bar.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
+/// The size of a value from a pipe is checked after each so many bytes.
+const COPY_BYTES: u64 = 1 << 20;
+
 /// A value to write. Its size is known, and a retry can read it again.
 pub enum Source {
     Memory(Bytes),
@@ -23,7 +27,7 @@ pub enum Source {
 
 impl Source {
     /// The rest of `input`. A large value from a pipe is copied to a temporary file without a name.
-    pub fn open(mut input: File) -> io::Result<Source> {
+    pub fn open(mut input: File, limit: &dyn Limit) -> io::Result<Source> {
         // Read first, because files such as those in `/proc` do not have the size that they claim.
         let mut head = Vec::new();
         let head_bytes = (&input).take(BUFFERED_BYTES_MAX + 1).read_to_end(&mut head)? as u64;
@@ -36,16 +40,23 @@ impl Source {
             let size = checked_size(metadata.len().saturating_sub(input.stream_position()?))?;
             return Ok(Source::File { file: input, size });
         }
-        let input = head.chain(input);
+        let mut input = head.chain(input);
         // A container may have no directory to write to.
         let Ok(mut file) = tempfile::tempfile() else {
-            return read_value(input).map(Source::Memory);
+            return Ok(Source::Memory(read_bytes(input, limit)?.into()));
         };
-        let size = io::copy(&mut input.take(VALUE_BYTES_MAX + 1), &mut file).map_err(|error| {
-            io::Error::other(format!("{error}, while copying it to a temporary file in $TMPDIR"))
-        })?;
+        let not_copied = |why| {
+            io::Error::other(format!("{why}, while copying it to a temporary file in $TMPDIR"))
+        };
+        let mut size = 0;
+        while let copied @ 1.. =
+            io::copy(&mut input.by_ref().take(COPY_BYTES), &mut file).map_err(not_copied)?
+        {
+            size += copied;
+            limit.check(Size { bytes: size, backslashes: 0 }).map_err(io::Error::other)?;
+        }
         file.rewind()?;
-        Ok(Source::File { file, size: checked_size(size)? })
+        Ok(Source::File { file, size })
     }
 
     pub async fn put(
@@ -113,13 +124,6 @@ pub async fn collect(session: &Session, mut value: ValueStream) -> Result<Bytes,
         bytes.extend_from_slice(&chunk);
         bar.inc(chunk.len() as u64);
     }
-    Ok(bytes.into())
-}
-
-/// Reads a value into memory, but no more than any server could take.
-pub fn read_value(input: impl Read) -> io::Result<Bytes> {
-    let mut bytes = Vec::new();
-    checked_size(input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64)?;
     Ok(bytes.into())
 }
 

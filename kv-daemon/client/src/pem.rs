@@ -2,8 +2,9 @@
 //! error of rustls's reader.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use kv_api::text::bounded::{PEM, read_bytes};
 use kv_api::text::{self, is_blank};
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -59,9 +60,22 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     })
 }
 
+/// Puts the flag before an error that begins with the path of its file.
+pub fn with_flag<'a>(
+    error: String,
+    files: impl IntoIterator<Item = (&'a str, Option<&'a PathBuf>)>,
+) -> String {
+    let is_meant = |path: &PathBuf| error.starts_with(&format!("{}: ", path.display()));
+    let flags = files.into_iter().filter(|it| it.1.is_some_and(is_meant)).map(|it| it.0);
+    match Vec::from_iter(flags).join(" and ") {
+        flags if flags.is_empty() => error,
+        flags => format!("{flags} {error}"),
+    }
+}
+
 fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
-    let bytes = File::open(path).and_then(text::read_bytes).map_err(|error| error.to_string());
-    let parsed = bytes.and_then(|bytes| {
+    let bytes = File::open(path).and_then(|file| read_bytes(file, &PEM));
+    let parsed = bytes.map_err(|error| error.to_string()).and_then(|bytes| {
         let text = text::decode(&bytes)
             .map_err(|why| why + ". Convert DER or PKCS #12 to PEM with openssl")?;
         let lines = text.lines().map(|line| line.trim_matches(is_blank));

@@ -213,9 +213,20 @@ pub async fn blocking_leases(client: &Client, map: &ShardMap) -> Result<Blocking
 
 /// The level of a member. A store without a shard map is one cluster without a name.
 pub async fn level_of(client: &Client, cluster: Option<&ClusterName>) -> Result<u32, Error> {
+    Ok(status_of(client, cluster).await?.level)
+}
+
+/// The status of a node of this cluster.
+///
+/// # Errors
+/// The cluster does not answer.
+pub async fn status_of(
+    client: &Client,
+    cluster: Option<&ClusterName>,
+) -> Result<ClusterStatus, Error> {
     let target = target_of("/cluster/status".to_owned(), cluster, &KeyRange::default());
     let response = client.request(None, RequestKind::Read, HttpRequest::get(target)).await?;
-    Ok(parse_json::<ClusterStatus>(&response)?.level)
+    parse_json(&response)
 }
 
 fn json_request(method: Method, path: &str, body: &impl Serialize) -> HttpRequest {

@@ -1,8 +1,12 @@
 //! Opens data directories. Their files are encrypted if `--encryption-key-file` is given.
 
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use kv_api::text::bounded::{ENCRYPTION_KEY, FileLimit, read_bytes};
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::internal::open_file_disk;
 use raft_core::storage::disk::{Disk, FileDisk};
@@ -11,19 +15,25 @@ use raft_core::storage::error::StorageError;
 use raft_core::storage::meta;
 use raft_core::storage::meta::Meta;
 
+/// The limit for a key that a pipe delivers for an encrypted directory.
+const PIPED_KEY_BYTES_MAX: u64 = 1 << 30;
+
 /// Opens data directories, with the encryption key if one is configured.
 #[derive(Clone, Default)]
 pub struct DataDirOpener {
     /// The content of the key file.
-    secret: Option<Arc<[u8]>>,
+    secret: Option<Arc<Vec<u8>>>,
 }
 
 impl DataDirOpener {
-    /// Reads the key file. If `key_file` is `None`, directories are not encrypted. The error is a
-    /// human-readable message.
-    pub fn new(key_file: Option<&Path>) -> Result<DataDirOpener, String> {
+    /// Reads the key file for `dirs`. If `key_file` is `None`, directories are not encrypted. The
+    /// error is a human-readable message.
+    pub fn new(
+        key_file: Option<&Path>,
+        dirs: &[impl AsRef<Path>],
+    ) -> Result<DataDirOpener, String> {
         let Some(path) = key_file else { return Ok(DataDirOpener::default()) };
-        match std::fs::read(path) {
+        match read_key(path, dirs.iter().any(|it| may_be_encrypted(it.as_ref()))) {
             Ok(secret) => Ok(DataDirOpener { secret: Some(secret.into()) }),
             Err(error) => {
                 let path = kv_api::text::without_secrets(&path.to_string_lossy());
@@ -66,6 +76,24 @@ impl DataDirOpener {
     }
 }
 
+/// Earlier releases took a key of any size, and a key cannot be changed. So one that may be in use is
+/// read whole, unless it is a device without an end.
+fn read_key(path: &Path, may_be_in_use: bool) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    if !may_be_in_use || file.metadata()?.file_type().is_char_device() {
+        return read_bytes(file, &ENCRYPTION_KEY);
+    }
+    let size = file.seek(SeekFrom::End(0)).and_then(|size| file.rewind().map(|()| size));
+    let bytes_max = size.unwrap_or(PIPED_KEY_BYTES_MAX).max(ENCRYPTION_KEY.bytes_max);
+    read_bytes(file, &FileLimit { bytes_max, what: "a key" })
+}
+
+/// Without its KEY, an encrypted directory seems to have a damaged META.
+fn may_be_encrypted(dir: &Path) -> bool {
+    let disk = FileDisk::read_only(dir);
+    meta::is_encrypted(&disk).is_ok_and(|it| it) || load_meta(&disk).is_err_and(|it| it.is_damage())
+}
+
 /// What a key file of text may have been before an editor saved it again. Every byte of the file is
 /// part of the secret, even its line ends.
 fn other_forms(secret: &[u8]) -> Vec<String> {
@@ -77,4 +105,24 @@ fn other_forms(secret: &[u8]) -> Vec<String> {
 /// Reads the META of a directory at any level that this program supports.
 pub fn load_meta(disk: &dyn Disk) -> Result<Option<Meta>, StorageError> {
     Meta::load_up_to_level(disk, LEVEL_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_beyond_the_limit_is_read_only_for_a_directory_that_is_encrypted_already() {
+        let root = tempfile::tempdir().unwrap();
+        let (key, dirs) = (root.path().join("key"), [root.path().join("data")]);
+        let size = ENCRYPTION_KEY.bytes_max + 1;
+        File::create(&key).unwrap().set_len(size).unwrap();
+        let read =
+            |key: &Path| DataDirOpener::new(Some(key), &dirs).map(|it| it.secret.unwrap().len());
+        let error = read(&key).unwrap_err();
+        assert!(error.starts_with("--encryption-key-file") && error.contains("16MiB"), "{error}");
+        DataDirOpener { secret: Some(vec![7; 32].into()) }.open(&dirs[0]).unwrap();
+        assert_eq!(read(&key), Ok(size as usize));
+        assert!(read(Path::new("/dev/zero")).unwrap_err().contains("16MiB"));
+    }
 }

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use kv_client::internal::pem::with_flag;
 use kv_client::tls::CertificateFiles;
 
 /// The flags about security.
@@ -131,6 +132,20 @@ impl SecurityFlags {
 }
 
 impl SecurityConfig {
+    /// Names the flag in an error about a file of certificates or keys.
+    pub fn with_flag(&self, error: String) -> String {
+        let (clients, nodes) = (self.client_tls.as_ref(), self.node_tls.as_ref());
+        let files = [
+            ("--tls-cert", clients.map(|(own, _)| &own.certificate)),
+            ("--tls-key", clients.map(|(own, _)| &own.key)),
+            ("--tls-client-ca", clients.and_then(|(_, ca)| ca.as_ref())),
+            ("--peer-cert", nodes.map(|it| &it.own.certificate)),
+            ("--peer-key", nodes.map(|it| &it.own.key)),
+            ("--peer-ca", nodes.map(|it| &it.ca_file)),
+        ];
+        with_flag(error, files)
+    }
+
     /// Whether anyone who can connect may act as a node.
     ///
     /// Never true if clients need tokens. Requests between nodes carry no token, so a client that

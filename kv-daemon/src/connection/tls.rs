@@ -91,19 +91,21 @@ pub struct Caller {
 impl ConnectionSecurity {
     /// Reads the certificates.
     pub fn read(config: &SecurityConfig) -> Result<ConnectionSecurity, String> {
-        let read_server_config =
-            |own_certificate: &CertificateFiles, authorities: Option<&PathBuf>, protocol| {
-                let paths = [&own_certificate.certificate, &own_certificate.key]
-                    .into_iter()
-                    .chain(authorities)
-                    .cloned();
-                let (own_certificate, authorities, config) =
-                    (own_certificate.clone(), authorities.cloned(), config.clone());
-                Reloadable::load(paths.collect(), move || {
-                    Authorities::read(&config)?;
-                    server_config(&own_certificate, authorities.as_ref(), protocol)
-                })
-            };
+        let read_server_config = |own_certificate: &CertificateFiles,
+                                  authorities: Option<&PathBuf>,
+                                  protocol| {
+            let paths = [&own_certificate.certificate, &own_certificate.key]
+                .into_iter()
+                .chain(authorities)
+                .cloned();
+            let (own_certificate, authorities, config) =
+                (own_certificate.clone(), authorities.cloned(), config.clone());
+            Reloadable::load(paths.collect(), move || {
+                Authorities::read(&config)
+                    .and_then(|_| server_config(&own_certificate, authorities.as_ref(), protocol))
+                    .map_err(|error| config.with_flag(error))
+            })
+        };
         let tls_for_clients = config
             .client_tls
             .as_ref()

@@ -113,7 +113,7 @@ fn open_stopped_node(
     dir: &Path,
     encryption_key_file: Option<&Path>,
 ) -> Result<StoppedNode, String> {
-    let disk = DataDirOpener::new(encryption_key_file)?.open_read_only(dir);
+    let disk = DataDirOpener::new(encryption_key_file, &[dir])?.open_read_only(dir);
     let node = disk.map_err(RecoverError::Storage).and_then(StoppedNode::open);
     node.map_err(|error| format!("{}: {error}", dir.display()))
 }

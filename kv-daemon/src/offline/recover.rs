@@ -61,7 +61,7 @@ pub fn read_stopped_cluster(
     dirs: &[PathBuf],
     key_file: Option<&Path>,
 ) -> Result<Box<dyn StoppedCluster>, String> {
-    let dir_opener = DataDirOpener::new(key_file)?;
+    let dir_opener = DataDirOpener::new(key_file, dirs)?;
     let open =
         |dir: &PathBuf| dir_opener.open_read_only(dir).map_err(|it| error_message(dir, &it.into()));
     let disks = dirs.iter().map(open).collect::<Result<Vec<_>, _>>()?;

@@ -41,7 +41,10 @@ impl StartupFiles {
                 node_tls: read_outgoing_node_tls(security, &incoming)?,
                 security: incoming,
                 tokens: security.token_file.clone().map(Tokens::load).transpose()?,
-                data_dir_opener: DataDirOpener::new(security.encryption_key_file.as_deref())?,
+                data_dir_opener: DataDirOpener::new(
+                    security.encryption_key_file.as_deref(),
+                    &[&config.data_dir],
+                )?,
             })
         };
         read().map_err(Exit::usage)

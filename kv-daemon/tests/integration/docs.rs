@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kv_api::json::upgrade::LEVEL_FLOOR;
 use kv_api::keys;
+use kv_api::text::bounded;
 use kv_api::units::parse_duration;
 use kv_daemon::config::HttpLimits;
 use kv_service::store::command::TRANSACTION_BYTES_MAX;
@@ -100,6 +101,7 @@ fn the_table_of_flags_agrees_with_the_program() {
 fn the_documented_limits_are_those_of_the_program() {
     let http = HttpLimits::default();
     let minutes = |duration: Duration| duration.as_secs() / 60;
+    let mib = |limit: bounded::FileLimit| format!("| {} MiB", limit.bytes_max >> 20);
     let page = read_page("limits.md").replace(',', "");
     for (line_start, text) in [
         ("| a key |", format!("1 to {} bytes", keys::KEY_BYTES_MAX)),
@@ -119,6 +121,18 @@ fn the_documented_limits_are_those_of_the_program() {
         ("| an idle connection |", format!("after {} s", http.idle_timeout.as_secs())),
         ("| a response that", format!("after {} s", http.write_timeout.as_secs())),
         ("| the members", format!("| {MEMBERS_MAX};")),
+        ("| the clusters of", format!("| {}", carp::shard_map::MEMBERS_MAX)),
+        ("| the name of a map", format!("1 to {} ", carp::shard_map::NAME_BYTES_MAX)),
+        ("| the URLs of", format!("| {};", carp::shard_map::URLS_MAX)),
+        ("| the URLs of", format!(" {} ", carp::shard_map::URL_BYTES_MAX)),
+        ("| the weight of", format!("1 to {}", carp::slots::WEIGHT_MAX)),
+        ("| the map as JSON", format!("| {} MiB", carp::json::JSON_BYTES_MAX >> 20)),
+        ("| settings |", mib(bounded::SETTINGS)),
+        ("| certificates and", mib(bounded::PEM)),
+        ("| tokens | `--auth-file`", mib(bounded::TOKENS)),
+        ("| a shard map |", mib(bounded::SHARD_MAP)),
+        ("| the manifest", mib(bounded::MANIFEST)),
+        ("| an encryption key", mib(bounded::ENCRYPTION_KEY)),
     ] {
         let line = page.lines().find(|line| line.starts_with(line_start));
         assert!(line.is_some_and(|it| it.contains(&text)), "{line_start} does not say {text}");

@@ -46,6 +46,8 @@ mod http_txn;
 mod http_ui;
 mod http_value_files;
 mod http_watch;
+#[cfg(target_os = "linux")]
+mod input_limits;
 mod one_move;
 mod openapi;
 mod preflight;

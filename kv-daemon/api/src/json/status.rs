@@ -152,6 +152,8 @@ pub struct ClusterStatus {
     pub level: u32,
     /// The highest level that this node supports.
     pub max_level: u32,
+    /// The largest value that this node takes, in bytes. Release 0.7.0 does not say.
+    pub value_bytes_max: Option<u64>,
     /// The number of voters that must agree.
     pub quorum: usize,
     /// On the leader, how many more voters can fail: the number of reachable voters minus the

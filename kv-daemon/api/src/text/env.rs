@@ -1,5 +1,7 @@
 //! Parses env files: lines of `NAME=VALUE`, with quotes and comments. Nothing is expanded.
 
+use std::borrow::Cow;
+
 use super::{at_line, is_blank};
 
 /// One assignment.
@@ -19,24 +21,35 @@ pub struct Variable<'a> {
 pub fn parse(text: &str, has_escapes: bool) -> Result<Vec<Variable<'_>>, String> {
     let (mut variables, mut lines) = (Vec::new(), text.lines().zip(1..));
     while let Some((text, line)) = lines.next() {
-        if is_comment(text) {
-            continue;
-        }
-        let (name, rest) = split_assignment(text).ok_or_else(|| match text.contains('=') {
-            true => at_line(line, "a name may have only letters, digits and _ . - / :"),
-            false => format!("line {line} has no `=`; write NAME=VALUE, or # before a comment"),
-        })?;
-        let start = rest.trim_start_matches(is_blank);
-        let (value, doubt) = match start.chars().next() {
-            Some(quote @ ('"' | '\'')) => {
-                let lines = [&start[1..]].into_iter().chain(lines.by_ref().map(|it| it.0));
-                parse_quoted(quote, has_escapes, lines).map_err(|why| at_line(line, why))?
-            }
-            _ => parse_unquoted(rest),
-        };
-        variables.push(Variable { line, name, value, doubt });
+        let later_lines = lines.by_ref().map(|it| it.0.into());
+        variables.extend(parse_line(text, line, has_escapes, later_lines)?);
     }
     Ok(variables)
+}
+
+/// Parses one line, and takes those of the later ones that its quotes include. `None` for a comment.
+pub fn parse_line<'a>(
+    text: &'a str,
+    line: usize,
+    has_escapes: bool,
+    later_lines: impl Iterator<Item = Cow<'a, str>>,
+) -> Result<Option<Variable<'a>>, String> {
+    if is_comment(text) {
+        return Ok(None);
+    }
+    let (name, rest) = split_assignment(text).ok_or_else(|| match text.contains('=') {
+        true => at_line(line, "a name may have only letters, digits and _ . - / :"),
+        false => format!("line {line} has no `=`; write NAME=VALUE, or # before a comment"),
+    })?;
+    let start = rest.trim_start_matches(is_blank);
+    let (value, doubt) = match start.chars().next() {
+        Some(quote @ ('"' | '\'')) => {
+            let lines = [start[1..].into()].into_iter().chain(later_lines);
+            parse_quoted(quote, has_escapes, lines).map_err(|why| at_line(line, why))?
+        }
+        _ => parse_unquoted(rest),
+    };
+    Ok(Some(Variable { line, name, value, doubt }))
 }
 
 /// The name that a line assigns to, and all that follows the `=`.
@@ -86,7 +99,7 @@ fn parse_unquoted(text: &str) -> ValueAndDoubt {
 fn parse_quoted<'a>(
     quote: char,
     has_escapes: bool,
-    lines: impl Iterator<Item = &'a str>,
+    lines: impl Iterator<Item = Cow<'a, str>>,
 ) -> Result<ValueAndDoubt, &'static str> {
     let (mut value, mut doubt) = (String::new(), None);
     for line in lines {

@@ -2,6 +2,7 @@
 //! any line ends. Every text file of a user passes through here. Errors name a line but never quote
 //! it, since it may hold a secret.
 
+pub mod bounded;
 mod encoding;
 pub mod env;
 pub mod json;
@@ -10,34 +11,21 @@ pub mod tokens;
 use std::fmt::Display;
 use std::io::{self, BufRead, Read};
 
-use encoding_rs::UTF_8;
-
-pub use self::encoding::{NOT_TEXT, is_utf16, to_text, to_utf8, utf8_reader};
-use crate::units::format_size;
+use self::bounded::{Buffer, Limit, Stops, read_bytes};
+use self::encoding::to_text;
+pub use self::encoding::{Decoded, NOT_TEXT, is_utf16, to_utf8, utf8_reader};
 
 /// The byte order mark. Joined files have it at the start of later lines too.
 pub const BOM: &str = "\u{feff}";
 
-/// The most that is read into memory at once.
-const BYTES_MAX: u64 = 2 << 30;
-
 /// Reads a whole text. Its lines end with `\n`.
-pub fn read(input: impl Read) -> io::Result<String> {
-    decode(&read_bytes(input)?).map_err(io::Error::other)
-}
-
-/// Reads to the end, unless the input is too large.
-pub fn read_bytes(input: impl Read) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if BYTES_MAX < input.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
-        return Err(io::Error::other(format!("it is larger than {}", format_size(BYTES_MAX))));
-    }
-    Ok(bytes)
+pub fn read(input: impl Read, limit: &dyn Limit) -> io::Result<String> {
+    decode(&read_bytes(input, limit)?).map_err(io::Error::other)
 }
 
 /// Like [`read`], for bytes in memory.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let text = to_text(bytes, UTF_8)?;
+    let text = to_text(bytes)?;
     refuse_code_fence(&text)?;
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     Ok(text.split_inclusive('\n').map(|line| line.trim_start_matches(BOM)).collect())
@@ -53,23 +41,29 @@ pub fn refuse_code_fence(text: &str) -> Result<(), String> {
 
 /// The lines of a stream that may hold any bytes, without their ends. A carriage return alone ends
 /// a line only if the stream has no line feed.
-pub fn lines(mut input: impl BufRead, bytes_max: u64) -> impl Iterator<Item = io::Result<Vec<u8>>> {
+pub fn lines(
+    mut input: impl BufRead,
+    limit: &dyn Limit,
+) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let (mut is_first, mut only_line) = (true, None::<io::Split<io::Cursor<Vec<u8>>>>);
     std::iter::from_fn(move || {
         if let Some(parts) = &mut only_line {
             return parts.next();
         }
-        let mut line = Vec::new();
-        match input.by_ref().take(bytes_max).read_until(b'\n', &mut line) {
-            Ok(0) => return None,
-            Ok(length) if (length as u64) < bytes_max => {}
-            Ok(_) => return Some(Err(io::Error::other("the line is too long"))),
+        let mut buffer = Buffer::new(limit);
+        let end = buffer.read_until(&mut input, &const { Stops::new(b"\n") });
+        let mut line = buffer.take();
+        match end {
+            Ok(Some(_)) => {
+                input.consume(1);
+                line.pop_if(|it| *it == b'\r');
+            }
+            Ok(None) if line.is_empty() => return None,
+            Ok(None) if is_first => {
+                return only_line.insert(io::Cursor::new(line).split(b'\r')).next();
+            }
+            Ok(None) => {}
             Err(error) => return Some(Err(error)),
-        }
-        if line.pop_if(|it| *it == b'\n').is_some() {
-            line.pop_if(|it| *it == b'\r');
-        } else if is_first {
-            return only_line.insert(io::Cursor::new(line).split(b'\r')).next();
         }
         is_first = false;
         Some(Ok(line))
@@ -90,6 +84,41 @@ pub fn line_at(text: &[u8], offset: usize) -> usize {
         matches!(text[*at..], [b'\n' | b'\r', ..]) && !text[*at..].starts_with(b"\r\n")
     };
     1 + (0..offset.min(text.len())).filter(ends_line).count()
+}
+
+/// A place in a text that is read in pieces.
+#[derive(Clone, Copy, Debug)]
+pub struct Position {
+    /// From 1.
+    pub line: usize,
+    /// The number of bytes before it in its line.
+    pub column: usize,
+    follows_carriage_return: bool,
+}
+
+impl Position {
+    /// The start of a text.
+    pub const START: Position = Position { line: 1, column: 0, follows_carriage_return: false };
+
+    /// Moves to the end of the next piece.
+    pub fn advance(&mut self, piece: &[u8]) {
+        for &byte in piece {
+            match byte {
+                b'\n' if self.follows_carriage_return => {}
+                b'\n' | b'\r' => (self.line, self.column) = (self.line + 1, 0),
+                _ => self.column += 1,
+            }
+            self.follows_carriage_return = byte == b'\r';
+        }
+    }
+}
+
+/// The message about a failed read of a line. A [`Decoded`] text knows the line better.
+pub fn read_error_at(line: usize, error: io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::InvalidData => error.to_string(),
+        _ => at_line(line, error),
+    }
 }
 
 /// A message about a line.

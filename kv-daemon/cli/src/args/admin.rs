@@ -278,6 +278,17 @@ pub struct DestTlsArgs {
 }
 
 impl DestTlsArgs {
+    /// The CAs, the certificate and the key, each with its flag.
+    pub fn files(&self) -> [(&str, Option<&PathBuf>); 3] {
+        [
+            ("--dest-ca", self.dest_ca.as_ref()),
+            ("--dest-cert", self.dest_cert.as_ref()),
+            ("--dest-cert-key", self.dest_cert_key.as_ref()),
+        ]
+    }
+}
+
+impl DestTlsArgs {
     /// The files for a suggested command, which has these flags for the CA, the certificate and the key.
     pub fn flags(&self, names: [&str; 3]) -> String {
         let files = names.into_iter().zip([&self.dest_ca, &self.dest_cert, &self.dest_cert_key]);

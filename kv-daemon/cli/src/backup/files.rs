@@ -28,7 +28,6 @@ const UNFINISHED_PREFIX: &str = ".kv-backup-";
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 const MANIFEST_FORMAT: u32 = 1;
-const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 
 /// A verified backup.
 pub struct Backup {
@@ -217,7 +216,7 @@ impl Manifest {
         if file.fill_buf().is_ok_and(|it| it.starts_with(br#"{"kv_export""#)) {
             return Err("this is an export, not a backup; kv import reads it".to_owned());
         }
-        let json = text::json::read(file.take(MANIFEST_BYTES_MAX));
+        let json = text::json::read(file, &text::bounded::MANIFEST);
         let manifest: Manifest = json
             .and_then(|json| Ok(serde_json::from_str(&json)?))
             .map_err(|why| format!("this is not a kv backup, or it is a manifest that is damaged or cut short: {why}"))?;

@@ -6,6 +6,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use kv_api::text::bounded::{SETTINGS, read_bytes};
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
@@ -36,7 +37,7 @@ impl State {
     /// Reads `dev.json` in `dir`. Returns `None` if the file does not exist.
     pub fn load(dir: &Path) -> Result<Option<State>, CliError> {
         let path = dir.join(FILE_NAME);
-        let text = match fs::read(&path) {
+        let text = match fs::File::open(&path).and_then(|file| read_bytes(file, &SETTINGS)) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(CliError::file(&path, error)),

@@ -213,7 +213,7 @@ fn loads_by_member_count(
 
 fn map_from_args(args: &DistributionArgs) -> Result<ShardMap, CliError> {
     match &args.map {
-        Some(path) => shard_map::read_map_file(path, None),
+        Some(path) => shard_map::read_map_file("--map", path, None),
         None if args.weights.is_empty() => map_from_weights(&vec![1; args.members as usize]),
         None => map_from_weights(&args.weights),
     }

@@ -11,6 +11,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use kv_api::text;
+use kv_api::text::bounded::SETTINGS;
 use kv_service::etcd_flags::flag_of_variable;
 
 use crate::exit::CliError;
@@ -53,9 +54,10 @@ pub(crate) fn run(files: &[PathBuf], flags: Vec<String>) -> Result<(), CliError>
 }
 
 fn read_file(path: &Path) -> Result<Settings, CliError> {
-    let is_stdin = path == Path::new("-");
-    let text =
-        if is_stdin { text::read(io::stdin()) } else { File::open(path).and_then(text::read) };
+    let text = match path == Path::new("-") {
+        true => text::read(io::stdin(), &SETTINGS),
+        false => File::open(path).and_then(|file| text::read(file, &SETTINGS)),
+    };
     let settings = read::file(&text.map_err(|why| CliError::file(path, why))?);
     settings.map_err(|why| CliError::usage(format!("{}: {why}", path.display())))
 }

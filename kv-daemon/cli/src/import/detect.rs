@@ -1,5 +1,6 @@
 //! Recognizes the format of a file from its first lines, and from its name where they leave it open.
 
+use kv_api::text::json::Fields;
 use kv_api::text::{self, env};
 use kv_proto::snapshot::is_snapshot;
 use kv_service::backup::is_backup;
@@ -87,7 +88,7 @@ pub fn format(
     }
     if json::is_item(first) {
         if rows.next().is_none() {
-            json::check_single_item(first, remarks);
+            json::check_single_item(&Fields::parse(first)?, remarks);
         }
         return Ok(ImportFormat::Lines);
     }

@@ -2,26 +2,29 @@
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
-use std::io::{BufRead, Cursor, Read};
+use std::io::{self, BufRead, Read};
 use std::path::Path;
 
 use bytes::Bytes;
 use encoding_rs::UTF_8;
-use kv_api::text::{self, at_line, env, is_blank};
+use kv_api::text::{self, Decoded, at_line, is_blank};
 use kv_client::{Expiry, KEY_BYTES_MAX, Record};
 
 use super::encoded::Base64Values;
-use super::lines::{self, LINE_BYTES_MAX};
+use super::json_parts::Parts;
 use super::marked::CUT_SHORT;
 use super::present::Put;
 use super::remarks::Remarks;
 use super::source::Source;
-use super::{detect, json, properties, table, tree};
+use super::text_lines::TextLines;
+use super::{detect, env, json, lines, properties, table, tree};
 use crate::args::{ImportArgs, ImportFormat};
 use crate::export::marks::{Mark, PREFIX_FIELD};
 
 /// The format is recognized from the lines that begin in this many bytes.
 const HEAD_BYTES: u64 = 16 << 10;
+/// The last of those lines is cut after this many more.
+const HEAD_LINE_BYTES_MAX: u64 = 1 << 20;
 /// To bound the memory, only this many keys from the start of the input are checked for duplicates.
 const REMEMBERED_KEYS_MAX: usize = 1_000_000;
 
@@ -101,21 +104,21 @@ type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
 
 /// The items of the input. An error names its line.
 pub fn items<'a>(
-    source: &Source,
+    source: &'a Source,
     args: &'a ImportArgs,
     prefix: &'a [u8],
     remarks: &'a Remarks,
 ) -> Result<impl Iterator<Item = Result<Item, String>> + use<'a>, String> {
     let path = Path::new(&args.file);
-    let entries: Entries<'a> = match source.reader().map_err(|it| it.to_string())? {
-        None if args.from.is_some() || args.encoding.is_some() => {
+    let entries: Entries<'a> = match source.is_directory() {
+        true if args.from.is_some() || args.encoding.is_some() => {
             return Err(
                 "the files of a directory are stored as they are: omit --from and --encoding"
                     .to_owned(),
             );
         }
-        None => Box::new(tree::entries(path, remarks)),
-        Some(input) => read_file(input, args, remarks).map_err(|it| it.to_string())?,
+        true => Box::new(tree::entries(path, &source.limit, remarks)),
+        false => read_file(source, args, remarks).map_err(|it| it.to_string())?,
     };
     let (mut key_hashes, mut values) = (HashSet::new(), Base64Values::default());
     let mut to_item = move |entry: Option<Result<Entry, String>>| {
@@ -131,6 +134,9 @@ pub fn items<'a>(
         if key_hashes.contains(&hash) {
             remarks.doubt(line, "the key is repeated, and its last value counts");
         } else if key_hashes.len() < REMEMBERED_KEYS_MAX {
+            let no_memory =
+                |_| at_line(line, "there is not enough memory to look for repeated keys");
+            key_hashes.try_reserve(1).map_err(no_memory)?;
             key_hashes.insert(hash);
         }
         let record =
@@ -161,35 +167,31 @@ fn check_end(values: &Base64Values, remarks: &Remarks) -> Result<(), String> {
     Ok(())
 }
 
-/// Lines are streamed. All other formats are read into memory.
+/// Every format is read as a stream, with one record in memory at a time.
 fn read_file<'a>(
-    mut input: Box<dyn BufRead>,
+    source: &'a Source,
     args: &ImportArgs,
     remarks: &'a Remarks,
 ) -> Result<Entries<'a>, Box<dyn std::error::Error>> {
     let mut head = Vec::new();
-    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    source.reader().take(HEAD_BYTES).read_to_end(&mut head)?;
     if !matches!(args.from, Some(ImportFormat::Lines | ImportFormat::List)) {
         detect::refuse_binary(&head)?;
     }
     let is_utf16 = text::is_utf16(&head);
     // A binary key can begin like a mark. Lines in UTF-16 have zero bytes.
     let is_raw = args.from == Some(ImportFormat::Lines) && is_utf16 && !head.contains(&0);
-    let input = Cursor::new(head).chain(input);
-    let mut input: Box<dyn BufRead> = match args.encoding {
-        Some(encoding) => {
-            let bytes = text::read_bytes(input)?;
-            let text = text::to_text(&bytes, encoding).map_err(|why| {
-                format!("{why}, or name another encoding than {}", encoding.name())
-            })?;
-            Box::new(Cursor::new(text.into_owned()))
+    let open_bytes = || -> io::Result<Box<dyn BufRead + 'a>> {
+        match args.encoding {
+            Some(encoding) => {
+                let advice = format!(", or name another encoding than {}", encoding.name());
+                Ok(Box::new(Decoded::new(source.reader(), encoding, &advice)))
+            }
+            None if is_raw => Ok(source.reader()),
+            None => text::utf8_reader(source.reader()),
         }
-        None if is_raw => Box::new(input),
-        None => Box::new(text::utf8_reader(input)?),
     };
-    let mut head = Vec::new();
-    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
+    let head = read_head(open_bytes()?)?;
     // An archive, or UTF-16 without a mark, would pass for lines.
     if args.from != Some(ImportFormat::Lines)
         && let Some(offset) = head.iter().position(|byte| *byte == 0)
@@ -213,48 +215,49 @@ fn read_file<'a>(
     {
         return Err("this is the output of `kv export`; leave out --from".into());
     }
-    let input = Cursor::new(head).chain(input);
-    if let ImportFormat::Lines | ImportFormat::List = format {
-        return Ok(Box::new(lines::entries(input, format == ImportFormat::List, remarks)));
-    }
-    let bytes = text::read_bytes(input)?;
-    let text = text::to_text(&bytes, UTF_8)
-        .map_err(|why| why + ", or name its encoding: --encoding windows-1252")?;
-    let entries = match format {
-        ImportFormat::Lines | ImportFormat::List => unreachable!("lines are streamed"),
+    let limit = &source.limit;
+    let open_text = || {
+        let input = open_bytes().map_err(|error| error.to_string())?;
+        Ok(Decoded::new(input, UTF_8, ", or name its encoding: --encoding windows-1252"))
+    };
+    let refuse_code_fence = || text::refuse_code_fence(&String::from_utf8_lossy(&head));
+    Ok(match format {
+        ImportFormat::Lines | ImportFormat::List => {
+            Box::new(lines::entries(open_bytes()?, limit, format == ImportFormat::List, remarks))
+        }
         ImportFormat::Csv | ImportFormat::Tsv => {
-            table::entries(&text, (format == ImportFormat::Tsv).then_some(b'\t'), remarks)?
+            let separator = (format == ImportFormat::Tsv).then_some(b'\t');
+            Box::new(table::entries(&open_text, limit, separator, remarks)?)
         }
         ImportFormat::Json | ImportFormat::Consul | ImportFormat::Etcd | ImportFormat::Object => {
-            json::entries(&text::json::decode(&bytes)?, format == ImportFormat::Object, remarks)?
+            refuse_code_fence()?;
+            let open_parts = || open_text().map(|text| Parts::new(text, limit));
+            Box::new(json::entries(&open_parts, format == ImportFormat::Object, remarks)?)
         }
-        ImportFormat::Properties => properties::entries(&text::decode(&bytes)?)?,
+        ImportFormat::Properties => {
+            refuse_code_fence()?;
+            Box::new(properties::entries(TextLines::new(open_text()?, limit)))
+        }
         ImportFormat::Env => {
-            let text = text::decode(&bytes)?;
-            let (is_named, lines) =
-                (detect::is_named_env(&args.file), Vec::from_iter(text.lines()));
-            let to_entry = |it: env::Variable<'_>| {
-                if !is_named && lines.get(it.line - 1).is_some_and(|it| reads_otherwise(it)) {
-                    let why = "this is read as an env file (--from env), where ` #` begins a comment \
-                        and a backslash stays; for Java's rules, use --from properties";
-                    remarks.doubt(it.line, why);
-                }
-                if let Some(why) = it.doubt {
-                    remarks.doubt(it.line, why);
-                }
-                Entry::new(it.line, it.name, it.value)
-            };
-            env::parse(&text, true)?.into_iter().map(to_entry).collect()
+            refuse_code_fence()?;
+            let lines = TextLines::new(open_text()?, limit);
+            Box::new(env::entries(lines, detect::is_named_env(&args.file), remarks))
         }
-    };
-    Ok(Box::new(entries.into_iter().map(Ok)))
+    })
 }
 
-/// Whether a line without quotes has another value in a properties file than in an env file.
-fn reads_otherwise(line: &str) -> bool {
-    let Some((name, value)) = env::split_assignment(line) else { return false };
-    let has_escape = ["\\:", "\\=", "\\u"].iter().any(|it| value.contains(it));
-    // In an env file, a comment is common, and a dot in a name is not.
-    !value.trim_start().starts_with(['"', '\''])
-        && (has_escape || name.contains('.') && value.contains(" #"))
+/// The first lines. If the last one is cut, and may be a record in JSON, this ends its value and the record.
+fn read_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    input.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+    let added_bytes = input.take(HEAD_LINE_BYTES_MAX).read_until(b'\n', &mut head)?;
+    let last_line = head.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    if added_bytes as u64 == HEAD_LINE_BYTES_MAX && last_line.trim_ascii().starts_with(b"{") {
+        // The cut may be within an escape of up to six bytes, or within a character.
+        let tail = head.len() - 6;
+        head.truncate(tail + head[tail..].iter().take_while(|byte| **byte != b'\\').count());
+        while head.pop_if(|byte| *byte == b'\\' || !byte.is_ascii()).is_some() {}
+        head.extend(b"\"}");
+    }
+    Ok(head)
 }

@@ -3,16 +3,17 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kv_api::text::at_line;
-use kv_api::text::json::{self, Fields};
+use kv_api::text::json::{self, FIELDS_MAX, Fields};
 use kv_api::units::parse_duration;
 use kv_client::TTL_MS_RANGE;
 use serde_json::value::RawValue;
 
 use super::CUT_EXPORT;
 use super::input::Entry;
+use super::json_parts::{Part, Parts, Value};
 use super::remarks::Remarks;
 use crate::args::ImportFormat;
-use crate::export::marks::{COUNT_FIELD, Mark, PREFIX_FIELD, PREFIX_FIELD_B64};
+use crate::export::marks::{COUNT_FIELD, PREFIX_FIELD, PREFIX_FIELD_B64};
 use crate::output::escaped;
 
 /// The fields of an item that say nothing which its copy should have.
@@ -30,57 +31,144 @@ const LIST_FIELDS: [&str; 7] = ["items", "kvs", "header", "count", "more", "next
 /// The names of a time to live, with the milliseconds of their unit. Redis has `ttl` and `pttl`.
 const TTL_FIELDS: [(&str, f64); 3] = [("ttl_ms", 1.0), ("pttl", 1.0), ("ttl", 1000.0)];
 
-/// With `is_object`, all fields are keys, whatever their names.
-pub fn entries(text: &str, is_object: bool, remarks: &Remarks) -> Result<Vec<Entry>, String> {
-    let values = json::values(text).map_err(|why| explain_cut(text, why))?;
-    let (line_of, mut entries) = (json::line_finder(text), Vec::new());
-    let is_alone = values.len() == 1 && text.trim_start().starts_with('{');
-    // Consul and etcd have an object for each key.
-    let is_foreign =
-        matches!(remarks.named_format, Some(ImportFormat::Consul | ImportFormat::Etcd));
-    let to_entry = |value: &RawValue| {
-        let line = line_of(value);
-        Fields::parse(value.get())
-            .and_then(|it| item(line, &it, true, remarks))
-            .map_err(|why| at_line(line, why))
+/// What the objects of a text stand for.
+#[derive(Clone, Copy, PartialEq)]
+enum Shape {
+    /// Each is an item, or a list of items.
+    Items,
+    /// There is only one, and it has a field `key`.
+    SingleItem,
+    /// Each field is a key.
+    Keys,
+}
+
+/// The fields of an object that were read so far.
+#[derive(Default)]
+struct Object {
+    fields: Vec<(String, Box<RawValue>)>,
+    is_list: bool,
+    /// Whether one of its items has a value that is not empty.
+    has_value: bool,
+}
+
+/// `open` reads the text from its start. With `is_object`, all fields are keys, whatever their names.
+pub fn entries<'a>(
+    open: &dyn Fn() -> Result<Parts<'a>, String>,
+    is_object: bool,
+    remarks: &'a Remarks,
+) -> Result<impl Iterator<Item = Result<Entry, String>> + use<'a>, String> {
+    let shape = match remarks.named_format {
+        _ if is_object => Shape::Keys,
+        // Consul and etcd have an object for each key.
+        Some(ImportFormat::Consul | ImportFormat::Etcd) => Shape::Items,
+        _ => shape_of(open()?)?,
     };
-    for value in values {
-        if Mark::parse(value.get().as_bytes()).is_some() {
-            let why = "an export from a backup needs one object on each line, and no --from; import it as it was printed";
-            return Err(at_line(line_of(value), why));
+    let (mut parts, mut object) = (open()?, Object::default());
+    parts.splits_lists = shape != Shape::Keys;
+    Ok(std::iter::from_fn(move || next_entry(&mut parts, &mut object, shape, remarks).transpose()))
+}
+
+/// Reads the first object, of which any field can show that it is an item or a list.
+fn shape_of(mut parts: Parts<'_>) -> Result<Shape, String> {
+    if parts.peek()? != Some(b'{') {
+        return Ok(Shape::Items);
+    }
+    let mut object = Object::default();
+    loop {
+        match parts.next_part()? {
+            Some(Part::Field(name, value)) => {
+                parts.end_record();
+                let mut telling = LIST_FIELDS.iter().chain(&["key", "key_b64"]);
+                if telling.any(|it| it.eq_ignore_ascii_case(&name))
+                    && object.fields.iter().all(|it| it.0 != name)
+                {
+                    object.fields.push((name, value.json));
+                }
+            }
+            Some(Part::Item(_)) => return Ok(Shape::Items),
+            Some(Part::End { .. }) | None => break,
         }
-        let fields = Fields::parse(value.get()).map_err(|why| at_line(line_of(value), why))?;
-        if let Some(items) = listed_items(&fields).filter(|_| !is_object) {
-            let items: Vec<Entry> = items.into_iter().map(to_entry).collect::<Result<_, _>>()?;
-            if get(&fields, "more") == Some("true") || get(&fields, "next").is_some() {
-                remarks.doubt(
-                    0,
-                    "the list says that it has only some of the keys; make it without a limit",
-                );
+    }
+    Ok(match object.as_fields() {
+        fields if parts.peek()?.is_some() || is_empty_list(&fields) => Shape::Items,
+        fields if has_key(&fields) => Shape::SingleItem,
+        _ => Shape::Keys,
+    })
+}
+
+fn next_entry(
+    parts: &mut Parts<'_>,
+    object: &mut Object,
+    shape: Shape,
+    remarks: &Remarks,
+) -> Result<Option<Entry>, String> {
+    while let Some(part) = parts.next_part()? {
+        match part {
+            Part::Field(name, value) if is_mark(&name, value.json.get()) => {
+                let why = "an export from a backup needs one object on each line, and no --from; import it as it was printed";
+                return Err(at_line(value.line, why));
             }
-            if get(&fields, "kvs").is_some() && items.iter().all(|it| it.value.is_empty()) {
-                remarks.doubt(0, "all values are empty, as from etcdctl --keys-only");
-            }
-            doubt_unread(0, &fields, LIST_FIELDS.to_vec(), remarks);
-            entries.extend(items);
-        } else if is_object || (is_alone && !is_foreign && !has_key(&fields)) {
-            for (key, value) in fields.0 {
-                let line = line_of(value);
-                let value = bytes_of(line, value.get(), remarks);
+            Part::Field(key, Value { line, json }) if shape == Shape::Keys => {
+                parts.end_record();
+                let value = bytes_of(line, json.get(), remarks);
                 let value = value.map_err(|why| at_line(line, format!("`{key}`: {why}")))?;
                 let entry = Entry::new(line, key, value);
                 entry.check_typed_key(remarks);
                 remarks.marked.borrow_mut().on_record();
-                entries.push(entry);
+                return Ok(Some(entry));
             }
-        } else {
-            if is_alone && !is_foreign {
-                check_single_item(value.get(), remarks);
+            Part::Field(_, value) if object.fields.len() == FIELDS_MAX => {
+                let why = "the item has too many fields; if each is a key, use --from object";
+                return Err(at_line(value.line, why));
             }
-            entries.push(to_entry(value)?);
+            Part::Field(name, value) => object.fields.push((name, value.json)),
+            Part::Item(Value { line, json }) => {
+                let entry = Fields::parse(json.get()).and_then(|it| item(line, &it, true, remarks));
+                let entry = entry.map_err(|why| at_line(line, why))?;
+                object.is_list = true;
+                object.has_value |= !entry.value.is_empty();
+                return Ok(Some(entry));
+            }
+            Part::End { .. } if shape == Shape::Keys => {}
+            Part::End { line } => {
+                let object = std::mem::take(object);
+                let fields = object.as_fields();
+                if object.is_list || is_empty_list(&fields) {
+                    check_list(&fields, object.has_value, remarks);
+                    continue;
+                }
+                if shape == Shape::SingleItem {
+                    check_single_item(&fields, remarks);
+                }
+                return item(line, &fields, true, remarks)
+                    .map(Some)
+                    .map_err(|it| at_line(line, it));
+            }
         }
     }
-    Ok(entries)
+    Ok(None)
+}
+
+impl Object {
+    fn as_fields(&self) -> Fields<'_> {
+        Fields(self.fields.iter().map(|(name, json)| (name.clone(), &**json)).collect())
+    }
+}
+
+/// Whether this is the field that tells a [`Mark`](crate::export::marks::Mark).
+fn is_mark(name: &str, json: &str) -> bool {
+    name == "kv_export" && ["begin", "left_out", "end"].contains(&json.trim_matches('"'))
+}
+
+fn check_list(fields: &Fields<'_>, has_value: bool, remarks: &Remarks) {
+    if get(fields, "more") == Some("true") || get(fields, "next").is_some() {
+        let why = "the list says that it has only some of the keys; make it without a limit";
+        remarks.doubt(0, why);
+    }
+    if get(fields, "kvs").is_some() && !has_value {
+        remarks.doubt(0, "all values are empty, as from etcdctl --keys-only");
+    }
+    doubt_unread(0, fields, LIST_FIELDS.to_vec(), remarks);
 }
 
 /// Adds to the error about a line that ends within a record of ours.
@@ -96,7 +184,7 @@ pub fn is_item(line: &str) -> bool {
 }
 
 /// A file with one object that has a field `key` could also mean each field as a key.
-pub fn check_single_item(json: &str, remarks: &Remarks) {
+pub fn check_single_item(Fields(fields): &Fields<'_>, remarks: &Remarks) {
     let is_of_item = |name: &str| {
         let parts =
             ["key", "value", "revision", "version", "lease", "flags", "index", "session", "b64"];
@@ -104,7 +192,7 @@ pub fn check_single_item(json: &str, remarks: &Remarks) {
             || [PREFIX_FIELD, COUNT_FIELD].contains(&name)
             || TTL_FIELDS.iter().any(|it| it.0.eq_ignore_ascii_case(name))
     };
-    if Fields::parse(json).is_ok_and(|Fields(fields)| !fields.iter().all(|it| is_of_item(&it.0))) {
+    if !fields.iter().all(|it| is_of_item(&it.0)) {
         remarks.doubt(
             0,
             "only `key` and `value` are read (--from json); --from object makes each field a key",
@@ -245,14 +333,12 @@ fn parse_ttl(
     Ok(Some((ttl_ms.ceil() as u64).max(*TTL_MS_RANGE.start())))
 }
 
-/// The items of `kv list`, `GET /kv` or `etcdctl get`.
-fn listed_items<'a>(fields: &Fields<'a>) -> Option<Vec<&'a RawValue>> {
+/// Whether this is what `kv list`, `GET /kv` or `etcdctl get` print if there are no keys.
+fn is_empty_list(fields: &Fields<'_>) -> bool {
     let is_etcd = get(fields, "header").is_some_and(|it| it.contains("\"cluster_id\""));
-    let list = get(fields, "items").or(get(fields, "kvs")).or(is_etcd.then_some("[]"))?;
-    let items: Vec<&RawValue> = serde_json::from_str(list).ok()?;
-    let is_list =
-        items.first().map_or(is_etcd || get(fields, "count").is_some(), |it| is_item(it.get()));
-    is_list.then_some(items)
+    let list = get(fields, "items").or(get(fields, "kvs")).or(is_etcd.then_some("[]"));
+    list.is_some_and(|it| serde_json::from_str::<[(); 0]>(it).is_ok())
+        && (is_etcd || get(fields, "count").is_some())
 }
 
 fn has_key(fields: &Fields<'_>) -> bool {

@@ -2,9 +2,9 @@
 
 use std::io::BufRead;
 
+use kv_api::text::bounded::Limit;
 use kv_api::text::json::{Fields, strict};
 use kv_api::text::{self, at_line, env};
-use kv_client::VALUE_BYTES_MAX;
 
 use super::input::Entry;
 use super::remarks::Remarks;
@@ -12,16 +12,14 @@ use super::{json, table};
 use crate::export::marks::Mark;
 use crate::unescape::unescape;
 
-/// In JSON, a byte takes up to six.
-pub const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_MAX + (1 << 20);
-
 /// `has_escapes` is for the output of `kv list`.
 pub fn entries(
     input: impl BufRead,
+    limit: &dyn Limit,
     has_escapes: bool,
     remarks: &Remarks,
 ) -> impl Iterator<Item = Result<Entry, String>> {
-    text::lines(input, LINE_BYTES_MAX).zip(1..).filter_map(move |(bytes, line)| {
+    text::lines(input, limit).zip(1..).filter_map(move |(bytes, line)| {
         let bytes = if has_escapes { bytes } else { bytes.map(text::without_bom) };
         if let Some(mark) = bytes.as_deref().ok().and_then(Mark::parse) {
             let why = remarks.marked.borrow_mut().on_mark(mark).err()?;
@@ -31,7 +29,7 @@ pub fn entries(
             Ok(bytes) if is_comment(&bytes) => return None,
             Ok(bytes) if !has_escapes && is_json(&bytes) => parse_json(line, &bytes, remarks),
             Ok(bytes) => parse_pair(line, &bytes, has_escapes, remarks),
-            Err(error) => Err(error.to_string()),
+            Err(error) => return Some(Err(text::read_error_at(line, error))),
         };
         Some(entry.map_err(|why| at_line(line, why)))
     })

@@ -3,9 +3,12 @@
 
 mod detect;
 mod encoded;
+mod env;
 mod input;
 mod json;
+mod json_parts;
 mod lines;
+mod lookup;
 mod marked;
 pub mod present;
 mod preview;
@@ -17,6 +20,7 @@ mod source;
 mod table;
 #[cfg(test)]
 mod tests;
+mod text_lines;
 mod tree;
 mod writer;
 
@@ -38,6 +42,7 @@ use crate::exit::CliError;
 use crate::output::{count_with_names, count_with_noun, escaped};
 use crate::session::Session;
 use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
+use crate::value_limit::ValueLimit;
 use crate::{confirm, terminal};
 
 /// What is said about a file that ends within a record.
@@ -50,7 +55,8 @@ pub async fn import(session: &Session, args: ImportArgs) -> Result<(), CliError>
     }
     let (path, prefix) =
         (Path::new(&args.file), session.bytes(args.prefix.as_deref().unwrap_or_default())?);
-    let source = Source::open(&args.file).map_err(|it| CliError::file(path, it))?;
+    let source = Source::open(&args.file, |input| ValueLimit::of_servers(&session.client, input));
+    let source = source.map_err(|it| CliError::file(path, it))?;
     let mut replacement = None;
     if let Some(prefix) = replaced_prefix {
         let existing = list_user_keys(&session.client, &prefix).await?;

@@ -10,7 +10,7 @@ use kv_service::call::room::Size;
 use crate::args::ExpiryArgs;
 use crate::expiring::ENDED;
 
-const CONCURRENT_READS: usize = 16;
+pub const CONCURRENT_READS: usize = 16;
 
 /// What each key gets, or `None` to delete it.
 pub type Changes = BTreeMap<Bytes, Option<Put>>;
@@ -32,7 +32,7 @@ pub enum Spared {
 pub struct Present {
     pub revision: u64,
     pub lease: u64,
-    /// Of the key, or of its lease.
+    /// Of the key, or of its lease. It is [`ENDED`] if the read does not show how long it is.
     pub ttl_ms: Option<u64>,
     pub value_bytes: u64,
     pub has_new_value: bool,

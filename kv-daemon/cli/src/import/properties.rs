@@ -4,30 +4,36 @@
 use kv_api::text::at_line;
 
 use super::input::Entry;
+use super::text_lines::{TextLines, bare};
 
 const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
 
-pub fn entries(text: &str) -> Result<Vec<Entry>, String> {
-    let text = text.replace("\r\n", "\n");
-    let lines = text.split(['\n', '\r']).map(|it| it.trim_start_matches(BLANKS));
-    let (mut entries, mut lines) = (Vec::new(), lines.zip(1..));
-    while let Some((mut part, line)) = lines.next() {
-        if part.is_empty() || part.starts_with(['#', '!']) {
+pub fn entries(mut lines: TextLines<'_>) -> impl Iterator<Item = Result<Entry, String>> {
+    std::iter::from_fn(move || next_entry(&mut lines).transpose())
+}
+
+fn next_entry(lines: &mut TextLines<'_>) -> Result<Option<Entry>, String> {
+    while let Some((line, mut text)) = lines.begin_record()? {
+        if bare(&text).trim_start_matches(BLANKS).starts_with(['#', '!']) {
             continue;
         }
         let mut joined = String::new();
-        while (part.len() - part.trim_end_matches('\\').len()) % 2 == 1 {
-            joined += &part[..part.len() - 1];
-            part = lines.next().map_or("", |it| it.0);
+        loop {
+            let part = bare(&text).trim_start_matches(BLANKS);
+            let is_continued = (part.len() - part.trim_end_matches('\\').len()) % 2 == 1;
+            joined += &part[..part.len() - usize::from(is_continued)];
+            if !is_continued {
+                break;
+            }
+            text = lines.continue_record()?.unwrap_or_default();
         }
-        joined += part;
         if !joined.is_empty() {
             let (key, value) = split(&joined);
             let unescape = |text| unescape(text).map_err(|why| at_line(line, why));
-            entries.push(Entry::new(line, unescape(key)?, unescape(value)?));
+            return Ok(Some(Entry::new(line, unescape(key)?, unescape(value)?)));
         }
     }
-    Ok(entries)
+    Ok(None)
 }
 
 /// The key ends at the first `=`, `:` or blank that is not escaped.
@@ -45,7 +51,8 @@ fn split(line: &str) -> (&str, &str) {
 
 fn unescape(text: &str) -> Result<String, &'static str> {
     // Two escapes may be the halves of one character.
-    let (mut units, mut chars) = (Vec::new(), text.chars());
+    let (mut unescaped, mut units, mut chars) =
+        (String::with_capacity(text.len()), Vec::new(), text.chars());
     while let Some(c) = chars.next() {
         let c = match (c == '\\').then(|| chars.next()).flatten() {
             None => c,
@@ -63,14 +70,31 @@ fn unescape(text: &str) -> Result<String, &'static str> {
             }
             Some(other) => other,
         };
-        units.extend_from_slice(c.encode_utf16(&mut [0; 2]));
+        move_units(&mut units, &mut unescaped)?;
+        unescaped.push(c);
     }
-    String::from_utf16(&units).map_err(|_| "a `\\u` escape is only half of a character")
+    move_units(&mut units, &mut unescaped).map(|()| unescaped)
+}
+
+fn move_units(units: &mut Vec<u16>, text: &mut String) -> Result<(), &'static str> {
+    for c in char::decode_utf16(units.drain(..)) {
+        text.push(c.map_err(|_| "a `\\u` escape is only half of a character")?);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use encoding_rs::UTF_8;
+    use kv_api::text::Decoded;
+    use kv_api::text::bounded::SETTINGS;
+
     use super::*;
+
+    fn entries(text: &str) -> Result<Vec<Entry>, String> {
+        super::entries(TextLines::new(Decoded::new(text.as_bytes(), UTF_8, ""), &SETTINGS))
+            .collect()
+    }
 
     #[test]
     fn a_file_is_read_as_java_reads_it() {

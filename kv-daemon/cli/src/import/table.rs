@@ -1,12 +1,22 @@
 //! Reads CSV and TSV as spreadsheets save them.
 
-use kv_api::text::{BOM, at_line, is_blank, line_at};
+use std::io::Read;
+
+use kv_api::text::bounded::Limit;
+use kv_api::text::{BOM, Decoded, at_line, is_blank};
 
 use super::CUT_EXPORT;
 use super::input::Entry;
 use super::remarks::Remarks;
+use super::text_lines::TextLines;
 use crate::spreadsheet;
 
+/// The separator is recognized from this many bytes.
+const HEAD_BYTES: u64 = 1 << 20;
+/// The most that spreadsheets have. An empty cell costs many times its text.
+const COLUMNS_MAX: usize = 16_384;
+const BAD_QUOTE: &str =
+    "a quote is not closed, or text follows it; inside quotes, write \" as \"\"";
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// A header is looked for down to this row.
 pub const HEADER_ROW_MAX: usize = 20;
@@ -24,8 +34,10 @@ pub struct Columns {
 impl Columns {
     /// `None` if these cells are not a header.
     pub fn of<'a>(cells: impl Iterator<Item = &'a str>) -> Option<Columns> {
-        let names: Vec<&str> =
-            cells.map(|it| it.trim_matches(|c| c == '"' || is_blank(c))).collect();
+        let names: Vec<&str> = cells
+            .take(COLUMNS_MAX)
+            .map(|it| it.trim_matches(|c| c == '"' || is_blank(c)))
+            .collect();
         let find = |name: &str| names.iter().position(|it| it.eq_ignore_ascii_case(name));
         Some(Columns {
             key: ["key", "keys", "name", "setting", "variable"].into_iter().find_map(find)?,
@@ -36,43 +48,60 @@ impl Columns {
     }
 }
 
-pub fn entries(text: &str, separator: Option<u8>, remarks: &Remarks) -> Result<Vec<Entry>, String> {
-    // The parser would skip a second mark, and so shift the cells against the text.
-    let text = text.trim_start_matches(BOM);
-    let declared = declared_separator(text);
-    let text = if declared.is_some() { &text["sep=,".len()..] } else { text };
-    let separator = declared.or(separator).or_else(|| separator_of_header(text));
-    let separator = separator.unwrap_or_else(|| first_separator(text));
-    let rows = rows(text, separator)?;
-    let header = rows
-        .iter()
-        .take(HEADER_ROW_MAX)
-        .enumerate()
-        .find_map(|(at, row)| Some((at, row.as_header()?)));
-    let (columns, rows) = match header {
-        Some((at, columns)) => {
-            if !rows[..at].iter().all(Row::begins_like_comment) {
-                return Err(at_line(
-                    rows[at].line,
-                    "this header must be the first row; remove the rows above it",
-                ));
+/// `open` reads the text from its start.
+pub fn entries<'a>(
+    open: &dyn Fn() -> Result<Decoded<'a>, String>,
+    limit: &'a dyn Limit,
+    separator: Option<u8>,
+    remarks: &'a Remarks,
+) -> Result<impl Iterator<Item = Result<Entry, String>> + use<'a>, String> {
+    let mut head = Vec::new();
+    open()?.take(HEAD_BYTES).read_to_end(&mut head).map_err(|error| error.to_string())?;
+    let head = String::from_utf8_lossy(&head);
+    let head = head.trim_start_matches(BOM);
+    let declared = declared_separator(head);
+    let separator = declared.or(separator).or_else(|| separator_of_header(head));
+    let separator = separator.unwrap_or_else(|| first_separator(head));
+    let open_rows = || -> Result<_, String> {
+        let mut lines = TextLines::new(open()?, limit);
+        if declared.is_some() {
+            lines.begin_record()?;
+        }
+        Ok(std::iter::from_fn(move || next_row(&mut lines, separator).transpose()))
+    };
+    let (columns, skipped_count) = find_header(open_rows()?, separator, remarks)?;
+    Ok(open_rows()?.skip(skipped_count).map(move |row| {
+        row.and_then(|row| row.to_entry(columns, remarks).map_err(|why| at_line(row.line, why)))
+    }))
+}
+
+/// The columns, and the number of rows above the first key.
+fn find_header(
+    rows: impl Iterator<Item = Result<Row, String>>,
+    separator: u8,
+    remarks: &Remarks,
+) -> Result<(Columns, usize), String> {
+    let (mut first_line, mut are_comments) = (None, true);
+    for (row, count) in rows.take(HEADER_ROW_MAX).zip(1..) {
+        let row = row?;
+        if let Some(columns) = row.as_header() {
+            if !are_comments {
+                let why = "this header must be the first row; remove the rows above it";
+                return Err(at_line(row.line, why));
             }
             if 2 + usize::from(columns.encoding.is_some()) < columns.count {
-                remarks
-                    .doubt(rows[at].line, "only the columns of the key and the value are imported");
+                remarks.doubt(row.line, "only the columns of the key and the value are imported");
             }
-            (columns, &rows[at + 1..])
+            return Ok((columns, count));
         }
-        None => {
-            if let Some(first) = rows.first().filter(|_| separator != b'\t') {
-                remarks.doubt(first.line, "this is not the header `key,value`, so it is taken as a key and its value (--from csv)");
-            }
-            (Columns { key: 0, value: 1, encoding: None, count: 2 }, &rows[..])
-        }
-    };
-    rows.iter()
-        .map(|row| row.to_entry(columns, remarks).map_err(|why| at_line(row.line, why)))
-        .collect()
+        are_comments &= row.begins_like_comment();
+        first_line.get_or_insert(row.line);
+    }
+    if let Some(line) = first_line.filter(|_| separator != b'\t') {
+        let why = "this is not the header `key,value`, so it is taken as a key and its value (--from csv)";
+        remarks.doubt(line, why);
+    }
+    Ok((Columns { key: 0, value: 1, encoding: None, count: 2 }, 0))
 }
 
 /// The separator of a first line like `sep=;`, which Excel understands.
@@ -112,38 +141,68 @@ struct Cell {
     is_quoted: bool,
 }
 
-/// The rows that are neither empty nor comments.
-fn rows(text: &str, separator: u8) -> Result<Vec<Row>, String> {
-    let mut builder = csv::ReaderBuilder::new();
-    let reader =
-        builder.delimiter(separator).has_headers(false).flexible(true).from_reader(text.as_bytes());
-    let (mut rows, mut line, mut previous) = (Vec::new(), 1, text);
-    for record in reader.into_records() {
-        let record = record.map_err(|error| error.to_string())?;
-        let offset = record.position().map_or(0, |it| it.byte() as usize);
-        let mut rest = text[offset..].trim_start_matches(['\r', '\n']);
-        line += line_at(previous.as_bytes(), previous.len() - rest.len()) - 1;
-        previous = rest;
-        // The parser accepts any quoting, so that one stray quote would swallow all later rows.
-        // Each cell must stand in the text as a spreadsheet would have written it.
+/// The next row that is neither empty nor a comment. Each cell must stand in the text as a spreadsheet
+/// would have written it. The crate `csv` accepts any quoting, so that one stray quote swallows all later
+/// rows, and it has no limit for a row.
+fn next_row(lines: &mut TextLines<'_>, separator: u8) -> Result<Option<Row>, String> {
+    while let Some((line, mut text)) = lines.begin_record()? {
         let mut row = Row { line, cells: Vec::new() };
-        for cell in &record {
-            let is_quoted = rest.starts_with('"');
-            let written =
-                if is_quoted { &format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell };
-            let why = "a quote is not closed, or text follows it; inside quotes, write \" as \"\"";
-            let is_cut = is_quoted && written[..written.len() - 1] == *rest && !rest.contains('\n');
-            let why = || if is_cut { format!("{why}; {CUT_EXPORT}") } else { why.to_owned() };
-            rest = rest.strip_prefix(written).ok_or_else(|| at_line(line, why()))?;
-            rest = rest.strip_prefix(char::from(separator)).unwrap_or(rest);
-            row.cells.push(Cell { text: cell.to_owned(), is_quoted });
+        let mut at = if line == 1 { text.len() - text.trim_start_matches(BOM).len() } else { 0 };
+        loop {
+            if row.cells.len() == COLUMNS_MAX {
+                return Err(at_line(line, format!("the row has more than {COLUMNS_MAX} columns")));
+            }
+            let is_quoted = text[at..].starts_with('"');
+            let cell = if is_quoted {
+                quoted_cell(lines, line, &mut text, &mut at)?
+            } else {
+                let cell = text[at..].split([char::from(separator), '\r', '\n']).next();
+                at += cell.map_or(0, str::len);
+                cell.unwrap_or_default().to_owned()
+            };
+            row.cells.push(Cell { text: cell, is_quoted });
+            match text.as_bytes().get(at) {
+                None | Some(b'\r' | b'\n') => break,
+                Some(byte) if *byte == separator => at += 1,
+                Some(_) => return Err(at_line(line, BAD_QUOTE)),
+            }
         }
         let is_comment = row.cells.len() == 1 && row.begins_like_comment();
         if !is_comment && row.has_text_from(0) {
-            rows.push(row);
+            return Ok(Some(row));
         }
     }
-    Ok(rows)
+    Ok(None)
+}
+
+/// Reads the cell whose quote is at `text[at]`, and moves both to its end, which may be in a later line.
+fn quoted_cell(
+    lines: &mut TextLines<'_>,
+    line: usize,
+    text: &mut String,
+    at: &mut usize,
+) -> Result<String, String> {
+    let mut cell = String::new();
+    *at += 1;
+    loop {
+        let Some((part, rest)) = text[*at..].split_once('"') else {
+            cell += &text[*at..];
+            let next = lines.continue_record()?;
+            *text = next.ok_or_else(|| match cell.contains('\n') {
+                true => at_line(line, BAD_QUOTE),
+                false => at_line(line, format!("{BAD_QUOTE}; {CUT_EXPORT}")),
+            })?;
+            *at = 0;
+            continue;
+        };
+        cell += part;
+        *at += part.len() + 1;
+        if !rest.starts_with('"') {
+            return Ok(cell);
+        }
+        cell.push('"');
+        *at += 1;
+    }
 }
 
 impl Row {

@@ -6,16 +6,31 @@ use kv_client::Expiry;
 use super::*;
 use crate::spreadsheet;
 
-/// The keys as `key=value|...`, and the remarks if one is a doubt. `arguments` begins with a file name.
-fn read(arguments: &str, content: &[u8]) -> Result<(String, String), String> {
+/// `arguments` begins with a file name. The servers take values of 1 KiB.
+fn with_items<T>(
+    arguments: &str,
+    content: &[u8],
+    use_items: impl FnOnce(&mut Items<'_>, &Remarks) -> Result<T, String>,
+) -> Result<T, String> {
     let dir = tempfile::tempdir().unwrap();
     let mut args = ImportArgs::parse_from(["import"].into_iter().chain(arguments.split(' ')));
     args.file = dir.path().join(&args.file).display().to_string();
     std::fs::write(&args.file, content).unwrap();
     let remarks = Remarks::new(args.from);
-    let source = Source::open(&args.file).unwrap();
-    let items: Vec<input::Item> =
-        input::items(&source, &args, b"", &remarks)?.collect::<Result<_, _>>()?;
+    let source = Source::open(&args.file, |input| ValueLimit::fixed(input, 1 << 10)).unwrap();
+    let mut items: Items<'_> = Box::new(input::items(&source, &args, b"", &remarks)?);
+    use_items(&mut items, &remarks)
+}
+
+type Items<'a> = Box<dyn Iterator<Item = Result<input::Item, String>> + 'a>;
+
+/// The keys as `key=value|...`, and the remarks if one is a doubt.
+fn read(arguments: &str, content: &[u8]) -> Result<(String, String), String> {
+    with_items(arguments, content, describe)
+}
+
+fn describe(items: &mut Items<'_>, remarks: &Remarks) -> Result<(String, String), String> {
+    let items: Vec<input::Item> = items.collect::<Result<_, _>>()?;
     let pair = |it: &input::Item| {
         let ttl = match it.expiry {
             Expiry::After { ttl_ms } => format!(" for {ttl_ms}"),
@@ -163,7 +178,7 @@ fn a_refusal_names_the_line_and_the_cause() {
     }
     // The crate for comments has other code for long texts.
     let pairs = "\"a\": \"//\", // one\n".repeat(40);
-    for (middle, expected) in [("b/c", "line 42: a /"), ("/* b", "never closed")] {
+    for (middle, expected) in [("\"b\": b/c", "line 42: a /"), ("/* b", "never closed")] {
         let error = read("f", format!("{{\n{pairs}{middle}\n{pairs}}}").as_bytes()).unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
@@ -199,4 +214,105 @@ proptest::proptest! {
 #[test]
 fn a_binary_key_may_begin_like_a_mark() {
     assert_eq!(read("f --from lines", b"\xff\xfek\tv\n").unwrap().0, "\u{fffd}\u{fffd}k=v");
+}
+
+/// The arguments, the start of a file, and what stands before and after the value of a record.
+const FORMATS: [(&str, &str, &str, &str); 8] = [
+    ("f --from lines", "", "k\t", "\n"),
+    ("f --from lines --encoding cp1252", "", "k\t", "\n"),
+    ("f --from csv", "key,value\n", "k,\"", "\"\n"),
+    ("f --from env", "", "k='", "'\n"),
+    ("f --from properties", "", "k=", "\n"),
+    ("f --from json", "[", r#"{"key":"k","value":""#, r#""},"#),
+    ("f --from json", r#"{"items":["#, r#"{"key":"k","value":""#, r#""},"#),
+    ("f --from object", "{", r#""k":""#, r#"","#),
+];
+
+/// The number of items before the first error, and that error.
+fn count_until_error(arguments: &str, content: &str) -> (usize, String) {
+    with_items(arguments, content.as_bytes(), |items, _| {
+        let mut count = 0;
+        let error = items.find_map(|it| it.inspect(|_| count += 1).err());
+        Ok((count, error.unwrap_or_default()))
+    })
+    .unwrap_or_else(|why| (0, why))
+}
+
+/// Regression: all formats but lines were read into memory, where short rows took twenty times their size.
+#[test]
+fn each_format_gives_its_keys_before_the_rest_of_the_file_is_read() {
+    for (arguments, start, before, after) in FORMATS {
+        let records = format!("{before}{}{after}", "v".repeat(40_000)).repeat(30);
+        let (count, error) = count_until_error(arguments, &format!("{start}{records}\0"));
+        assert!(29 <= count && !error.is_empty(), "{arguments}: {count} {error}");
+    }
+}
+
+#[test]
+fn a_record_is_limited_in_each_format_also_if_it_has_many_lines() {
+    let (value, lines) =
+        ("v".repeat(4200 << 10), format!("{}\\\n", "v".repeat(100 << 10)).repeat(42));
+    for (arguments, start, before, _) in &FORMATS[1..] {
+        let has_lines = ["csv", "env", "properties"].iter().any(|it| arguments.ends_with(it));
+        let value = if has_lines { &lines } else { &value };
+        let (_, error) = count_until_error(arguments, &format!("{start}{before}{value}"));
+        assert!(error.contains("record is larger than 4098KiB"), "{arguments}: {error}");
+    }
+}
+
+#[test]
+fn empty_cells_and_fields_are_limited_too() {
+    let error = read("f.csv", ",".repeat(20_000).as_bytes()).unwrap_err();
+    assert!(error.contains("line 1: the row has more than 16384 columns"), "{error}");
+    let line = format!(r#"{{"key":"k"{}}}"#, r#","":0"#.repeat(100_000));
+    let error = read("f --from lines", line.as_bytes()).unwrap_err();
+    assert!(error.contains("more than 100000 fields"), "{error}");
+}
+
+#[test]
+fn lines_are_recognized_if_the_first_is_cut_within_an_escape() {
+    for shift in ["", "v", "vvv"] {
+        let value = shift.to_owned() + &r"\u0001".repeat(180_000);
+        let content = format!("{{\"key\":\"a\",\"value\":\"{value}\"}}\nb\t2\n");
+        assert_eq!(count_until_error("f", &content), (2, String::new()));
+    }
+}
+
+#[test]
+fn json_is_cut_only_between_its_values() {
+    for (content, expected) in [
+        (
+            "{\"a\":\"}\\\",\\\\\",\"b\":[1,/*]*/{\"c\":\"]\"}]}",
+            Ok("a=}\",\\|b=[1,     {\"c\":\"]\"}]"),
+        ),
+        ("{\"items\":[ {\"a\":1},2],\"kvs\":[]}", Ok("items=[ {\"a\":1},2]|kvs=[]")),
+        ("{\"a\":1// c\r,# d\r\"b\":true/**/}", Ok("a=1|b=true")),
+        ("{\n\"count\":0,\"items\":[ ]}", Ok("")),
+        ("[]\n\u{feff}[{\"key\":\"a\",\"value\":\"1\"},]", Ok("a=1")),
+        ("{\n\"value\":\"1\",\n\"key\":\"a\"}", Ok("a=1")),
+        ("{\r\n\"a\":1\r\n \"b\":2}", Err("line 3: invalid JSON at column 2: expected `,` or `}`")),
+        ("{\n\"a\":1, \"b\":[tru]}", Err("line 2: invalid JSON at column 16")),
+        ("{\n\"a\":\"1,\n\"b\":2}", Err("control character")),
+        ("[{\"key\":\"a\",\"value\":\"1\"},\n", Err("line 2: invalid JSON at column 1: EOF")),
+        ("{\"items\":[{\"key\":\"a\",\"val", Err("the export was cut")),
+        ("[\n[]]", Err("line 2: expected a JSON object")),
+        ("{\n\"kv_export\":\"end\",\"lines\":0}", Err("an export from a backup")),
+        (" // nothing", Err("it is empty")),
+    ] {
+        match (read("f --from json", content.as_bytes()), expected) {
+            (Err(error), Err(cause)) => assert!(error.contains(cause), "{content}: {error}"),
+            (found, _) => assert_eq!(found.map(|it| it.0).as_deref().ok(), Some(expected.unwrap())),
+        }
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_table_is_read_as_the_crate_csv_writes_it(values in proptest::collection::vec("[aö,;\"\r\n]{0,6}", 1..5)) {
+        let mut writer = csv::Writer::from_writer(b"key,value\n".to_vec());
+        values.iter().for_each(|it| writer.write_record(["k", it]).unwrap());
+        let expected = Vec::from_iter(values.iter().map(|it| format!("k={it}"))).join("|");
+        let found = read("f --from csv", &writer.into_inner().unwrap());
+        proptest::prop_assert_eq!(found, Ok((expected, String::new())));
+    }
 }

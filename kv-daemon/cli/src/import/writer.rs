@@ -10,11 +10,12 @@ use kv_client::transaction::{Command, Compare, Operation, OperationResult, Recor
 use kv_client::{Client, Error, Expiry, KeyRange, Protocol, ReadLevel, Settings};
 use kv_service::call::room::{Effect, Size};
 
+use super::lookup::Lookup;
 use super::present::{self, Changes, Present, Put, Spared};
 use super::preview::{Change, Preview};
 use crate::args::{ExpiryArgs, ImportArgs};
 use crate::batch::{self, Batch, compare, put_operations, write_if};
-use crate::delete::require_right_to_write;
+use crate::delete::{WritableKeys, require_right_to_write};
 use crate::exit::CliError;
 use crate::output::{NAMED_KEYS_MAX, count_with_names, count_with_noun, escaped};
 use crate::room::{self, Room};
@@ -46,6 +47,9 @@ pub struct Writer<'a> {
     /// In a dry run, this gets the batches.
     pub preview: Option<Preview>,
     room: Room,
+    lookup: Lookup,
+    /// Read by the first batch of a dry run.
+    writable: Option<WritableKeys>,
     /// Whether the batches count on earlier deletes, which a dry run has not made.
     is_ordered: bool,
     /// Whether the levels of the clusters have been checked.
@@ -86,6 +90,8 @@ impl<'a> Writer<'a> {
             spared,
             batch,
             room: Room::default(),
+            lookup: Lookup::default(),
+            writable: None,
             is_ordered: false,
             has_guard: false,
             written: 0,
@@ -380,8 +386,11 @@ impl<'a> Writer<'a> {
     async fn rehearse(&mut self, changes: Vec<Change>) -> Result<Option<Refused>, CliError> {
         let session = self.session;
         self.require_guard(&changes).await?;
-        require_right_to_write(session, "write", changes.iter().map(|it| KeyRange::of_key(&it.0)))
-            .await?;
+        let writable = match &self.writable {
+            Some(writable) => writable,
+            None => self.writable.insert(WritableKeys::read(session).await),
+        };
+        writable.require("write", changes.iter().map(|it| KeyRange::of_key(&it.0)))?;
         let puts =
             changes.iter().filter(|it| it.1.is_some()).map(|it| (it.0.clone(), it.1.clone()));
         let puts = self.operations(&puts.collect(), &BTreeMap::new());
@@ -426,7 +435,8 @@ impl<'a> Writer<'a> {
         changes: Changes,
         level: ReadLevel,
     ) -> Result<Vec<Change>, Error> {
-        let (found, mut kept) = (present::read(&self.client, &changes, level).await?, Vec::new());
+        let found = self.lookup.read(&self.client, self.map.as_ref(), &changes, level).await?;
+        let mut kept = Vec::new();
         for ((key, value), present) in changes.into_iter().zip(found) {
             if present.as_ref().is_some_and(|it| self.spared.includes(it, value.is_none())) {
                 self.count_spared(&key);

@@ -39,7 +39,7 @@ use crate::args::{DestTlsArgs, MirrorArgs};
 use crate::batch::write_if;
 use crate::exit::CliError;
 use crate::rights::quota;
-use crate::session::{Session, read_tls};
+use crate::session::{Session, read_given_tls};
 use crate::terminal::print_message;
 use crate::{confirm, suggest};
 
@@ -88,8 +88,7 @@ pub async fn mirror(session: &Session, args: MirrorArgs) -> Result<(), CliError>
     // The source's token is never used here, because the target could use that token to access the
     // source.
     settings.token = args.dest_token;
-    let tls = args.tls.clone();
-    settings.tls = read_tls(tls.dest_ca, tls.dest_cert, tls.dest_cert_key)?;
+    settings.tls = read_given_tls(args.tls.files())?;
     let (prefix, target) = (session.bytes(&args.prefix)?, Remote::connect(settings, true).await?);
     target.require_one_store().await?;
     let source = Remote::connect(session.client.settings().clone(), false).await;

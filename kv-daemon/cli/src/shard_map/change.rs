@@ -112,7 +112,7 @@ pub async fn cancel(session: &Session, options: &ChangeOptions) -> Result<(), Cl
 /// `kv carp apply`: installs a shard map from a file.
 pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> {
     let before = session.client.shard_map().await?;
-    let after = super::read_map_file(&args.file, before.as_ref())?;
+    let after = super::read_map_file("carp apply", &args.file, before.as_ref())?;
     let make_change = async || {
         let installed = session.client.set_shard_map(&after).await?;
         // Clusters normally fetch a new map from each other. But before the first map they do not

@@ -22,6 +22,7 @@ use std::path::Path;
 
 use carp::{Change, ClusterName, Member, PlanError, ShardMap};
 use kv_api::json::shard_map::warnings_about;
+use kv_api::text::{bounded, json};
 use kv_client::ServerUrl;
 
 use crate::args::{CarpCommand, ChangeCommand};
@@ -71,7 +72,7 @@ pub async fn run(session: &Session, command: CarpCommand) -> Result<(), CliError
 /// Reads the shard map from a file, or fetches it from the servers.
 async fn load_map(session: &Session, file: Option<&Path>) -> Result<ShardMap, CliError> {
     if let Some(path) = file {
-        return read_map_file(path, None);
+        return read_map_file("--map", path, None);
     }
     let no_map_message =
         "there is no shard map: the servers are a single cluster, which owns every key";
@@ -80,11 +81,15 @@ async fn load_map(session: &Session, file: Option<&Path>) -> Result<ShardMap, Cl
 
 /// Reads a shard map from a file; `-` is standard input. If the file lists only members, this
 /// function assigns the slots to them. As many slots as possible then keep the owner that they have
-/// in `current_map`.
-pub fn read_map_file(path: &Path, current_map: Option<&ShardMap>) -> Result<ShardMap, CliError> {
+/// in `current_map`. `argument` is the flag or command that names the file.
+pub fn read_map_file(
+    argument: &str,
+    path: &Path,
+    current_map: Option<&ShardMap>,
+) -> Result<ShardMap, CliError> {
     let file = if path.as_os_str() == "-" { Path::new("/dev/stdin") } else { path };
-    let text = std::fs::File::open(file).and_then(kv_api::text::json::read);
-    let text = text.map_err(|error| CliError::file(path, error))?.into_bytes();
+    let text = std::fs::File::open(file).and_then(|it| json::read(it, &bounded::SHARD_MAP));
+    let text = text.map_err(|error| CliError::flag(argument, path, error))?.into_bytes();
     let map = match current_map {
         Some(current_map) => current_map.update_from_json(&text),
         None => ShardMap::create_from_json(&text),

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use kv_api::text::bounded::SETTINGS;
 use kv_api::text::json::{self, Fields};
 use kv_api::text::{self, at_line, env, is_blank};
 use kv_service::etcd_flags::flag_of_variable;
@@ -21,7 +22,7 @@ pub struct Setting {
 /// Reads a JSON object whose keys are flag names:
 /// `{"id": "node1", "port": 8001, "peers": ["localhost:8002"]}`.
 pub fn read_json(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>, String> {
-    let text = json::read(file).map_err(|error| error.to_string())?;
+    let text = json::read(file, &SETTINGS).map_err(|error| error.to_string())?;
     let expected = r#"expected one JSON object, like {"port": 8001}; NAME=VALUE needs --env-file"#;
     if !text.trim_start().starts_with('{') || json::values(&text)?.len() != 1 {
         return Err(expected.to_owned());
@@ -57,7 +58,7 @@ pub const LOG_VARIABLE: &str = "RUST_LOG";
 
 /// Reads the variables whose names begin with `KV_`, `RUST_LOG`, and those of etcd. The file may serve other programs too.
 pub fn read_env(file: File, warnings: &mut Vec<String>) -> Result<Vec<Setting>, String> {
-    let text = text::read(file).map_err(|error| error.to_string())?;
+    let text = text::read(file, &SETTINGS).map_err(|error| error.to_string())?;
     if text.trim_start().starts_with('{') {
         return Err("this is JSON, which needs --config-path".to_owned());
     }

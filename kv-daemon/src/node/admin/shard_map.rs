@@ -108,10 +108,10 @@ async fn read_map(
     file: &[u8],
 ) -> Result<(ClusterName, Bytes, ShardMap), AdminError> {
     let file = file.to_vec();
-    let json = compute(move || kv_api::text::json::read(&file[..]))
+    let json = compute(move || kv_api::text::json::decode(&file))
         .await?
         .map(Bytes::from)
-        .map_err(|why| explain_map_error(ShardMapError::InvalidJson(why.to_string())))?;
+        .map_err(|why| explain_map_error(ShardMapError::InvalidJson(why)))?;
     let no_name = "This cluster has no name yet: start its nodes with --cluster-name.";
     let cluster = admin.node.cluster_name().ok_or_else(|| map_refused_failure(no_name.into()))?;
     let ownership = admin.raft.store.ownership();

@@ -294,6 +294,7 @@ pub fn cluster_status(node: &KvNode, raft: &RunningRaft) -> ClusterReport {
         version: VERSION.to_owned(),
         level: raft.store.cluster_level(),
         max_level: raft.handle.level_mark().report().level_max(),
+        value_bytes_max: Some(node.value_bytes_max),
         quorum,
         failure_tolerance: failure_tolerance(&core.membership, &members)
             .filter(|_| status.is_leader()),
