@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use kv_api::text::{parse_bool, without_secrets};
 use kv_cli::from_etcd;
 use kv_service::etcd_flags;
-use rustix::process::{getegid, geteuid};
+
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Config, Flags, etcd, file as config_file};
@@ -50,7 +50,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
     let expanded = match config_file::expand_arguments(arguments) {
         Ok(expanded) => expanded,
         Err(why) => {
-            log_lines::print_error(&with_user_if_denied(format!("error: {why}")));
+            log_lines::print_error(&format!("error: {why}"));
             return 2;
         }
     };
@@ -84,7 +84,7 @@ fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -
             if exit.code == 2 {
                 exit.message = without_secrets(&exit.message) + &expanded.origins_in(&exit.message);
             }
-            exit.message = with_user_if_denied(exit.message);
+
             if log::log_enabled!(log::Level::Error) {
                 log::error!("{}", exit.message);
             } else {
@@ -119,16 +119,6 @@ fn conflicts_with_restore(error: &clap::Error) -> bool {
     let is_restore = |kind| matches!(error.get(kind), Some(ContextValue::String(it)) if it.starts_with("--restore <"));
     error.kind() == ErrorKind::ArgumentConflict
         && (is_restore(ContextKind::InvalidArg) || is_restore(ContextKind::PriorArg))
-}
-
-/// In a container or a service, the node has another user than the person who made its files.
-fn with_user_if_denied(message: String) -> String {
-    if !message.contains("Permission denied") {
-        return message;
-    }
-    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
-    let cause = message.trim_end_matches('.');
-    format!("{cause}. This node runs as user {user} and group {group}")
 }
 
 /// Runs `kv`. Unless the user names a server, `kv` connects to `default_port` on this machine.

@@ -73,6 +73,7 @@ mod budget;
 mod classify;
 mod cluster_ids;
 mod connect;
+mod denied;
 mod detour;
 mod discovery;
 mod download;
@@ -406,6 +407,10 @@ pub mod internal {
 
     pub mod connect {
         pub use crate::connect::*;
+    }
+
+    pub mod denied {
+        pub use crate::denied::*;
     }
 
     pub mod pem {

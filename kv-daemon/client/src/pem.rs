@@ -1,9 +1,9 @@
 //! Reads PEM files, also indented ones. A message quotes nothing of a file, so it never includes an
 //! error of rustls's reader.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use crate::denied::open_file;
 use kv_api::text::bounded::{PEM, read_bytes};
 use kv_api::text::{self, is_blank};
 use rustls::pki_types::pem::{Error, PemObject};
@@ -74,7 +74,7 @@ pub fn with_flag<'a>(
 }
 
 fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
-    let bytes = File::open(path).and_then(|file| read_bytes(file, &PEM));
+    let bytes = open_file(path).and_then(|file| read_bytes(file, &PEM));
     let parsed = bytes.map_err(|error| error.to_string()).and_then(|bytes| {
         let text = text::decode(&bytes)
             .map_err(|why| why + ". Convert DER or PKCS #12 to PEM with openssl")?;

@@ -1,12 +1,12 @@
 //! Opens data directories. Their files are encrypted if `--encryption-key-file` is given.
 
-use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use kv_api::text::bounded::{ENCRYPTION_KEY, FileLimit, read_bytes};
+use kv_client::internal::denied::open_file;
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::internal::open_file_disk;
 use raft_core::storage::disk::{Disk, FileDisk};
@@ -79,7 +79,7 @@ impl DataDirOpener {
 /// Earlier releases took a key of any size, and a key cannot be changed. So one that may be in use is
 /// read whole, unless it is a device without an end.
 fn read_key(path: &Path, may_be_in_use: bool) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
+    let mut file = open_file(path)?;
     if !may_be_in_use || file.metadata()?.file_type().is_char_device() {
         return read_bytes(file, &ENCRYPTION_KEY);
     }
@@ -116,7 +116,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (key, dirs) = (root.path().join("key"), [root.path().join("data")]);
         let size = ENCRYPTION_KEY.bytes_max + 1;
-        File::create(&key).unwrap().set_len(size).unwrap();
+        std::fs::File::create(&key).unwrap().set_len(size).unwrap();
         let read =
             |key: &Path| DataDirOpener::new(Some(key), &dirs).map(|it| it.secret.unwrap().len());
         let error = read(&key).unwrap_err();

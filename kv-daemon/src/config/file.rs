@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Arg;
 use kv_api::text::parse_bool;
+use kv_client::internal::denied::open_file;
 use kv_service::etcd_flags::flag_of_variable;
 
 use self::formats::Setting;
@@ -181,7 +182,7 @@ fn open(path: &Path) -> Result<File, String> {
         Some(fallback) if path.is_relative() && !path.exists() && fallback.exists() => fallback,
         _ => path.to_owned(),
     };
-    File::open(path).map_err(|error| error.to_string())
+    open_file(&path).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

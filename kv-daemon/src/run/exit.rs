@@ -4,6 +4,7 @@
 use std::borrow::Borrow;
 use std::io;
 
+use kv_client::internal::denied;
 use raft_core::internal::is_wrong_place;
 use raft_core::node::{NodeFailure, OpenError};
 use raft_core::storage::error::StorageError;
@@ -85,7 +86,11 @@ pub(super) fn storage_error_exit(error: &StorageError) -> ExitCause {
         StorageError::Io { .. } if is_wrong_place(error) => 15,
         StorageError::NoSpace { .. } | StorageError::Io { .. } | StorageError::Poisoned => 1,
     };
-    let exit = Exit { code, message: error.to_string() };
+    let message = match error {
+        StorageError::Io { source, .. } => denied::explain(error, source),
+        _ => error.to_string(),
+    };
+    let exit = Exit { code, message };
     ExitCause { damage: exit.is_damage().then(|| error.message_without_advice()), exit }
 }
 

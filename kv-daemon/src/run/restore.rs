@@ -3,13 +3,13 @@
 
 mod etcd;
 
-use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use carp::Ownership;
 use kv_api::json::upgrade::LEVEL_FLOOR;
+use kv_client::internal::denied::open_file;
 use kv_service::backup::{
     BackupInfo, VerifiedBackup, level_of_backup, read_ownership, restore_into, verify,
 };
@@ -96,13 +96,13 @@ pub fn prepare(mark: &LevelMark, backup: &Path, flags: &Flags) -> Result<u64, Ex
         if !backup.metadata().map_err(|it| it.to_string())?.is_file() {
             return Err("with --peers it is read twice, so it has to be a regular file".to_owned());
         }
-        let file = BufReader::new(File::open(backup).map_err(|it| it.to_string())?);
+        let file = BufReader::new(open_file(backup).map_err(|it| it.to_string())?);
         let (content, level) = if EtcdSnapshot::open(backup, flags)?.is_some() {
             let hash = blake3::Hasher::new().update_reader(file).map(|it| it.finalize());
             (hash.map_err(|it| it.to_string())?.to_string(), flags.level_max())
         } else {
             let VerifiedBackup { info, digest } = verify(file).map_err(|it| it.to_string())?;
-            let head = File::open(backup).map(BufReader::new).map_err(|it| it.to_string())?;
+            let head = open_file(backup).map(BufReader::new).map_err(|it| it.to_string())?;
             let has_map = read_ownership(head).map_err(|it| it.to_string())?.is_some();
             let lowest =
                 if has_map && !flags.restore_alone { MEMBER_ID_LEVEL } else { LEVEL_FLOOR };
@@ -126,7 +126,7 @@ pub fn restore(
     config: &Config,
     options: &StorageOptions,
 ) -> Result<Restored, ExitCause> {
-    let file = File::open(backup).map_err(|error| refuse(backup, error.to_string()))?;
+    let file = open_file(backup).map_err(|error| refuse(backup, error.to_string()))?;
     let of_etcd = EtcdSnapshot::open(backup, &config.flags).map_err(|why| refuse(backup, why))?;
     let mut store = SharedStore::new();
     let packs = packs_for_backup(&dir, formation, store.values(), options)

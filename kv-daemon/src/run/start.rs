@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use kv_client::internal::denied;
 use raft_core::internal::Deadlines;
 use raft_core::internal::bootstrap::Identity;
 use tokio::runtime;
@@ -250,7 +251,8 @@ async fn refresh_files(shared: Arc<Shared>, security: Arc<ConnectionSecurity>) {
 async fn listen_error(config: &Config, error: &io::Error) -> Exit {
     let address = format_host_port(&config.flags.host, config.flags.port);
     if error.kind() != io::ErrorKind::AddrInUse {
-        return Exit::other(format!("cannot listen on {address}: {error}; see --host and --port"));
+        let message = format!("cannot listen on {address}: {error}; see --host and --port");
+        return Exit::other(denied::explain(message, error));
     }
     let owner = match discovery::fetch_hello(&address, None, Deadlines::default()).await {
         Ok(hello) => format!("kv-daemon {}", hello.identity.name),

@@ -7,13 +7,14 @@ use std::path::Path;
 use carp::{ClusterName, ShardMap};
 use kv_api::json::shard_map::warnings_about;
 use kv_api::text::{bounded, json};
+use kv_client::internal::denied::open_file;
 use kv_service::sharding::map_sync::MapFile;
 
 /// Reads the file. The error is a human-readable reason.
 pub fn read(path: &Path, cluster_name: &ClusterName) -> Result<MapFile, String> {
     let path_text = path.display();
     let error_message = |why: String| format!("--carp {path_text}: {why}");
-    let text = std::fs::File::open(path).and_then(|file| json::read(file, &bounded::SHARD_MAP));
+    let text = open_file(path).and_then(|file| json::read(file, &bounded::SHARD_MAP));
     let text = text.map_err(|error| error_message(error.to_string()))?.into_bytes();
     let map =
         ShardMap::create_from_json(&text).map_err(|error| error_message(error.to_string()))?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_api::text::bounded::TOKENS;
 use kv_api::text::{self, json};
+use kv_client::internal::denied::open_file;
 use kv_client::internal::reloadable::Reloadable;
 use kv_client::internal::token::{Credentials, advice_for_pattern, check_prefixes};
 use kv_service::rights::{Access, Role, Secret};
@@ -27,7 +28,7 @@ impl Tokens {
 
     pub fn load(path: PathBuf) -> Result<Reloadable<Tokens>, String> {
         Reloadable::load(vec![path.clone()], move || {
-            let text = std::fs::File::open(&path).and_then(|file| text::read(file, &TOKENS));
+            let text = open_file(&path).and_then(|file| text::read(file, &TOKENS));
             let tokens = text.map_err(|it| it.to_string()).and_then(|text| Tokens::parse(&text));
             tokens.map_err(|why| format!("--auth-file {}: {why}", path.display()))
         })
