@@ -20,6 +20,7 @@ use crate::write::{SnapshotMeta, Write};
 
 /// Something that happened to a replica.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub enum Input {
     /// Time has passed. Send this input at the time that `Replica::deadline` returns; sending it
     /// earlier is harmless.
