@@ -23,8 +23,8 @@ pub const ENCRYPTION_KEY: FileLimit =
 
 /// The memory for a smaller input is taken for granted.
 const ASSURED_BYTES_MIN: u64 = 1 << 20;
-/// Decoding, parsing and sending an input take up to this many further copies of it at once.
-const COPY_COUNT: usize = 4;
+/// The sizes of the copies that decoding, parsing and sending an input make at once, as multiples of its own.
+const COPIES: [usize; 4] = [1, 1, 1, 2];
 
 /// How much of an input was read so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -159,9 +159,12 @@ impl<'a> Buffer<'a> {
             let added_bytes = (self.assured_bytes - bytes_before) as usize;
             self.piece.try_reserve_exact(added_bytes).map_err(no_memory)?;
             // A copy aborts the program if it finds no memory. So that is tried now, without touching any.
-            let mut copies = Vec::<u8>::new();
-            let copies_bytes = (self.assured_bytes as usize).saturating_mul(COPY_COUNT);
-            copies.try_reserve_exact(copies_bytes).map_err(no_memory)?;
+            // An allocator serves one large block from other memory than several smaller ones.
+            let mut copies = COPIES.map(|_| Vec::<u8>::new());
+            for (copy, factor) in copies.iter_mut().zip(COPIES) {
+                let copy_bytes = (self.assured_bytes as usize).saturating_mul(factor);
+                copy.try_reserve_exact(copy_bytes).map_err(no_memory)?;
+            }
             black_box(copies);
         }
         self.piece.try_reserve(bytes.len()).map_err(no_memory)?;
