@@ -19,8 +19,8 @@ use crate::support::process::{Exit, Process};
 use crate::support::{TIMEOUT, wait_for, wait_until};
 
 const LARGE: &[u8] = &[b'x'; 2000];
-/// The narrowest link needs longer for so many bytes than a test waits. So the lead moves only if the
-/// transport reports the stall.
+/// For one entry of this size, the narrowest link needs longer than a test waits. So an embedded leader
+/// leaves only if its transport reports the stall. The server sends so much in several entries.
 const HUGE_BYTES: usize = 2_000_000;
 
 fn drop_large_packets(hosts: &Hosts, from: usize, to: usize) {
@@ -53,7 +53,6 @@ fn a_node_whose_large_packets_are_lost_gives_up_the_lead_and_says_that_it_is_beh
         drop_large_packets(&cluster.hosts, *other, ill);
     }
 
-    // A single large value would travel in several entries.
     let put = |i| json!({ "put": { "key": format!("k{i}"), "value": "x".repeat(2000) } });
     let huge = json!({ "success": Vec::from_iter((0..HUGE_BYTES / 2000).map(put)) }).to_string();
     wait_for("a healthy node leads", || {
