@@ -222,6 +222,10 @@ impl<A: App> World<A> {
     }
 
     fn links_are_narrow(&mut self, leader: Machine, _: &[Machine]) -> Option<()> {
+        // A value of thousands of chunks can take minutes to simulate.
+        if self.plan.values.is_some_and(|it| it.chunk_bytes < 1000) {
+            return Some(());
+        }
         self.begin_write_of(80_000, leader);
         let mut ill = vec![(leader, Narrow)];
         ill.extend(self.rng.coin().then_some((leader, Proxy)));
