@@ -5,8 +5,8 @@ use std::time::Instant;
 use futures_util::future::try_join_all;
 use hyper::Method;
 use kv_api::json::rights::User;
-use kv_client::Client;
 use kv_client::internal::rights::{change, path_of, read};
+use kv_client::{Client, HttpRequest};
 use serde_json::json;
 
 use crate::cluster::Cluster;
@@ -47,10 +47,13 @@ async fn measure_round(run: &Run, user_count: usize) -> Result<[f64; 3]> {
     cluster.nodes[0].kill();
     let started_at = Instant::now();
     cluster.nodes[0].start()?;
-    let last = name_of(user_count - 1);
-    cluster
-        .wait_for("its users", async || show_user(&cluster.nodes[0].client(), &last).await)
-        .await?;
+    // A client's own retries would add their pauses.
+    let (node, path) = (&cluster.nodes[0], path_of("users", &name_of(user_count - 1)));
+    let has_last_user = async || {
+        let answer = node.client().request_to_server(&node.url, HttpRequest::get(&*path)).await?;
+        if answer.status.is_success() { Ok(()) } else { Err(answer.status.to_string().into()) }
+    };
+    cluster.wait_for("its users", has_last_user).await?;
     Ok([added_us, shown_us, 1e3 * started_at.elapsed().as_secs_f64()])
 }
 
