@@ -307,12 +307,14 @@ impl Config {
 
     /// Says why, if the data directory or one of its folders exists and cannot be written.
     pub(crate) fn unwritable_folder(&self) -> Option<String> {
+        use kv_client::internal::denied;
         use rustix::fs::{Access, access};
         ["", "wal", "snap", "values"].into_iter().find_map(|name| {
             let path = self.data_dir.join(name);
             let error =
                 access(&path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).err()?;
-            (error != rustix::io::Errno::NOENT).then(|| format!("{}: {error}", path.display()))
+            let explain = || denied::explain(format!("{}: {error}", path.display()), &error.into());
+            (error != rustix::io::Errno::NOENT).then(explain)
         })
     }
 
