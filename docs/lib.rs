@@ -159,6 +159,8 @@ pub mod decisions {
     pub mod the_state_machine_has_a_thread {}
     #[doc = include_str!("decisions/the-web-page-samples.md")]
     pub mod the_web_page_samples {}
+    #[doc = include_str!("decisions/stalled-connections.md")]
+    pub mod stalled_connections {}
     #[doc = include_str!("decisions/two-streams-per-peer.md")]
     pub mod two_streams_per_peer {}
     #[doc = include_str!("decisions/two-tiers-of-tests.md")]
