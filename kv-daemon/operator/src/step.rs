@@ -196,7 +196,13 @@ impl<'a> Planner<'a> {
             return Step::ApplySet { replicas: self.replicas_with_data() };
         }
         let problems = (0..set.replicas).map(|ordinal| self.describe_pod(ordinal));
-        let problems = Vec::from_iter(problems).join("; ");
+        let unlabeled = self.view.claims.range(set.replicas..).map(|(ordinal, _)| {
+            format!(
+                "{} lacks this cluster's label, so raise `replicas` if it has a member's data",
+                self.cluster.claim_name(*ordinal)
+            )
+        });
+        let problems = Vec::from_iter(problems.chain(unlabeled)).join("; ");
         // Only a node itself can tell that its volume is empty.
         let is_empty = |pod: &&Pod| {
             pod.is_long_unready && pod.node.as_ref().is_some_and(|it| it.cluster_id.is_none())
@@ -220,7 +226,8 @@ impl<'a> Planner<'a> {
         if let Some((&ordinal, _)) = view.pods.range(set.replicas..).next() {
             return Break(self.wait_for_pod(ordinal));
         }
-        let is_shrinking = view.claims.range(replicas..).any(|(_, claim)| claim.is_own);
+        let is_shrinking =
+            view.claims.range(replicas..).any(|(it, claim)| claim.is_own || view.has_member(*it));
         let mut staying = view.pods.range(..replicas).filter(|_| is_shrinking);
         if let Some((ordinal, _)) = staying.find(|(_, pod)| pod.is_damaged()) {
             let name = self.cluster.pod_name(*ordinal);

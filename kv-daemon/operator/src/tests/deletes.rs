@@ -43,7 +43,9 @@ fn a_surplus_claim_is_deleted_only_if_it_has_the_labels_of_the_cluster() {
 fn an_outage_starts_no_pod_on_the_surplus_claim_of_somebody_else() {
     let step = |labels| next_step(&cluster(3), &View { raft: None, ..with_surplus_claim(labels) });
     assert_eq!(step(json!({CLUSTER_LABEL: "kv"})), Step::ApplySet { replicas: 5 });
-    assert!(matches!(step(json!({})), Step::Wait(_)));
+    assert!(
+        matches!(step(json!({})), Step::Wait(why) if why.contains("lacks this cluster's label"))
+    );
 }
 
 /// An API server that answers a number of requests with an object of the cluster, and passes on their bodies.

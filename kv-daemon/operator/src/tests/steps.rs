@@ -356,6 +356,9 @@ fn a_cluster_does_not_shrink_to_a_member_with_damage() {
     let step = next_step(&cluster(1), &view);
     assert!(matches!(&step, Step::Wait(what) if what.contains("kv-0 to heal")), "{step:?}");
     assert_eq!(next_step(&cluster(3), &view), Step::Done);
+    // Claims that were made by hand have no labels.
+    view.claims.values_mut().for_each(|it| it.is_own = false);
+    assert_eq!(next_step(&cluster(1), &view), step);
 }
 
 #[test]
