@@ -83,12 +83,10 @@ impl AppendTimer {
                 }
                 Body::AppendReply { .. } => {
                     self.timer.on_answer(oldest.id, now);
-                    // One answer covers all earlier appends. A follower that declines one names none.
-                    let count = match answer.id {
-                        0 => 1,
-                        id => self.unanswered.partition_point(|append| append.id <= id),
-                    };
-                    self.unanswered.drain(..count);
+                    // One answer covers all earlier appends. One that declines an append names none, and may
+                    // overtake the answer to an earlier one. So each counts for at least one.
+                    let count = self.unanswered.partition_point(|append| append.id <= answer.id);
+                    self.unanswered.drain(..count.max(1));
                     self.time_oldest(now);
                 }
                 _ => {}
@@ -181,6 +179,13 @@ mod tests {
         let mut timer = timer_after(&[10, 10, 10]);
         timer.on_answers(at(1), &reply(3));
         assert_eq!(stalls_at(&mut timer, 1, 3, 3), None);
+    }
+
+    #[test]
+    fn a_declined_append_may_be_answered_before_an_earlier_one() {
+        let mut timer = timer_after(&[10, 10]);
+        [0, 1].into_iter().for_each(|id| timer.on_answers(at(1), &reply(id)));
+        assert_eq!(stalls_at(&mut timer, 1, 1, 1), None);
     }
 
     #[test]
