@@ -1,11 +1,11 @@
 //! Opens data directories. Their files are encrypted if `--encryption-key-file` is given.
 
-use std::io::{self, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use kv_api::text::bounded::{ENCRYPTION_KEY, FileLimit, read_bytes};
+use kv_api::text::bounded::{ENCRYPTION_KEY, FileLimit, Limit, Size, read_bytes};
 use kv_client::internal::denied::open_file;
 use kv_service::store::level::LEVEL_MAX;
 use raft_core::internal::open_file_disk;
@@ -84,8 +84,16 @@ fn read_key(path: &Path, may_be_in_use: bool) -> io::Result<Vec<u8>> {
         return read_bytes(file, &ENCRYPTION_KEY);
     }
     let size = file.seek(SeekFrom::End(0)).and_then(|size| file.rewind().map(|()| size));
-    let bytes_max = size.unwrap_or(PIPED_KEY_BYTES_MAX).max(ENCRYPTION_KEY.bytes_max);
-    read_bytes(file, &FileLimit { bytes_max, what: "a key" })
+    let (limit, mut key) = (
+        FileLimit {
+            bytes_max: size.unwrap_or(PIPED_KEY_BYTES_MAX).max(ENCRYPTION_KEY.bytes_max),
+            what: "a key",
+        },
+        Vec::new(),
+    );
+    // `read_bytes` would also ask for the memory of copies, which a key does not get.
+    let bytes = file.take(limit.bytes_max + 1).read_to_end(&mut key)? as u64;
+    limit.check(Size { bytes, ..Size::default() }).map(|()| key).map_err(io::Error::other)
 }
 
 /// Without its KEY, an encrypted directory seems to have a damaged META.
