@@ -38,6 +38,7 @@ use crate::storage::snapshot::SNAPSHOT_DIR;
 pub use crate::storage::snapshot::{
     FileOwner, ManifestDecoder, PAGE_BYTES, ReceiveError, SnapshotStore, SnapshotWriter,
 };
+pub use crate::storage::stop_mark::PREFIX as STOP_MARK_PREFIX;
 use crate::storage::trust::{ACKED_FILE, DISTRUSTED_FILE};
 use crate::storage::{WAL_DIR, founding, salvage, types_file};
 pub use crate::transport::socket_monitor::SocketMonitor;

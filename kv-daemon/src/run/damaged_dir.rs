@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_service::store::level::LEVEL_MAX;
-use raft_core::internal::{DATA_FILES, DATA_FOLDERS, is_volume};
+use raft_core::internal::{DATA_FILES, DATA_FOLDERS, STOP_MARK_PREFIX, is_volume};
 use raft_core::node::random_bits;
 use raft_core::storage::disk::{Disk, FileDisk};
 use raft_core::storage::meta::{self, DataDir, LOCK_FILE, Meta};
@@ -258,10 +258,13 @@ fn move_admitted_up(path: &Path) -> Result<(), Exit> {
 fn move_contents(from: &Path, to: &Path) -> Result<(), Exit> {
     let failed = |error| Exit::other(format!("cannot move files to {}: {error}", to.display()));
     FileDisk::open(to).map_err(failed)?;
-    let names = DATA_FILES.iter().chain(&SERVER_FILES).chain(&DATA_FOLDERS);
+    let files = file_names(from).map_err(failed)?;
+    let marks =
+        files.iter().filter_map(|it| it.to_str()).filter(|it| it.starts_with(STOP_MARK_PREFIX));
+    let names = DATA_FILES.into_iter().chain(SERVER_FILES).chain(marks).chain(DATA_FOLDERS);
     for name in names.filter(|name| from.join(name).exists()) {
         let (old, new) = (from.join(name), to.join(name));
-        match DATA_FOLDERS.contains(name) {
+        match DATA_FOLDERS.contains(&name) {
             true if is_volume(&old) => set_aside_on_volume(&old, &new).map_err(failed)?,
             true if is_volume(&new) => copy_files(&old, &new).map_err(failed)?,
             _ => rename_durably(&old, &new)?,

@@ -46,7 +46,7 @@ mod shortage;
 pub mod simulated_disk;
 pub(crate) mod snapshot;
 mod space;
-mod stop_mark;
+pub(crate) mod stop_mark;
 pub(crate) mod trust;
 pub(crate) mod types_file;
 mod wal;

@@ -142,12 +142,14 @@ pub(super) fn examine_log(disk: &dyn Disk, owner: FileOwner) -> Result<ExaminedL
     let state = replay.state.expect("the first batch begins with a state record");
     let (last, committed) = (state.positions.last().index, stop_mark::load(disk, owner.node)?);
     if last < committed {
+        let mark = disk.display_path(&stop_mark::name(owner.node, committed));
         return Err(StorageError::damage(
             disk.display_path(&segment_path(tail.header.sequence)),
             tail.end_offset,
-            format!("the entries up to {committed}, which the node had when it stopped"),
+            format!("the entries up to {committed}, which {mark} records"),
             format!(
-                "only those up to {last}, as in a copy that has skipped this file (give rsync -c)"
+                "only those up to {last}. Either a copy has skipped this file (give rsync -c), or an \
+                 older copy was put over the directory (put it into an empty one)"
             ),
         ));
     }

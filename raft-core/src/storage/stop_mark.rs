@@ -10,7 +10,8 @@ use super::disk::Disk;
 use super::error::StorageError;
 use crate::types::{Index, NodeId};
 
-const PREFIX: &str = "COMMITTED-";
+/// How the names of the marks begin.
+pub const PREFIX: &str = "COMMITTED-";
 
 /// The highest index in a mark of this node. A copy that was made in several passes can have several.
 pub(super) fn load(disk: &dyn Disk, node: NodeId) -> Result<Index, StorageError> {
@@ -24,13 +25,17 @@ pub(super) fn store(disk: &dyn Disk, node: NodeId, committed: Index) -> Result<(
     if committed <= load(disk, node)? {
         return Ok(());
     }
-    let (new, mut old) = (format!("{}{}", stem_of(node), committed.0), names(disk)?);
+    let (new, mut old) = (name(node, committed), names(disk)?);
     // A rename needs no space.
     match old.pop() {
         Some(old) => disk.rename(&old, &new).map_err(disk.error_mapper("rename", &old))?,
         None => drop(disk.create(&new).map_err(disk.error_mapper("create", &new))?),
     }
     old.iter().try_for_each(|it| disk.remove(it).map_err(disk.error_mapper("remove", it)))
+}
+
+pub(super) fn name(node: NodeId, committed: Index) -> String {
+    format!("{}{}", stem_of(node), committed.0)
 }
 
 fn stem_of(node: NodeId) -> String {
