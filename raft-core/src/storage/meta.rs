@@ -34,6 +34,7 @@ use super::ownership::{self, OwnDisk};
 use super::packs::{self, PACK_DIR};
 use super::segment::{WAL_DIR, is_temporary};
 use super::snapshot::{self, SNAPSHOT_DIR};
+use super::stop_mark;
 use crate::legacy::STORED_NAME_BYTES_MAX;
 use crate::membership::NAME_BYTES_MAX;
 use crate::types::{ClusterId, NodeId};
@@ -132,6 +133,9 @@ impl DataDir {
                 disk.sync_dir("").map_err(disk.error_mapper("sync", META_FILE))?;
             }
             result => result?,
+        }
+        if own_disk.is_log_accepted() {
+            stop_mark::remove(&*disk)?;
         }
         // A node has to start on a full disk too. It tries again while it runs.
         match own_disk.stamp_volumes() {

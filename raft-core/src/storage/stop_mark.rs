@@ -34,6 +34,14 @@ pub(super) fn store(disk: &dyn Disk, node: NodeId, committed: Index) -> Result<(
     old.iter().try_for_each(|it| disk.remove(it).map_err(disk.error_mapper("remove", it)))
 }
 
+/// For a log that an operator has accepted as it is.
+pub(super) fn remove(disk: &dyn Disk) -> Result<(), StorageError> {
+    names(disk)?
+        .iter()
+        .try_for_each(|it| disk.remove(it).map_err(disk.error_mapper("remove", it)))?;
+    disk.sync_dir("").map_err(disk.error_mapper("sync", ""))
+}
+
 pub(super) fn name(node: NodeId, committed: Index) -> String {
     format!("{}{}", stem_of(node), committed.0)
 }

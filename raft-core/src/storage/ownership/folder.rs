@@ -35,6 +35,8 @@ pub(super) struct Folder {
     was_volume: Option<bool>,
     /// Whether a mark shows that the folder is the right one, even if files are missing.
     is_marked: bool,
+    /// Whether an operator had accepted the folder as it is when it was opened.
+    pub is_accepted: bool,
     /// An empty plain folder is not recorded, so that a blank volume can take its place.
     is_used: bool,
     /// Whether the marks and the record are as they should be.
@@ -76,6 +78,7 @@ impl Folder {
             is_volume,
             was_volume,
             is_marked,
+            is_accepted,
             is_used: has_files || is_marked,
             is_claimed: false,
             is_stamped: false,

@@ -82,6 +82,11 @@ impl OwnDisk {
         })
     }
 
+    /// Whether an operator has accepted the folder of the log as it is, even if it is outdated.
+    pub fn is_log_accepted(&self) -> bool {
+        lock(&self.state).folders.iter().any(|it| it.name == WAL_DIR && it.is_accepted)
+    }
+
     /// Takes the lock again if its file is gone, and returns whether it did.
     pub fn remake_lock(&self) -> bool {
         let state = &mut *lock(&self.state);
