@@ -66,7 +66,7 @@ impl Status {
         const_status(Code::InvalidArgument, "etcdserver: lease is provided");
     pub const INVALID_SORT: Status =
         const_status(Code::InvalidArgument, "etcdserver: invalid sort option");
-    pub(crate) const TOO_MANY_OPERATIONS: Status =
+    pub const TOO_MANY_OPERATIONS: Status =
         const_status(Code::InvalidArgument, "etcdserver: too many operations in txn request");
     pub const DUPLICATE_KEY: Status =
         const_status(Code::InvalidArgument, "etcdserver: duplicate key given in txn request");
