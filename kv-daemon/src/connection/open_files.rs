@@ -118,7 +118,7 @@ impl Capacity {
 mod tests {
     use super::*;
 
-    /// 192 cores used to take 768 of 1,024 files, none of which were set aside.
+    /// Without a limit of their own, 192 cores would take 768 of 1,024 files.
     #[test]
     fn the_cores_and_the_clients_share_the_limit_on_files() {
         for (cores, files_max, expected) in [

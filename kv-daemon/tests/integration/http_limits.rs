@@ -91,7 +91,7 @@ fn a_connection_above_the_limit_is_refused_with_503() {
     });
 }
 
-/// The thread that parsed large bodies used to accept connections and to answer probes too.
+/// The thread that parses large bodies neither accepts connections nor answers probes.
 #[test]
 fn new_connections_probes_and_small_requests_do_not_wait_for_long_work() {
     let node = OneNode::start("");

@@ -544,7 +544,7 @@ mod tests {
         assert_eq!(parse(b"{}"), Ok(Command::default()));
     }
 
-    /// The parser used to build all operations first. These texts have no end, which it must not notice.
+    /// These texts have no end, which a parser that stops at the limit never notices.
     #[test]
     fn the_parser_stops_at_the_limit() {
         let [long, half] = [4000, 4 << 20].map(|length| "x".repeat(length));

@@ -43,7 +43,7 @@ fn the_pages_of_both_apis_are_spread_over_several_threads() {
         let request = Request { method, target, headers: &[], body: body.as_bytes() };
         assert_eq!(daemon.call(&request).unwrap().status, 200);
     };
-    // These are small requests with long work, which used to stay on the thread of their connection.
+    // These are small requests with long work, which must leave the thread of their connection.
     let with_body = || ask("GET", "/kv?prefix=k/", "{}");
     let long_read = || ask("POST", "/txn", r#"{"success":[{"list":{"limit":2000,"keys":true}}]}"#);
     let gets = [r#"{"get":{"key":"k/0"}}"#; 7].join(",");

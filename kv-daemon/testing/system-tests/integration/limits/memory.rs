@@ -70,7 +70,7 @@ fn stalled_readers_of_overwritten_values_in_memory_are_cancelled() {
     });
 }
 
-/// Parsing such a body used to take ten times its size.
+/// Parsed whole, such a body would take ten times its size.
 #[test]
 fn a_body_that_would_expand_is_refused_within_the_memory_limit() {
     let limit = MemoryLimit::new(320 * MIB);
