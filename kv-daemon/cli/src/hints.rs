@@ -116,6 +116,11 @@ pub fn hide_secret_variable(flag: Arg) -> Arg {
 
 /// Reports an error in the command line and ends the process.
 pub fn report_and_exit(error: &Error) -> ! {
+    std::process::exit(i32::from(report(error)))
+}
+
+/// Reports an error in the command line, and returns the exit code: 0 for `--help` and `--version`.
+pub(crate) fn report(error: &Error) -> u8 {
     let message = error.to_string();
     let mut redacted = without_secrets(&message);
     // Other errors end with a line of usage, which is no suggestion.
@@ -128,15 +133,16 @@ pub fn report_and_exit(error: &Error) -> ! {
     });
     if error.use_stderr() && (redacted != message || has_controls) {
         terminal::print_message(redacted.trim_end());
-        std::process::exit(i32::from(USAGE))
+    } else if let Some(advice) = advice_for(error) {
+        terminal::print_message(&format!("error: {}", suggest::complete(&advice)));
+    } else {
+        let _ = error.print();
     }
-    let Some(advice) = advice_for(error) else { error.exit() };
-    terminal::print_message(&format!("error: {}", suggest::complete(&advice)));
-    std::process::exit(i32::from(USAGE))
+    if error.use_stderr() { USAGE } else { 0 }
 }
 
 /// What to use in place of an unknown command or flag.
-pub(crate) fn advice_for(error: &Error) -> Option<String> {
+fn advice_for(error: &Error) -> Option<String> {
     let command = error.get(ContextKind::InvalidSubcommand);
     let word = command.or(error.get(ContextKind::InvalidArg))?.to_string();
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();

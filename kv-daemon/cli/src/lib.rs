@@ -201,9 +201,9 @@ fn run(arguments: &[OsString], mut args: Args, server_hooks: ServerHooks) -> Res
                     Ok(Args { command: Command::Shell, .. }) => Ok(()),
                     Ok(args) => run(&words, args, server_hooks),
                     // clap also returns the text of `--help` as an error.
-                    Err(error) => match hints::advice_for(&error) {
-                        Some(advice) => Err(CliError::usage(advice)),
-                        None => Ok(error.print()?),
+                    Err(error) => match hints::report(&error) {
+                        0 => Ok(()),
+                        code => Err(CliError::new(code, "")),
                     },
                 }
             })

@@ -37,26 +37,33 @@ impl Completer for CommandCompleter {
     }
 }
 
-/// Reads lines from standard input, and calls `execute` with the words of each line. If `execute`
-/// fails, the shell prints the error and continues with the next line.
+/// Reads lines from standard input, and calls `execute` with the words of each line. At a terminal, the
+/// shell goes on after a failure. A script ends there, since its later lines may rely on that one.
 pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<(), CliError> {
     let execute_line = |line: &[u8]| {
         if matches!(line.trim_ascii(), [] | [b'#', ..]) {
-            return;
+            return Ok(());
         }
         let result = match shlex::bytes::split(line) {
             Some(words) => execute(words.into_iter().map(OsString::from_vec).collect()),
             None => Err(CliError::usage("missing closing quote")),
         };
-        if let Err(error) = result {
-            error.print();
-        }
+        result.inspect_err(CliError::print)
     };
     if !io::stdin().is_terminal() {
         let stdin_error = |error| CliError::other(format!("cannot read standard input: {error}"));
         let input = text::utf8_reader(io::stdin().lock()).map_err(stdin_error)?;
-        for line in text::lines(input, &LINE).map(|it| it.map(text::without_bom)) {
-            execute_line(&line.map_err(stdin_error)?);
+        for (number, line) in (1_u64..).zip(text::lines(input, &LINE)) {
+            let line = line.map(text::without_bom).map_err(stdin_error)?;
+            if is_exit(&line) {
+                break;
+            }
+            execute_line(&line).map_err(|it| {
+                CliError::new(
+                    it.code,
+                    format!("line {number} has failed, so no later line was run"),
+                )
+            })?;
         }
         return Ok(());
     }
@@ -64,16 +71,20 @@ pub fn run(execute: impl Fn(Vec<OsString>) -> Result<(), CliError>) -> Result<()
     let mut history = DefaultHistory::new();
     loop {
         match read_line(&mut history) {
-            Ok(line) if matches!(line.trim(), "exit" | "quit") => return Ok(()),
+            Ok(line) if is_exit(line.as_bytes()) => return Ok(()),
             Ok(line) => {
                 let _ = history.add(&line);
-                execute_line(line.as_bytes());
+                let _ = execute_line(line.as_bytes());
             }
             Err(ReadlineError::Interrupted) => {}
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(readline_error(error)),
         }
     }
+}
+
+fn is_exit(line: &[u8]) -> bool {
+    matches!(line.trim_ascii(), b"exit" | b"quit")
 }
 
 /// An editor catches SIGINT as long as it exists, so none may exist while a command runs.

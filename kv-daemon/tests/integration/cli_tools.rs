@@ -26,22 +26,30 @@ fn check_perf_does_not_delete_other_keys() {
     assert_eq!(remaining_keys.text(), "bench/0000000007\nkv-check-perf/0000000007\n");
 }
 
+/// Regression: a script went on after a failure, and ended with the code 0.
 #[test]
-fn the_shell_runs_each_line_and_continues_after_errors() {
+fn a_script_of_the_shell_ends_at_its_first_failure() {
     let node = OneNode::start("");
     let port = node.port().to_string();
-    let lines = "# comment\nput 'a b' 1\n\nget 'a b'\nget nothing\nget 'a\nno-such-command\nget 'a b' --rev";
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("lines");
-    std::fs::write(&file, lines).unwrap();
-    let mut shell = kv_command(&["-p", &port, "shell"]);
-    // An empty environment variable counts as unset, also for the commands that the shell runs.
-    let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
-    let output = kv_output(shell.output().unwrap());
-    // The first `get` prints the value 1 without a newline, and the last prints the revision 2.
-    assert_eq!(output.text(), "12\n", "{output:?}");
-    for error in ["does not exist", "missing closing quote", "no-such-command"] {
-        assert!(output.stderr.contains(error), "{output:?}");
+    for (line, code, error, is_continued) in [
+        ("get nothing", 4, "does not exist", false),
+        ("get 'a", 2, "missing closing quote", false),
+        ("no-such-command", 2, "no-such-command", false),
+        ("ping", 2, "health", false),
+        ("exit", 0, "", false),
+        ("get --help", 0, "", true),
+        ("", 0, "", true),
+    ] {
+        std::fs::write(&file, format!("# comment\nput 'a b' last\n{line}\nget 'a b'")).unwrap();
+        let mut shell = kv_command(&["-p", &port, "shell"]);
+        // An empty environment variable counts as unset, also for the commands that the shell runs.
+        let shell = shell.env("KV_SERVER", "").stdin(std::fs::File::open(&file).unwrap());
+        let output = kv_output(shell.output().unwrap());
+        assert!(output.code == Some(code) && output.stderr.contains(error), "{line}: {output:?}");
+        assert_eq!(output.text().ends_with("last"), is_continued, "{line}: {output:?}");
+        assert_eq!(output.stderr.contains("line 3 has failed"), code != 0, "{line}: {output:?}");
     }
 }
 
