@@ -15,8 +15,8 @@ use kv_client::{WatchOptions, WatchPosition, Watcher};
 use tempfile::NamedTempFile;
 
 use crate::args::{Format, WatchArgs};
-use crate::exit::CliError;
-use crate::output::{self, escaped};
+use crate::exit::{CliError, UNHEALTHY};
+use crate::output::{self, count_with_noun, escaped};
 use crate::session::Session;
 use crate::terminal::print_message;
 
@@ -71,14 +71,14 @@ async fn follow(
     watcher: &mut Watcher,
     note: &mut Option<String>,
 ) -> Result<(), CliError> {
-    let mut events_left = args.count.unwrap_or(u64::MAX);
+    let (mut events_left, mut failure_count) = (args.count.unwrap_or(u64::MAX), 0_u64);
     loop {
         if let Some(position) = watcher.position() {
             *note = Some(format!("to continue, add --from {position}"));
             crate::interrupt::print_if_interrupted(note.clone());
         }
         if events_left == 0 {
-            return Ok(());
+            break;
         }
         let is_in_one_cluster = note.is_none() && !args.prefix && !args.key.is_empty();
         let interval = if is_in_one_cluster { Duration::MAX } else { POSITION_INTERVAL };
@@ -92,7 +92,7 @@ async fn follow(
                 note.take_if(|_| error == kv_client::Error::Compacted);
                 return Err(error.into());
             }
-            Ok(None) => return Ok(()),
+            Ok(None) => break,
             Err(_) => continue,
         };
         match &args.command[..] {
@@ -101,15 +101,21 @@ async fn follow(
                 print_event(session.format, &event, watcher, args.prev, &mut out)?;
                 out.flush()?;
                 if out.get_ref().is_closed {
-                    return Ok(());
+                    break;
                 }
             }
             [program, arguments @ ..] => {
-                run_command(program, arguments, &event, watcher.position())?
+                let has_succeeded = run_command(program, arguments, &event, watcher.position())?;
+                failure_count += u64::from(!has_succeeded);
             }
         }
         events_left -= 1;
     }
+    if failure_count != 0 {
+        let changes = count_with_noun(failure_count, "change");
+        return Err(CliError::new(UNHEALTHY, format!("the command has failed for {changes}")));
+    }
+    Ok(())
 }
 
 fn print_event(
@@ -134,13 +140,14 @@ fn print_event(
     writeln!(out, "{kind}\t{}\t{value}", escaped(&event.key))
 }
 
-/// Runs a command with the event in its environment. If it fails, the watch says so and goes on.
+/// Runs a command with the event in its environment, and returns whether it has succeeded. If not, the watch
+/// says so and goes on.
 fn run_command(
     program: &str,
     arguments: &[String],
     event: &Event,
     position: Option<WatchPosition>,
-) -> Result<(), CliError> {
+) -> Result<bool, CliError> {
     let mut command = Command::new(program);
     command.args(arguments);
     command.env("KV_EVENT", if event.record.is_some() { "put" } else { "delete" });
@@ -170,7 +177,7 @@ fn run_command(
             escaped(&event.key)
         ));
     }
-    Ok(())
+    Ok(status.success())
 }
 
 /// An environment variable can contain any byte but zero.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::support::fake_server::{FakeServer, answer, error_answer};
-use crate::support::kv::{kv, kv_at, kv_command, kv_ok, kv_output};
+use crate::support::kv::{kv, kv_at, kv_command, kv_output};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 use crate::support::{budget, wait_until};
@@ -208,15 +208,17 @@ fn checks_do_not_skip_a_member_whose_url_is_invalid() {
 fn a_watch_reports_a_command_that_fails() {
     let node = OneNode::start("");
     node.put("/kv/color", b"blue");
-    for (command, line) in
-        [("true", ""), ("false", "false has failed for `color`, with exit status: 1\n")]
-    {
-        assert_eq!(
-            kv_ok(node.port(), &format!("-q watch color --from 1 --count 1 -- {command}"), "")
-                .stderr,
-            line
-        );
-    }
+    node.put("/kv/color", b"red");
+    let port = node.port().to_string();
+    let watch = ["-p", &port, "-q", "watch", "color", "--from", "1", "--count", "2"];
+    let run = |script: &str| kv(&[&watch[..], &["--", "/bin/sh", "-c", script]].concat());
+    let output = run("true");
+    assert_eq!((output.code, &*output.stderr), (Some(0), ""));
+    // A later success does not hide the failure.
+    let output = run("echo $KV_VALUE; test $KV_VALUE = red");
+    assert_eq!((output.code, output.text()), (Some(8), "blue\nred\n"), "{output:?}");
+    let line = "/bin/sh has failed for `color`, with exit status: 1\n";
+    assert!(output.stderr.starts_with(line), "{output:?}");
 }
 
 #[test]
