@@ -34,6 +34,8 @@ pub struct Session {
     /// Whether reads may return outdated data.
     pub read_level: ReadLevel,
     pub quiet: bool,
+    /// Whether the user has given a certificate of their own.
+    pub has_certificate: bool,
     /// Whether keys and values in the arguments have escapes.
     has_escapes: bool,
 }
@@ -93,6 +95,7 @@ impl Session {
                 Consistency::Stale => ReadLevel::Stale { max_stale: None },
             },
             quiet: global.quiet,
+            has_certificate: global.cert.is_some(),
             has_escapes: global.escaped,
         })
     }

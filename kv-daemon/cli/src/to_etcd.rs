@@ -9,8 +9,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::json::rights::AuthStatus;
 use kv_client::grpc::Channel;
 use kv_client::internal::history::current_position;
+use kv_client::internal::rights::read;
 use kv_client::internal::{PageDetails, next_page_with_details, with_sizes, with_ttls};
 use kv_client::{Client, Item, KeyRange, ListOptions, Protocol, ServerUrl, Settings};
 use kv_proto::encoding::Message;
@@ -23,6 +25,7 @@ use tokio::time::timeout;
 use self::advice::Advice;
 use crate::args::{DestTlsArgs, ToEtcdArgs};
 use crate::batch::BATCH_KEYS_MAX;
+use crate::confirm;
 use crate::exit::{CliError, NO_SERVER};
 use crate::expiring::{ReadAt, ttls_of};
 use crate::mirror::{has_mark, has_mark_name};
@@ -53,6 +56,12 @@ pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
         writeln!(out, "{}", found.last_revision + REVISION_MARGIN)?;
         return Ok(out.flush()?);
     };
+    let is_protected = store.requires_credentials().await?;
+    if is_protected {
+        let danger = "the store requires credentials, but etcd asks for no login: whoever can connect \
+            to it could read and write all keys, until you turn its logins on after the copy";
+        confirm::require(args.yes, danger)?;
+    }
     let url = url.with_tls_by_default(args.tls.dest_ca.is_some() || args.tls.dest_cert.is_some());
     let advice = Advice::new(&url, &args.tls, quota_bytes, |it| std::env::var_os(it).is_some());
     let mut etcd = Etcd::connect(url, args.tls, advice, session.client.settings().timeout).await?;
@@ -65,6 +74,9 @@ pub async fn run(session: &Session, args: ToEtcdArgs) -> Result<(), CliError> {
         },
     )?;
     session.print_note(format!("copied {}", copied.describe()));
+    if is_protected {
+        session.print_warning(etcd.advice.to_require_login());
+    }
     Ok(())
 }
 
@@ -125,6 +137,12 @@ impl Store<'_> {
     fn new(session: &Session) -> Store<'_> {
         let settings = session.client.settings().clone();
         Store { session, client: Client::new(Settings { protocol: Protocol::Http, ..settings }) }
+    }
+
+    /// A node that admits only clients with a certificate need not know their names.
+    async fn requires_credentials(&self) -> Result<bool, CliError> {
+        let AuthStatus { enabled, name, .. } = read(&self.client, "/auth").await?;
+        Ok(enabled || name.is_some() || self.session.has_certificate)
     }
 
     /// Names each key that etcd would refuse, and fails if there is one.

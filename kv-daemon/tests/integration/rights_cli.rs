@@ -217,3 +217,18 @@ fn the_api_of_etcd_locks_no_administrator_out() {
     let refusal = nobody.log_in("root", "sesame").etcd("auth/user/changepw", removal).to_string();
     assert!(refusal.contains("lock the administrators out"), "{refusal}");
 }
+
+/// Regression: keys that needed a token went to an etcd without a login, and nothing said so.
+#[test]
+fn a_copy_to_etcd_asks_if_the_store_requires_credentials() {
+    let cluster = Cluster::start(1, &[]);
+    let (nobody, port) = (Caller::of(&cluster), cluster.ports()[0]);
+    nobody.run("put color blue");
+    // The node stands in for etcd, and is refused because it has a key.
+    let line = format!("to-etcd http://127.0.0.1:{port}");
+    nobody.expect(&line, 1, "must be empty");
+    let root = nobody.with_token(&rights::Caller::nobody(port).enable().token);
+    root.run("to-etcd --check");
+    let refused = root.expect(&line, 2, "add --yes");
+    assert!(refused.stderr.contains("etcd asks for no login"), "{refused:?}");
+}

@@ -258,6 +258,9 @@ pub struct ToEtcdArgs {
     /// What etcd's flag of this name is set to
     #[arg(long, value_name = "SIZE", default_value = "1572864", value_parser = parse_size)]
     pub max_request_bytes: u64,
+    /// Do not ask before keys that require credentials go to an etcd without a login
+    #[arg(long, short)]
+    pub yes: bool,
     #[command(flatten)]
     pub tls: DestTlsArgs,
 }

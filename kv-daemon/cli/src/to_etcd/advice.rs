@@ -63,6 +63,14 @@ impl Advice {
         format!("empty etcd with `{} del '' --from-key`, and repeat it", self.etcdctl)
     }
 
+    pub fn to_require_login(&self) -> String {
+        format!(
+            "etcd asks for no login yet. Before it gets its port, add the user root and your other \
+             users and roles, and run `{} auth enable` (docs/move-from-etcd.md)",
+            self.etcdctl
+        )
+    }
+
     pub fn to_raise_revision(&self, revision: u64) -> String {
         format!(
             "while it is empty, run `{} snapshot save empty.db`, and restore each member with \
@@ -106,7 +114,8 @@ mod tests {
         let expected = "`env -u ETCDCTL_ENDPOINTS etcdctl --endpoints https://e:1 --cacert 'my ca.pem' \
             --cert c.pem --key k.pem ";
         let statuses = [Status::NO_SPACE, Status::NO_TOKEN].map(|it| advice.for_status(&it));
-        for text in statuses.into_iter().chain([advice.to_empty(), advice.to_raise_revision(7)]) {
+        let steps = [advice.to_empty(), advice.to_require_login(), advice.to_raise_revision(7)];
+        for text in statuses.into_iter().chain(steps) {
             assert!(text.contains(expected) && text.matches("etcdctl").count() == 1, "{text}");
         }
     }

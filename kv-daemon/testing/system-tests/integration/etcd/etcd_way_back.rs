@@ -13,6 +13,7 @@ use crate::support::cluster::Cluster;
 use crate::support::dev::DevDir;
 use crate::support::etcd::{Etcd, GrpcClient, etcdctl, is_installed, message_from_json, post_json};
 use crate::support::kv::{kv, kv_at, kv_ok};
+use crate::support::rights::Caller;
 use crate::support::sandbox::Sandbox;
 
 /// An empty etcd, and its directory.
@@ -204,5 +205,20 @@ fn etcd_may_require_certificates() {
         &format!("{line} --dest-cert {dir}/client.pem --dest-cert-key {dir}/client-key.pem"),
         "",
     );
+    assert_eq!(all_keys(etcd.port).count, 1);
+}
+
+#[test]
+fn the_copy_of_a_store_with_rights_ends_with_the_step_for_logins() {
+    budget::reserve(2);
+    let cluster = Cluster::start(1, &[]);
+    let port = cluster.ports()[0];
+    kv_ok(port, "put color blue", "");
+    let Some((etcd, _dir)) = etcd_at(advised_revision(port, ""), &[]) else { return };
+    let token = Caller::nobody(port).enable().token;
+    let line = format!("-q --token {token} to-etcd 127.0.0.1:{}", etcd.port);
+    assert_eq!((kv_at(port, &line).code, all_keys(etcd.port).count), (Some(2), 0));
+    let report = kv_ok(port, &format!("{line} --yes"), "").stderr;
+    assert!(report.contains(&format!(":{} auth enable`", etcd.port)), "{report}");
     assert_eq!(all_keys(etcd.port).count, 1);
 }
