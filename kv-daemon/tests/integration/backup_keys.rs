@@ -82,6 +82,33 @@ fn no_other_command_guesses_at_a_time() {
     assert_refused(kv_output(history.env("TZ", "Europe/Berln").output().unwrap()), "TZ=UTC");
 }
 
+/// Regression: the newest backup was taken, whichever store it was of.
+#[test]
+fn a_time_does_not_choose_between_stores_that_ran_side_by_side() {
+    for (backups, is_refused) in [
+        (&[("c", 0), ("d", 0)][..], true),
+        (&[("c", 0), ("d", 1), ("c", 2)], true),
+        (&[("c", 0), ("d", 1), ("c", 2), ("d", 3)], true),
+        // The time asked for is 10.
+        (&[("c", 0), ("d", 1), ("c", 20)], true),
+        // Each store was restored from the one before it.
+        (&[("c", 0), ("c", 1), ("d", 2), ("d", 3)], false),
+        (&[("c", 0), ("d", 1), ("d", 2), ("e", 20)], false),
+    ] {
+        let dir = Sandbox::new();
+        for (cluster, seconds) in backups {
+            let path = dir.path(&format!("{cluster}{seconds}.backup"));
+            fs::write(path, empty_backup(cluster, TIME + seconds)).unwrap();
+        }
+        let output = offline(&dir, &format!("export --backup . --before {}", TIME + 10));
+        if is_refused {
+            assert_refused(output, "give --backup a file");
+        } else {
+            assert_eq!(output.code, Some(0), "{backups:?}: {output:?}");
+        }
+    }
+}
+
 #[test]
 fn a_time_chooses_the_newest_backup_before_it() {
     let dir = Sandbox::new();

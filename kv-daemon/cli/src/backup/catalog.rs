@@ -1,7 +1,7 @@
 //! The backups in a directory: `kv backup --list`, and the choice of one by its time. Only the beginning
 //! of each file is read.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -76,10 +76,24 @@ pub fn newest_before(session: &Session, dir: &Path, limit: Timestamp) -> Result<
     let entries = scan(dir)?;
     let newest = entries.iter().rfind(|it| it.time < limit);
     let ids = newest.map(Entry::cluster_ids).unwrap_or_default();
-    let is_foreign =
-        |it: &Entry| it.parts.is_ok() && !it.cluster_ids().iter().any(|id| ids.contains(id));
-    if !ids.is_empty() && entries.iter().any(is_foreign) {
+    let (own, foreign): (Vec<&Entry>, Vec<&Entry>) = entries
+        .iter()
+        .filter(|it| it.parts.is_ok())
+        .partition(|it| it.cluster_ids().iter().any(|id| ids.contains(id)));
+    if let (Some(first), Some(last)) = (own.first(), own.last())
+        && !foreign.is_empty()
+    {
         let (ids, list) = (ids.join(","), suggest::flag("--list", dir));
+        // The backups of a restored store come after those of the old one.
+        if let Some(other) = overlapping_cluster(&foreign, first.time, last.time) {
+            return Err(CliError::file(
+                dir,
+                format!(
+                    "the backups of two stores overlap in time (clusters {ids} and {other}), so give \
+                     --backup a file, without --before; see kv backup{list}"
+                ),
+            ));
+        }
         session.print_warning(format!(
             "the chosen backup is of cluster {ids}, but the directory also has those of another \
              store (a restored one has a new id); see kv backup{list}"
@@ -92,6 +106,24 @@ pub fn newest_before(session: &Session, dir: &Path, limit: Timestamp) -> Result<
             format!("no backup is from before {limit}; the oldest is from {oldest}"),
         )
     })
+}
+
+/// A cluster whose backups are neither all before `start` nor all after `end`. `entries` has the oldest first.
+fn overlapping_cluster<'a>(
+    entries: &[&'a Entry],
+    start: Timestamp,
+    end: Timestamp,
+) -> Option<&'a str> {
+    let mut first_times = BTreeMap::new();
+    for &entry in entries {
+        for id in entry.cluster_ids() {
+            let first_time = *first_times.entry(id).or_insert(entry.time);
+            if first_time <= end && start <= entry.time {
+                return Some(id);
+            }
+        }
+    }
+    None
 }
 
 /// Which backups in `dir` no round removes, since they are of other clusters than the newest one.
