@@ -14,7 +14,11 @@ use crate::support::{budget, wait_until};
 
 /// Starts a mirror, and waits until it follows the changes or has ended.
 fn mirror(source: &OneNode, target: &OneNode, flags: &str) -> Process {
-    let line = format!("-p {} mirror 127.0.0.1:{} {flags}", source.port(), target.port());
+    mirror_from(source.port(), target, flags)
+}
+
+fn mirror_from(port: u16, target: &OneNode, flags: &str) -> Process {
+    let line = format!("-p {port} mirror 127.0.0.1:{} {flags}", target.port());
     let mirror = spawn_kv(&Vec::from_iter(line.split_whitespace()));
     wait_until("the mirror decides", || mirror.log().contains("following") || mirror.has_ended());
     mirror
@@ -138,26 +142,73 @@ fn the_addresses_of_two_clusters_are_not_one_destination() {
     assert!(log.contains("deleted 1 key that the source lacks"), "{log}");
 }
 
-/// Regression: the mirror waited for the source to reach its former revision, and missed those changes.
-#[test]
-fn a_source_that_goes_back_to_an_older_disk_ends_the_mirror() {
-    budget::reserve(3);
-    let (mut source, target) = (Cluster::start(1, &[]), OneNode::start(""));
+/// A node that has `app/k=old`, and so has the copy of its disk for [`go_back`].
+fn source_with_a_copy() -> Cluster {
+    let mut source = Cluster::start(1, &[]);
     let (dir, copy) = (source.node_setup_mut(0).data_dir.clone(), source.sandbox.path("copy"));
+    source.put(0, "/kv/app/k", b"old");
     source.stop(0);
     copy_dir(&dir, &copy);
     source.start_node(0);
-    source.put(0, "/kv/newer", b"1");
-    let [from, to] = [source.ports()[0], target.port()].map(|it| format!("127.0.0.1:{it}"));
-    let mut mirror = spawn_kv(&["-s", &from, "mirror", &to]);
-    wait_until("the key is copied", || target.get("/kv/newer").status == 200);
+    source
+}
 
+fn go_back(source: &mut Cluster) {
+    let copy = source.sandbox.path("copy");
     source.stop(0);
     source.node_setup_mut(0).data_dir = copy;
     source.start_node(0);
-    assert_eq!(mirror.wait(), Exit::Code(1), "{}", mirror.log());
-    assert!(mirror.log().contains("is back at"), "{}", mirror.log());
-    assert_eq!(target.get("/kv/newer").status, 200);
+}
+
+/// Regression: the mirror waited for the source to reach its former revision, and missed those
+/// changes. Later it ended, but its next start overwrote the newer values.
+#[test]
+fn a_source_that_goes_back_to_an_older_disk_is_refused_until_its_record_is_deleted() {
+    budget::reserve(3);
+    let (mut source, target) = (source_with_a_copy(), OneNode::start(""));
+    let port = source.ports()[0];
+    source.put(0, "/kv/app/k", b"new");
+    let mut first = running(mirror_from(port, &target, ""));
+    go_back(&mut source);
+    assert_eq!(first.wait(), Exit::Code(1), "{}", first.log());
+
+    // The source passes its former revision.
+    (0..3).for_each(|_| source.put(0, "/kv/app/other", b"1"));
+    let advice = ended(mirror_from(port, &target, ""), 1);
+    assert_eq!(target.get("/kv/app/k").text(), "new");
+
+    let keys = kv_ok(target.port(), "list --keys", "");
+    let delete = format!("delete {}", keys.text().lines().next().unwrap());
+    assert!(advice.contains(&delete), "{advice}");
+    kv_ok(target.port(), &delete, "");
+    running(mirror_from(port, &target, ""));
+    assert_eq!(target.get("/kv/app/k").text(), "old");
+}
+
+/// Regression: only a running mirror knew how far the source had been.
+#[test]
+fn a_source_that_has_gone_back_while_no_mirror_ran_is_refused() {
+    budget::reserve(3);
+    for is_followed in [false, true] {
+        let (mut source, target) = (source_with_a_copy(), OneNode::start(""));
+        let port = source.ports()[0];
+        let record = || kv_ok(target.port(), "list app/.kv-mirror/", "").text().to_owned();
+        if is_followed {
+            let _mirror = running(mirror_from(port, &target, "--prefix app/"));
+            let before = record();
+            source.put(0, "/kv/app/k", b"new");
+            wait_until("the revision is recorded", || record() != before);
+        } else {
+            source.put(0, "/kv/app/k", b"new");
+            running(mirror_from(port, &target, "--prefix app/"));
+        }
+        go_back(&mut source);
+        for flags in ["", "--prefix app/"] {
+            let advice = ended(mirror_from(port, &target, flags), 1);
+            assert!(advice.contains("has gone back"), "{advice}");
+        }
+        assert_eq!(target.get("/kv/app/k").text(), "new");
+    }
 }
 
 /// Regression: it went on without its record, so that the next start took a restored source.

@@ -33,7 +33,7 @@ use self::mark::{Mark, mark_key};
 pub use self::mark::{has_mark_name, is_mark};
 use self::merge::Hints;
 use self::one_way::OneWay;
-use self::origin::record_key;
+use self::origin::{GONE_BACK, record_key};
 use self::pair::Pair;
 use crate::args::{DestTlsArgs, MirrorArgs};
 use crate::batch::write_if;
@@ -78,7 +78,7 @@ struct Mirror<'a> {
     is_paired: Cell<bool>,
     /// The id that the source had before it was replaced.
     former_source: Option<String>,
-    /// The highest revision at which the source has been seen.
+    /// The highest revision at which the source has been seen, or [`GONE_BACK`].
     source_revision: Cell<u64>,
 }
 
@@ -215,14 +215,14 @@ impl Mirror<'_> {
         if runs_as_pair && admission.deletes {
             session.print_note("--delete has no effect while the clusters mirror each other");
         }
-        let check_revision = |revision| match source_revision.replace(revision) {
-            seen if revision < seen && !runs_as_pair => {
-                source_revision.set(seen);
-                Err(Stop::from(went_back(seen, revision)))
-            }
-            _ => Ok(()),
+        let has_gone_back = |revision: u64| {
+            let is_lower = revision < source_revision.get() && !runs_as_pair;
+            source_revision.set(if is_lower { GONE_BACK } else { revision });
+            is_lower
         };
-        check_revision(revision)?;
+        if has_gone_back(revision) {
+            return Err(admission.refuse_rollback(ends, prefix).await);
+        }
         let supervise = async {
             loop {
                 sleep(RETRY_PAUSE).await;
@@ -233,8 +233,10 @@ impl Mirror<'_> {
                 }
                 if !runs_as_pair
                     && let Ok(result) = source.client.transaction(&Command::default()).await
+                    && has_gone_back(result.revision)
                 {
-                    check_revision(result.revision)?;
+                    // The copying has to end before the refusal waits for the target.
+                    return Err(Stop::Restart);
                 }
             }
         };
@@ -276,14 +278,6 @@ impl Mirror<'_> {
         }
         Ok(())
     }
-}
-
-fn went_back(seen: u64, revision: u64) -> CliError {
-    CliError::other(format!(
-        "the source was at revision {seen}, and is back at {revision}, as after a start on an older \
-         copy of its disk. The destination may have the only copy of newer keys: save them with kv \
-         export before you start the mirror again"
-    ))
 }
 
 async fn have_changed(source: &Remote, target: &Remote) -> bool {

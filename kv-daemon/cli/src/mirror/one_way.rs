@@ -13,7 +13,7 @@ use kv_client::{Client, Error, Event, EventId, Item, ListOptions, Listing, Recor
 use kv_service::call::room::{Effect, Size};
 use kv_service::store::level::EXPIRY_EVENT_LEVEL;
 
-use super::admission::{Admitted, record_of_source};
+use super::admission::{Admitted, raise_record, record_of_source};
 use super::cluster::{Cluster, Listed, Remote, copy_if, read};
 use super::former_values::has_had;
 use super::mark::{after, has_mark_name};
@@ -27,6 +27,8 @@ use crate::user_keys::{KeyCounts, is_user_key, list_user_keys};
 
 /// The pause between two pages of the sweep for changed expiries.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two updates of the source's record, while changes are copied.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The new value of each key, or `None` to delete it.
 type Values = BTreeMap<Bytes, Option<Bytes>>;
@@ -57,6 +59,7 @@ impl OneWay {
         hints.has_unmarked_copies = true;
         let level = source.retry(async || level_of(&source.client, None).await).await?;
         self.sweeps |= level < EXPIRY_EVENT_LEVEL && !source.includes_expiring;
+        raise_record(ends, prefix, revision).await?;
         if std::mem::take(&mut hints.has_gap) || hints.next.is_none() {
             hints.next = None;
             self.copy_all(session, ends).await?;
@@ -67,7 +70,12 @@ impl OneWay {
         let (mut batch, other_key, mut has_partner) = (Batch::default(), ends.other_key(), false);
         let options = ListOptions { prefix: prefix.clone(), keys_only: true, ..Default::default() };
         let (mut sweep, mut sweep_at) = (source.list(options), Instant::now() + SWEEP_INTERVAL);
+        let (mut unrecorded, mut record_at) = (None::<u64>, Instant::now());
         while !has_partner {
+            if let Some(copied) = unrecorded.take_if(|_| record_at <= Instant::now()) {
+                raise_record(ends, prefix, copied).await?;
+                record_at = Instant::now() + RECORD_INTERVAL;
+            }
             if self.sweeps && sweep_at <= Instant::now() {
                 self.sweep_page(ends, &mut sweep, next).await?;
                 sweep_at = Instant::now() + SWEEP_INTERVAL;
@@ -101,6 +109,9 @@ impl OneWay {
             // Changes from several clusters have no common order.
             if source.client.is_sharded().await {
                 break;
+            }
+            if !batch.changes.is_empty() {
+                unrecorded = Some(next.revision);
             }
             self.write(ends, &mut batch).await?;
             hints.next = Some(next);

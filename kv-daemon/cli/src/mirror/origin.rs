@@ -1,13 +1,17 @@
 //! Which clusters a target has its keys from. No IO.
 //!
 //! A mirror without a partner records its source in the target, in a key that counts as a mark, so
-//! that nothing copies or replaces it. The mark of a pair names its source too.
+//! that nothing copies or replaces it. The value is a revision that the source has reached. The mark
+//! of a pair names its source too.
 
 use bytes::Bytes;
 
-use super::mark::{mark_key, split_key};
+use super::mark::{VALUE_PREFIX, mark_key, split_key};
 
 const NAME_PREFIX: &str = "from-";
+/// Stands for the revision of a source that has gone back. No later write makes up for what that
+/// source has lost, so it never reaches this one.
+pub const GONE_BACK: u64 = u64::MAX;
 
 /// A cluster that has been mirrored to the target.
 #[derive(Debug, PartialEq)]
@@ -20,6 +24,12 @@ pub struct Origin {
 
 pub fn record_key(prefix: &[u8], source: &str) -> Bytes {
     mark_key(prefix, &format!("{NAME_PREFIX}{source}"))
+}
+
+/// The values sort like their revisions. They have one length, since a store at its quota refuses a
+/// value that grows.
+pub fn record_value(revision: u64) -> Bytes {
+    format!("{VALUE_PREFIX}{revision:020}").into()
 }
 
 pub fn has_record_name(key: &[u8]) -> bool {
