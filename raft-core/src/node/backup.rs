@@ -47,8 +47,25 @@ impl<S: StateMachine> Handle<S> {
     /// every command that was acknowledged before. In async code, call it through [`unblock`](super::unblock).
     ///
     /// After an error or a crash, `file` is as it was. It replaces only an earlier backup of the same
-    /// cluster, so that a cluster which has lost data cannot overwrite the last good one. The file is not encrypted.
+    /// cluster, so that a cluster which has lost data cannot overwrite the last good one.
+    ///
+    /// The file is not encrypted, so a node on an encrypted disk refuses. See
+    /// [`back_up_plain`](Handle::back_up_plain).
     pub fn back_up(&self, file: impl AsRef<Path>) -> io::Result<()> {
+        if self.shared.is_encrypted {
+            let why = format!(
+                "cannot back up to {}: this node's disk is encrypted, but the file would not be. To \
+                 write it all the same, call `back_up_plain`",
+                file.as_ref().display()
+            );
+            return Err(io::Error::new(ErrorKind::Unsupported, why));
+        }
+        self.back_up_plain(file)
+    }
+
+    /// Like [`back_up`](Handle::back_up), and also on an encrypted disk. Whoever can read `file` can
+    /// read the state, without the disk's secret.
+    pub fn back_up_plain(&self, file: impl AsRef<Path>) -> io::Result<()> {
         // A link stays, and its target is replaced.
         let file = &fs::canonicalize(&file).or_else(|_| path::absolute(&file))?;
         let (cluster, _one_at_a_time) = (self.shared.cluster, lock(&self.shared.backup));

@@ -73,6 +73,11 @@ pub trait Disk: Send + Sync + 'static {
     fn link(&self, _from: &str, _to: &str) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+    /// Whether this disk encrypts its files. [`Handle::back_up`](crate::node::Handle::back_up) then
+    /// refuses to write the state in the clear. A disk that wraps another one passes the call on.
+    fn encrypts(&self) -> bool {
+        false
+    }
     /// Writes a file again that the disk keeps for itself, if that is gone. Says what it has mended
     /// since the last call.
     #[doc(hidden)]

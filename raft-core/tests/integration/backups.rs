@@ -137,3 +137,25 @@ fn a_restored_disk_that_goes_back_does_not_replace_its_later_backup() {
     let error = pay_and_back_up(old_copy, 0).unwrap_err();
     assert!(error.to_string().contains("a later backup"), "{error}");
 }
+
+/// Regression: the state of an encrypted node was written in the clear, unasked.
+#[cfg(feature = "encryption")]
+#[test]
+fn an_encrypted_node_writes_a_plain_backup_only_if_asked_by_name() {
+    use std::sync::Arc;
+
+    use raft_core::storage::encrypted::EncryptedDisk;
+
+    let (dir, disk) = (tempfile::tempdir().unwrap(), SimulatedDisk::default());
+    let disk = Arc::new(EncryptedDisk::open(disk.start_process(), &[7; 32]).unwrap());
+    let (options, transport) = (MemberOptions::form(["a:1"]), InMemoryNetwork::new().bind("a:1"));
+    let node = Node::open_member_on(disk, options, Typed::<Account>::default(), transport).unwrap();
+    node.submit(5).wait().unwrap();
+    let error = node.back_up(dir.path().join("backup")).unwrap_err();
+    assert!(error.to_string().contains("back_up_plain"), "{error}");
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+
+    node.back_up_plain(dir.path().join("backup")).unwrap();
+    restore(dir.path(), "new", Typed::<Account>::default()).unwrap();
+    assert_eq!(open(dir.path().join("new")).read(|it| it.paid).wait(), Ok(5));
+}

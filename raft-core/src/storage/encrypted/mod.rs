@@ -245,6 +245,10 @@ impl Disk for EncryptedDisk {
         self.inner.free_bytes()
     }
 
+    fn encrypts(&self) -> bool {
+        true
+    }
+
     fn mend(&self) -> Option<String> {
         let Secrets { secret, mended, .. } = &*self.secrets;
         if self.inner.lacks(KEY_FILE) {

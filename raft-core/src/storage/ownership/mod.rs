@@ -307,6 +307,10 @@ impl Disk for OwnDisk {
         self.inner.free_inodes(dir)
     }
 
+    fn encrypts(&self) -> bool {
+        self.inner.encrypts()
+    }
+
     fn is_moved(&self) -> bool {
         self.inner.is_moved()
     }
