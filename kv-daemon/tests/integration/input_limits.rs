@@ -90,3 +90,15 @@ fn a_dry_run_of_an_import_reads_old_values_that_exceed_one_answer() {
     let summary = kv_ok(node.port(), "import - --dry-run", &lines).stderr;
     assert!(summary.contains("would create 18 keys, change 2,"), "{summary}");
 }
+
+/// An answer may have any size if only its last key has a value.
+#[test]
+fn a_dry_run_of_an_import_reads_a_large_old_value_by_itself() {
+    let (node, dir) = (OneNode::start(""), Sandbox::new());
+    node.put("/kv/z", &vec![b'v'; 9 << 20]);
+    let lines = String::from_iter((0..20).map(|it| format!("k{it}\t1\n")));
+    std::fs::write(dir.path("f"), lines + "z\t1\n").unwrap();
+    let line = format!("--verbose import {} --dry-run", dir.path("f").display());
+    let log = kv_at(node.port(), &line).stderr;
+    assert!(log.contains("would create 20 keys, change 1,") && log.contains("/kv/z"), "{log}");
+}

@@ -165,6 +165,9 @@ fn check_list(fields: &Fields<'_>, has_value: bool, remarks: &Remarks) {
         let why = "the list says that it has only some of the keys; make it without a limit";
         remarks.doubt(0, why);
     }
+    if get(fields, "items").is_some() && get(fields, "kvs").is_some() {
+        remarks.doubt(0, "both `items` and `kvs` are taken as lists of keys; remove one of them");
+    }
     if get(fields, "kvs").is_some() && !has_value {
         remarks.doubt(0, "all values are empty, as from etcdctl --keys-only");
     }

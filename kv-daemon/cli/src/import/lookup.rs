@@ -56,8 +56,9 @@ impl Lookup {
         let mut found = BTreeMap::new();
         let indexed = changes.iter().enumerate().map(|(at, (key, put))| (key.clone(), (at, put)));
         for group in group_by_owner(map, indexed.collect()) {
-            let records =
-                self.records(client, &Vec::from_iter(group.iter().map(|it| &it.0))).await?;
+            // The first value of an answer may have any size, unless another read follows it.
+            let keys = Vec::from_iter(group.iter().chain(group.first()).map(|it| &it.0));
+            let records = self.records(client, &keys).await?;
             for ((_, (at, put)), (record, has_ttl)) in group.into_iter().zip(records) {
                 let present = record.map(|it| Present {
                     revision: it.mod_revision,

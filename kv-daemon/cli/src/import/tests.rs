@@ -111,6 +111,12 @@ fn a_second_possible_reading_is_a_doubt_until_a_flag_settles_it() {
         ("f", br#"{"a":{"b":1}}"#, r#"a={"b":1}"#, "nested"),
         ("f --from object", br#"{"key":"a//b"}"#, "key=a//b", ""),
         ("f", br#"{"items":[{"key":"a","value":""}],"more":true}"#, "a=", "only some"),
+        (
+            "f",
+            br#"{"items":[{"key":"a","value":"1"}],"kvs":[{"key":"b","value":"2"}]}"#,
+            "a=1|b=2",
+            "both",
+        ),
         ("f", br#"{"items":[{"key":"a","value":""}],"ttl":5}"#, "a=", "`ttl` is ignored"),
         ("f", br#"{"key":"a","value":"1","expireat":5}"#, "a=1", "`expireat` is ignored"),
         ("f --from lines", br#"{"key":"a","value":"1","expireat":5}"#, "a=1", ""),
