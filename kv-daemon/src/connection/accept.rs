@@ -246,7 +246,9 @@ async fn accept_connections(
                 let prefers_http2 = seat.may_serve_clients();
                 let handshake =
                     security.accept(stream, remote_address, prefers_http2, departure.started());
-                match tokio::time::timeout(limits.header_timeout, handshake).await {
+                // Boxed, so that the connection does not keep room for the state of a TLS handshake.
+                let result = Box::pin(tokio::time::timeout(limits.header_timeout, handshake)).await;
+                match result {
                     Ok(Ok((stream, caller))) => {
                         serve(stream, caller, &limits, &seat, handlers, &departure).await;
                     }

@@ -89,10 +89,7 @@ impl Workers {
         let Worker { thread, connection_counter } =
             least_busy.expect("there is at least one thread");
         let counter_guard = Arc::clone(connection_counter);
-        let task = async move {
-            task.await;
-            drop(counter_guard);
-        };
-        tasks.spawn_on(task.boxed(), &thread.handle)
+        // An async block would hold the task twice.
+        tasks.spawn_on(task.map(|()| drop(counter_guard)).boxed(), &thread.handle)
     }
 }
