@@ -16,7 +16,7 @@ use kv_service::etcd_flags;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::{Config, Flags, etcd, file as config_file};
+use crate::config::{Config, Flags, etcd, file as config_file, memory};
 use crate::connection::open_files::{self, Capacity};
 use crate::connection::thread_limit;
 use crate::offline::{inspect, recover};
@@ -25,7 +25,7 @@ use crate::spawn;
 use crate::telemetry::log_lines;
 
 /// mimalloc replaces glibc's allocator, which is slow with this server's mix of lifetimes: the
-/// store's history keeps each command for a long time, while the other allocations of a request are
+/// log and the store keep what is written for long, while the other allocations of a request are
 /// freed at once. See `docs/decisions/allocator.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -47,6 +47,7 @@ pub fn serve(
 
 /// Not generic, so that the server is compiled once instead of in each program.
 fn serve_boxed(arguments: Vec<OsString>, parent_ended: BoxFuture<'static, ()>) -> u8 {
+    memory::avoid_huge_pages(true);
     let expanded = match config_file::expand_arguments(arguments) {
         Ok(expanded) => expanded,
         Err(why) => {

@@ -18,6 +18,9 @@ const FALLBACK_MACHINE_BYTES: u64 = 4 << 30;
 /// of a block resident.
 const PURGE_KIB_MIN: std::ffi::c_long = 64;
 
+/// Below this size, huge pages would add half to the memory of a node, and save little time.
+const SMALL_PROCESS_BYTES: u64 = 32 << 20;
+
 /// The last result of [`usable_bytes`].
 static USABLE_BYTES: AtomicU64 = AtomicU64::new(0);
 static IS_TIGHT: AtomicBool = AtomicBool::new(false);
@@ -75,7 +78,8 @@ pub fn release_unused(shares: &Shares, wants_small_pages: bool, releases_all: bo
     static WAS_LARGE: AtomicBool = AtomicBool::new(false);
     let resident_bytes = resident_bytes().unwrap_or(0);
     WAS_LARGE.fetch_or(shares.limit / 8 < resident_bytes, Ordering::Relaxed);
-    avoid_huge_pages(wants_small_pages || WAS_LARGE.load(Ordering::Relaxed));
+    let is_small = resident_bytes < SMALL_PROCESS_BYTES;
+    avoid_huge_pages(wants_small_pages || is_small || WAS_LARGE.load(Ordering::Relaxed));
     IS_TIGHT.store(updated(shares).limit / 2 < resident_bytes, Ordering::Relaxed);
     mimalloc::collect(releases_all || is_tight());
     updated(shares).has_headroom(resident_bytes, 0) || has_headroom(shares, 0)
@@ -88,7 +92,7 @@ pub fn is_tight() -> bool {
 
 /// Huge pages are faster, but make the unused end of each buffer resident, which is up to a fifth
 /// of it. And the kernel fills the gaps again that the allocator has returned.
-fn avoid_huge_pages(avoid: bool) {
+pub fn avoid_huge_pages(avoid: bool) {
     static ARE_AVOIDED: AtomicBool = AtomicBool::new(false);
     mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, PURGE_KIB_MIN);
     if ARE_AVOIDED.swap(avoid, Ordering::Relaxed) != avoid
