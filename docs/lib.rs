@@ -121,8 +121,8 @@ pub mod decisions {
     pub mod heartbeat_responses_detect_lost_appends {}
     #[doc = include_str!("decisions/http-status-codes.md")]
     pub mod http_status_codes {}
-    #[doc = include_str!("decisions/keys-are-copied-values-are-shared.md")]
-    pub mod keys_are_copied_values_are_shared {}
+    #[doc = include_str!("decisions/keys-and-small-values-are-copied.md")]
+    pub mod keys_and_small_values_are_copied {}
     #[doc = include_str!("decisions/mirrors-keep-one-mark.md")]
     pub mod mirrors_keep_one_mark {}
     #[doc = include_str!("decisions/node-ids-are-random.md")]

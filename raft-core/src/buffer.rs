@@ -1,4 +1,4 @@
-//! Creates [`Bytes`] with little memory overhead. A node keeps millions of commands and values in
+//! Creates [`Bytes`] with little memory overhead. A node keeps millions of commands in
 //! such buffers.
 //!
 //! Usually `Bytes` allocates its reference count separately, when it is first cloned. For a command
@@ -21,15 +21,6 @@ pub fn from_slice(bytes: &[u8]) -> Bytes {
 /// is released.
 pub fn from_vec(bytes: Vec<u8>) -> Bytes {
     copy_with_inline_refcount(&bytes).unwrap_or_else(|| Bytes::from(bytes.into_boxed_slice()))
-}
-
-/// The size of the block that a buffer of this length takes. Common allocators have four sizes for
-/// each power of two, and keep blocks of one size together. `None` for a buffer so large that it
-/// gets pages of its own.
-#[doc(hidden)]
-pub fn size_class(length: usize) -> Option<usize> {
-    let bytes = length + if has_inline_refcount(length) { 16 } else { 0 };
-    (bytes <= 512 << 10).then(|| bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16)))
 }
 
 /// The count would push 256 or 512 bytes into the next size class, which costs more than a separate

@@ -157,10 +157,10 @@ async fn read_quotas(
     for it in rights::quotas(client, cluster, b"").await? {
         let prefix = it.prefix.decode().unwrap_or_default();
         names.push(format!("the quota of `{}`", escaped(&prefix)));
-        limits.push(Limit::of_prefix(prefix, it.used, it.limit));
+        limits.push(Limit::of_prefix(prefix, it.used, it.limit, it.key_overhead));
     }
     let usages = Vec::from_iter(of_cluster.iter().map(|it| (it.used, it.limit)));
-    limits.extend(Limit::of_cluster(&usages));
+    limits.extend(Limit::of_cluster(&usages, of_cluster.first().map_or(0, |it| it.key_overhead)));
     names.extend(of_cluster.into_iter().map(|it| it.flag));
     let place = cluster.map_or(String::new(), |it| format!(" in cluster {it}"));
     for (name, it) in names.iter_mut().zip(&limits) {

@@ -31,7 +31,7 @@ use crate::rights::Principal;
 use crate::store::Store;
 use crate::store::command::CommandRules;
 use crate::store::files::{FileCommand, Filed, Layout};
-use crate::store::prefix_usage::{Held, KEY_OVERHEAD_BYTES};
+use crate::store::prefix_usage::{Held, LEASE_OVERHEAD_BYTES};
 use crate::store::shared::SharedStore;
 
 /// The memory that a chunk in a file takes: its id, and its place.
@@ -297,8 +297,8 @@ impl Measure {
         }
     }
 
-    fn of_key(self, key: &[u8]) -> u64 {
-        if self == Measure::Files { 0 } else { KEY_OVERHEAD_BYTES + key.len() as u64 }
+    fn of_key(self, key: &[u8], key_overhead: u64) -> u64 {
+        if self == Measure::Files { 0 } else { key_overhead + key.len() as u64 }
     }
 }
 
@@ -308,7 +308,8 @@ impl Store {
     pub fn used_bytes(&self) -> u64 {
         self.bytes()
             + self.staged_bytes()
-            + KEY_OVERHEAD_BYTES * (self.key_count() + self.lease_count())
+            + self.key_overhead() * self.key_count()
+            + self.charge_of_leases()
     }
 
     /// Like `used_bytes`, without the contents of values in files.
@@ -345,8 +346,9 @@ impl Store {
     /// deletes are not counted. `staged` is the length of a value that was sent ahead.
     fn growth(&self, operations: &[Operation], staged: usize, measure: Measure) -> Option<u64> {
         let (mut added_bytes, mut freed_bytes, mut nested_bytes) = (0, 0, 0);
-        let bytes_of =
-            |key: &[u8], length| measure.of_key(key) + measure.of_value(length, self.layout());
+        let bytes_of = |key: &[u8], length| {
+            measure.of_key(key, self.key_overhead()) + measure.of_value(length, self.layout())
+        };
         // Count the freed bytes of a key only once, even if several operations touch the key.
         let mut freed_keys = BTreeSet::new();
         let mut bytes_freed_by = |key: &Bytes| {
@@ -402,9 +404,9 @@ pub(crate) impl Command {
 }
 
 /// What a key counts by each [`Measure`].
-pub(crate) fn charges(key: &[u8], value_length: usize) -> [u64; 3] {
+pub(crate) fn charges(key: &[u8], value_length: usize, key_overhead: u64) -> [u64; 3] {
     [Measure::All, Measure::Memory, Measure::Files]
-        .map(|it| it.of_key(key) + it.of_value(value_length, Some(Layout::STANDARD)))
+        .map(|it| it.of_key(key, key_overhead) + it.of_value(value_length, Some(Layout::STANDARD)))
 }
 
 /// An upper bound for the size of the values that a request writes.
@@ -445,7 +447,7 @@ fn added_bytes_if_growing(request: &Request, store: &SharedStore, measure: Measu
             store.growth_of_either_branch(&command, staged, measure)
         }),
         Request::Lease { action: LeaseAction::Grant { .. }, .. } => {
-            (measure != Measure::Files).then_some(KEY_OVERHEAD_BYTES)
+            (measure != Measure::Files).then_some(LEASE_OVERHEAD_BYTES)
         }
         Request::Get { .. }
         | Request::List { .. }

@@ -95,9 +95,9 @@ pub(crate) struct LeaderTimers {
     /// number is internal: the store assigns numbers in order of creation. Clients see only lease
     /// ids.
     newest_lease_with_timer: u64,
-    /// The time at which each lease ends, by lease number.
+    /// The time at which each client's lease ends, by lease number. Only these can be renewed.
     expiry_by_lease: BTreeMap<u64, Time>,
-    /// The entries of `expiry_by_lease`, ordered by time.
+    /// The entries of `expiry_by_lease` and the private leases, ordered by time.
     expiry_queue: BTreeSet<(Time, u64)>,
     /// For each lease whose `End` command was proposed: the time of the proposal, by lease number.
     end_proposed_at: BTreeMap<u64, Time>,
@@ -225,12 +225,16 @@ impl LeaderTimers {
         for (number, lease) in
             store.leases.granted_after(self.newest_lease_with_timer).take(TIMERS_PER_CALL_MAX)
         {
-            self.newest_lease_with_timer = *number;
-            self.extend_expiry(*number, now + Duration::from_millis(lease.ttl_ms));
+            self.newest_lease_with_timer = number;
+            let expires_at = now + Duration::from_millis(lease.ttl_ms);
+            match lease.id {
+                0 => _ = self.expiry_queue.insert((expires_at, number)),
+                _ => self.extend_expiry(number, expires_at),
+            }
         }
         // A key with its own TTL gets a new lease on each write, and the old lease vanishes. Drop
         // the timers of vanished leases once there are far more timers than leases.
-        if 2 * store.leases.len() + TIMERS_PER_CALL_MAX < self.expiry_by_lease.len() {
+        if 2 * store.leases.len() + TIMERS_PER_CALL_MAX < self.expiry_queue.len() {
             self.expiry_by_lease.retain(|number, _| store.leases.get(*number).is_some());
             self.expiry_queue.retain(|(_, number)| store.leases.get(*number).is_some());
         }
@@ -353,11 +357,11 @@ mod tests {
             store.apply(&write);
             timers.take_expired_leases(&store, Time(0));
         }
-        assert_eq!(timers.expiry_by_lease.len(), timers.expiry_queue.len());
+        assert!(timers.expiry_by_lease.is_empty());
         assert!(
-            timers.expiry_by_lease.len() <= TIMERS_PER_CALL_MAX + 2,
+            timers.expiry_queue.len() <= TIMERS_PER_CALL_MAX + 2,
             "{}",
-            timers.expiry_by_lease.len()
+            timers.expiry_queue.len()
         );
     }
 }

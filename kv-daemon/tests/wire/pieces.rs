@@ -10,14 +10,9 @@ use crate::shard_messages::Position;
 #[test]
 fn pieces_keep_their_bytes() {
     let key = |text: &str| Key::new(text.as_bytes());
-    let stored = StoredRecord {
-        value: "v".into(),
-        create_revision: 1,
-        mod_revision: 2,
-        marked_version: 3,
-        lease: 4,
-    };
-    let digest = Store::default().digest_of(b"k", &stored, Some(1000));
+    let stored =
+        Record { value: "v".into(), create_revision: 1, mod_revision: 2, version: 3, lease: 4 };
+    let digest = Store::default().digest_of(b"k", &stored.clone().into(), Some(1000));
     let first = Piece {
         next: Cursor(Position::AfterKey(key("k"))),
         revision: 300,

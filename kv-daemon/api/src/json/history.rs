@@ -164,6 +164,9 @@ pub struct QuotaUsage {
     pub used: u64,
     /// The size of the quota in bytes.
     pub limit: u64,
+    /// The bytes that each key counts besides its name and its value.
+    #[serde(default = "super::rights::key_overhead_of_last_release")]
+    pub key_overhead: u64,
     /// What `used` consists of.
     pub parts: Option<QuotaParts>,
 }

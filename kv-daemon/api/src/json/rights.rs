@@ -33,6 +33,14 @@ pub struct AuthStatus {
     pub write: Vec<Keys>,
 }
 
+/// What a key counts besides its name and its value in a cluster that may have nodes of 0.7.0.
+pub const KEY_OVERHEAD_BELOW_LEVEL_11: u64 = 200;
+
+/// A node of 0.7.0 does not send the field.
+pub(super) fn key_overhead_of_last_release() -> u64 {
+    KEY_OVERHEAD_BELOW_LEVEL_11
+}
+
 /// The quota of the prefix `key`, and its usage in one cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -43,10 +51,13 @@ pub struct PrefixQuota {
     /// Set if there is a shard map.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
-    /// The size of the keys and their values, and 200 bytes for each key.
+    /// The size of the keys and their values, with an overhead for each key and each time to live.
     pub used: u64,
     /// The size of the quota in bytes.
     pub limit: u64,
+    /// The bytes that each key counts besides its name and its value.
+    #[serde(default = "key_overhead_of_last_release")]
+    pub key_overhead: u64,
     /// False only in a cluster of 0.7.0 that is below level 9.
     pub enforced: bool,
 }

@@ -8,6 +8,7 @@ use carp::Ownership;
 use kv_api::keys::Record;
 
 use super::{BackupError, BackupInfo, BlockReader};
+use crate::reference::Reference;
 use crate::store::leases::Leases;
 use crate::store::level::LEVEL_MAX;
 use crate::store::snapshot::{Preamble, RECORD_HEAD_BYTES, SnapshotDecoder, read_record_head};
@@ -87,9 +88,9 @@ impl<R: Read> BackupKeys<R> {
             } else if self.ownership.as_ref().is_none_or(|it| it.serves(key)) {
                 return Ok(Some(BackupKey {
                     key: Bytes::copy_from_slice(key),
-                    record: stored.to_record_without_value(),
+                    expires: stored.lease != 0 || self.leases.has_key(key),
+                    record: stored,
                     value_bytes,
-                    expires: stored.lease != 0 || self.leases.of_key(key).is_some(),
                 }));
             }
         }

@@ -22,7 +22,7 @@ use crate::quota::holds::HeldRoom;
 use crate::quota::{CommandAdditions, Shortage};
 use crate::request::{LeaseAction, Request};
 use crate::store::Store;
-use crate::store::prefix_usage::{KEY_OVERHEAD_BYTES, PrefixUsage, Quota, charge};
+use crate::store::prefix_usage::{LEASE_OVERHEAD_BYTES, PrefixUsage, Quota};
 
 /// The range deletes of a branch make room for its puts with at most this many keys.
 const CREDITED_KEYS_MAX: usize = 1000;
@@ -84,12 +84,12 @@ impl<'a> Check<'a> {
         let mut room = HeldRoom::default();
         match &call.request {
             Request::Put { key, value, .. }
-                if self.hold_whole(&mut room, key, charge(key, value.len())) =>
+                if self.hold_whole(&mut room, key, self.store.charge(key, value.len())) =>
             {
                 return Ok(room);
             }
             Request::Lease { action: LeaseAction::Grant { .. }, .. } => {
-                self.uncovered_bytes = KEY_OVERHEAD_BYTES;
+                self.uncovered_bytes = LEASE_OVERHEAD_BYTES;
             }
             _ => {}
         }
@@ -97,7 +97,7 @@ impl<'a> Check<'a> {
         let (ttl_charge, mut fits) = (self.store.ttl_charge(), true);
         self.staged = staged;
         command.visit_additions(&mut |key, length| {
-            let bytes = length.map_or(ttl_charge, |it| charge(key, it + staged));
+            let bytes = length.map_or(ttl_charge, |it| self.store.charge(key, it + staged));
             fits &= self.hold_whole(&mut room, key, bytes);
         });
         if fits {
@@ -148,11 +148,11 @@ impl<'a> Check<'a> {
         for operation in branch {
             match operation {
                 Operation::Put { key, value } => {
-                    after.insert(key, [charge(key, value.len() + staged), 0]);
+                    after.insert(key, [store.charge(key, value.len() + staged), 0]);
                 }
                 Operation::PutKeepingExpiry { key, value: Some(value) } => {
                     let [bytes, _] = after.entry(key).or_insert_with(|| before(key));
-                    *bytes = charge(key, value.len() + staged);
+                    *bytes = store.charge(key, value.len() + staged);
                 }
                 Operation::Expire { key, expiry } => {
                     let [_, ttl] = after.entry(key).or_insert_with(|| before(key));
@@ -172,7 +172,7 @@ impl<'a> Check<'a> {
                 Operation::Transaction(inner) => inner.visit_additions(&mut |key, length| {
                     let [bytes, ttl] = after.entry(key).or_insert_with(|| before(key));
                     match length {
-                        Some(length) => *bytes = charge(key, length + staged).max(*bytes),
+                        Some(length) => *bytes = store.charge(key, length + staged).max(*bytes),
                         None => *ttl = store.ttl_charge(),
                     }
                 }),

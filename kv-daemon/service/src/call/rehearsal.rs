@@ -12,7 +12,6 @@ use crate::quota::{Meter, written_bytes_max};
 use crate::reference::Reference;
 use crate::rights::{Access, Principal};
 use crate::store::Store;
-use crate::store::prefix_usage::charge;
 use crate::store::undo::{
     BATCH_BYTES_MAX, BATCH_KEYS_MAX, Obstacle, Reversal, UndoPlan, batch_request,
 };
@@ -62,13 +61,14 @@ impl UndoPlan {
             self.batches.extend(departed.iter().cloned());
             refusal(self).is_none()
         };
-        let prefixes =
-            store.prefix_quotas(b"").map(|it| Limit::of_prefix(it.prefix, it.used, it.limit));
+        let prefixes = store
+            .prefix_quotas(b"")
+            .map(|it| Limit::of_prefix(it.prefix, it.used, it.limit, it.key_overhead));
         let mut limits = Vec::from_iter(prefixes);
         let prefix_count = limits.len();
         let meters = [quota].into_iter().chain(quota.disk());
         let usage = |it: &Meter| (parts_of_quota(it, store).iter().sum(), it.limit());
-        limits.extend(Limit::of_cluster(&Vec::from_iter(meters.map(usage))));
+        limits.extend(Limit::of_cluster(&Vec::from_iter(meters.map(usage)), store.key_overhead()));
         // The user may get more of the cluster than is free, from the reserve.
         let fits = [&limits[..prefix_count], &limits].into_iter().any(|limits| {
             order(limits, &effects, (BATCH_KEYS_MAX, BATCH_BYTES_MAX)).is_ok_and(&mut arrange)
@@ -128,7 +128,7 @@ fn check_prefixes(store: &Store, puts: &[(&[u8], usize)]) -> Result<(), Reason> 
     let mut growths = BTreeMap::new();
     for &(key, length) in puts {
         let Some(quota) = usage.quota_of(key) else { continue };
-        let (now, then) = (store.charges_of(key).iter().sum::<u64>(), charge(key, length));
+        let (now, then) = (store.charges_of(key).iter().sum::<u64>(), store.charge(key, length));
         let (_, needed, largest) = growths.entry(&quota.prefix[..]).or_insert((quota, 0, 0));
         if now < then {
             (*needed, *largest) = (*needed + then - now, then.max(*largest));

@@ -10,7 +10,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::quota::charges;
-use crate::store::prefix_usage::KEY_OVERHEAD_BYTES;
+use crate::store::prefix_usage::LEASE_OVERHEAD_BYTES;
 
 /// The index of the measure in [`charges`] that counts only values in files.
 const FILES: usize = 2;
@@ -47,6 +47,8 @@ pub struct Limit {
     /// Which of the [`charges`] it counts.
     measure: usize,
     counts_ttl: bool,
+    /// What a key counts besides its name and its value.
+    key_overhead: u64,
 }
 
 /// The quotas after the batches so far, and after the deletes for the open one.
@@ -61,28 +63,29 @@ struct Ledger<'a> {
 
 impl Limit {
     /// The quota of a prefix.
-    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64) -> Limit {
-        Limit { prefix: Some(prefix), used, limit, measure: 0, counts_ttl: true }
+    pub fn of_prefix(prefix: Bytes, used: u64, limit: u64, key_overhead: u64) -> Limit {
+        Limit { prefix: Some(prefix), used, limit, measure: 0, counts_ttl: true, key_overhead }
     }
 
     /// From the usage and the limit of `--quota`, and perhaps of `--disk-quota`.
-    pub fn of_cluster(quotas: &[(u64, u64)]) -> impl Iterator<Item = Limit> {
+    pub fn of_cluster(quotas: &[(u64, u64)], key_overhead: u64) -> impl Iterator<Item = Limit> {
         // With a disk quota, the first one counts only memory.
         let measures = usize::from(1 < quotas.len())..=FILES;
-        quotas.iter().zip(measures).map(|(&(used, limit), measure)| Limit {
+        quotas.iter().zip(measures).map(move |(&(used, limit), measure)| Limit {
             prefix: None,
             used,
             limit,
             measure,
             counts_ttl: measure != FILES,
+            key_overhead,
         })
     }
 
     /// What a key that it covers counts.
     pub fn charge(&self, key: &[u8], size: Option<Size>) -> u64 {
         size.map_or(0, |it| {
-            let lease_bytes = KEY_OVERHEAD_BYTES * u64::from(it.has_ttl && self.counts_ttl);
-            charges(key, it.value_bytes)[self.measure] + lease_bytes
+            let lease_bytes = LEASE_OVERHEAD_BYTES * u64::from(it.has_ttl && self.counts_ttl);
+            charges(key, it.value_bytes, self.key_overhead)[self.measure] + lease_bytes
         })
     }
 

@@ -175,6 +175,11 @@ impl View {
         self.store.revision()
     }
 
+    /// See [`Store::key_overhead`].
+    pub fn key_overhead(&self) -> u64 {
+        self.store.key_overhead()
+    }
+
     /// See [`Store::ownership`].
     pub fn ownership(&self) -> Option<&Arc<Ownership>> {
         self.store.ownership()

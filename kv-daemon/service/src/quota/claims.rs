@@ -13,7 +13,7 @@ use kv_api::key_range::KeyRange;
 use kv_api::transaction::{Command, KeyOrRange, Operation};
 
 use super::reserve::QUOTA_PER_RESERVE;
-use super::{KEY_OVERHEAD_BYTES, Meter, Shortage};
+use super::{LEASE_OVERHEAD_BYTES, Meter, Shortage};
 use crate::quota::CommandAdditions;
 use crate::request::Request;
 use crate::rights::Principal;
@@ -133,7 +133,7 @@ impl Meter {
         if store.has_answered(request) {
             return 0;
         }
-        let lease_bytes = self.measure.of_keys(KEY_OVERHEAD_BYTES, Default::default());
+        let lease_bytes = self.measure.of_keys(LEASE_OVERHEAD_BYTES, Default::default());
         let Some((mut command, staged)) = store.command_of(request) else { return lease_bytes };
         retain_uncovered(command.to_mut(), store);
         let mut bytes = store.growth_of_either_branch(&command, staged, self.measure).unwrap_or(0);

@@ -1,6 +1,6 @@
 //! Tells an operator what takes the room of a store, and who.
 
-use super::{KEY_OVERHEAD_BYTES, Measure, Meter};
+use super::{LEASE_OVERHEAD_BYTES, Measure, Meter};
 use crate::rights::{Principal, Proof};
 use crate::store::Store;
 use crate::store::owners::{Owner, lease_counts, user_of};
@@ -10,7 +10,7 @@ const RANGES_MAX: usize = 10_000;
 
 /// What keys and values take of a quota, their overhead, and the leases. The sum is its usage.
 pub fn parts_of_quota(meter: &Meter, store: &Store) -> [u64; 3] {
-    let lease_bytes = KEY_OVERHEAD_BYTES * store.lease_count();
+    let lease_bytes = store.charge_of_leases();
     let (data_bytes, lease_bytes) = match meter.measure {
         Measure::All => (store.bytes, lease_bytes),
         Measure::Memory => (store.bytes - store.filed.bytes, lease_bytes),
@@ -46,7 +46,7 @@ pub fn holder_of_unclaimed_room(
 
 fn most_leases(meter: &Meter, store: &Store) -> Option<(u64, String)> {
     let leases = lease_counts(store).into_iter().next().filter(|_| meter.measure != Measure::Files);
-    leases.map(|(name, count)| (KEY_OVERHEAD_BYTES * count, name.to_string()))
+    leases.map(|(name, count)| (LEASE_OVERHEAD_BYTES * count, name.to_string()))
 }
 
 /// The limits of saved answers and of leases that are reached, each with who holds most.

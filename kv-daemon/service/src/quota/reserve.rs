@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_api::key_range::KeyRange;
 
-use super::{KEY_OVERHEAD_BYTES, Meter, Reservation, Shortage};
+use super::{LEASE_OVERHEAD_BYTES, Meter, Reservation, Shortage};
 use crate::rights::Principal;
 use crate::shared_limit::SharedLimit;
 use crate::store::Store;
@@ -99,7 +99,7 @@ impl Meter {
     /// How much of this quota the keys of some ranges take, and some leases.
     pub(super) fn size_of(&self, ranges: &[KeyRange], lease_count: u64, store: &Store) -> u64 {
         let (key_count, [bytes, filed_bytes, chunk_count]) = store.map.size_of_ranges(ranges);
-        let bytes = bytes + KEY_OVERHEAD_BYTES * (key_count + lease_count);
+        let bytes = bytes + store.key_overhead() * key_count + LEASE_OVERHEAD_BYTES * lease_count;
         self.measure.of_keys(bytes, Filed { bytes: filed_bytes, chunk_count })
     }
 }

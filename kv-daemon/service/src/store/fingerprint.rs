@@ -118,7 +118,7 @@ impl Fingerprinter {
         while let Some((key, stored)) = records.next() {
             let (_, hasher) =
                 self.range.get_or_insert_with(|| (shown(key.as_bytes()), XxHash64::default()));
-            for part in [&encode_record_head(key, Some(stored))[..], key.as_bytes(), &stored.value]
+            for part in [&encode_record_head(key, Some(stored))[..], key.as_bytes(), stored.bytes()]
             {
                 hasher.write(part);
                 bytes += part.len();
@@ -135,10 +135,7 @@ impl Fingerprinter {
             }
         }
         let mut rest = Vec::new();
-        codec::encode(
-            &(self.view.revision, self.view.level, self.view.leases.to_stored()),
-            &mut rest,
-        );
+        codec::encode(&(self.view.revision, self.view.level, &self.view.leases), &mut rest);
         if self.view.knows_rights() {
             codec::encode(&self.view.rights, &mut rest);
         }

@@ -26,18 +26,19 @@ use crate::reference::Reference;
 
 pub(super) use self::index::Run;
 
-/// The memory overhead of a change: 176 bytes in the map, plus the overhead of the old value's
-/// buffer. The bytes of the key and of the old value are counted separately.
-const CHANGE_OVERHEAD_BYTES: u64 = 196;
+/// The memory overhead of a change: its place in a leaf, and the head of the old record,
+/// rounded up by the allocator. The bytes of the key and of the old value are counted separately.
+const CHANGE_OVERHEAD_BYTES: u64 = 128;
 
 /// How many changes one compaction forgets at most, unless a single transaction has more. The limit
 /// keeps a compaction short, because a node sends no heartbeats while it compacts.
 const COMPACTED_CHANGES_MAX: usize = 100_000;
 
 /// The B-tree of the history has smaller leaves than the store's other maps, so that a leaf is
-/// cheap to copy. That matters because each `Change` is large, and a write has to copy the last
-/// leaf whenever a clone of the store shares that leaf.
-const CHANGES_PER_LEAF: usize = 16;
+/// cheap to copy. That matters because a write has to copy the last
+/// leaf whenever a clone of the store shares that leaf. They also have another size class than the
+/// leaves of the keys, so that a compaction frees whole pages.
+const CHANGES_PER_LEAF: usize = 13;
 
 /// To get a new revision, a leader creates and deletes a key that has this prefix and a number.
 pub(crate) const STEP_KEY_PREFIX: &str = ".kv-compact/";
@@ -148,23 +149,20 @@ impl History {
                 && after.value_length() == stored.value_length()
             {
                 self.written_filed.subtract(after);
-                *after = StoredRecord { lease: after.lease, ..stored.clone() };
+                *after = stored.with_lease(after.lease());
                 self.written_filed.add(after);
             }
         }
     }
 
-    /// Sets the lease in the last change, if that change is a put of this key at this revision. A
-    /// put with a lease runs as two operations: the first writes the key and records the change,
-    /// and the second attaches the lease. This method adds the lease to the recorded change.
-    pub fn set_last_lease(&mut self, revision: u64, key: &[u8], lease: u64) {
-        if self.last_id.revision == revision
-            && let Some(change) = self.changes.get_mut(&self.last_id)
-            && change.key.as_bytes() == key
-            && let Some(after) = &mut change.after
-        {
-            after.lease = lease;
+    /// The record that the last change has written, if that is a put of this key at this revision.
+    /// A put with a lease runs as two operations: the first writes the key and records the change,
+    /// and the second attaches the lease, also to this record.
+    pub fn last_put_mut(&mut self, revision: u64, key: &[u8]) -> Option<&mut StoredRecord> {
+        if self.last_id.revision != revision {
+            return None;
         }
+        self.changes.get_mut(&self.last_id).filter(|it| it.key.as_bytes() == key)?.after.as_mut()
     }
 
     /// Whether this is one of the two changes with which a leader has made a new revision.

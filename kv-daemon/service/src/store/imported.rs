@@ -9,8 +9,9 @@ use super::files::{Files, Layout};
 use super::history::{Change, History};
 use super::leases::Lease;
 use super::ordered_map::Builder;
-use super::record::{Key, StoredRecord};
+use super::record::{Key, StoredRecord, is_valid_at};
 use super::shared::SharedStore;
+use crate::reference::Reference;
 
 /// Takes the leases first, then the keys in order, and then the changes of the last revision.
 pub struct StoreBuilder {
@@ -48,10 +49,10 @@ impl StoreBuilder {
 
     /// Adds a [valid](is_valid_key) key. If its lease is missing, it gets none.
     pub fn add_key(&mut self, key: &[u8], record: Record) -> Result<(), String> {
-        let mut stored = self.stored(record)?;
-        match self.store.leases.number_of(stored.lease) {
-            Some(number) => self.store.leases.attach(key, number),
-            None => stored.lease = 0,
+        let number = self.store.leases.number_of(record.lease);
+        let stored = self.stored(Record { lease: number.map_or(0, |_| record.lease), ..record })?;
+        if let Some(number) = number {
+            self.store.leases.attach(key, number);
         }
         self.store.count_in(key, &stored);
         self.map.push(Key::new(key), stored);
@@ -78,18 +79,13 @@ impl StoreBuilder {
     }
 
     fn stored(&self, record: Record) -> Result<StoredRecord, String> {
-        let Record { value, create_revision, mod_revision, version: marked_version, lease } =
-            record;
-        let value = buffer::from_slice(&value);
-        let mut stored =
-            StoredRecord { value, create_revision, mod_revision, marked_version, lease };
-        if stored.is_reference()
-            || !stored.is_valid_at(self.store.revision)
-            || VALUE_BYTES_MAX < stored.value.len() as u64
+        if record.is_reference()
+            || !is_valid_at(&record, self.store.revision)
+            || VALUE_BYTES_MAX < record.value.len() as u64
         {
-            return Err(format!("the record of revision {mod_revision} is impossible"));
+            return Err(format!("the record of revision {} is impossible", record.mod_revision));
         }
-        self.store.files.iter().for_each(|files| files.convert(&mut stored));
-        Ok(stored)
+        let value = buffer::from_slice(&record.value);
+        Ok(Files::store(self.store.files.as_ref(), Record { value, ..record }))
     }
 }

@@ -8,19 +8,23 @@
 //! also has an *internal number*, which is never reused. The leader's proposals refer to leases by
 //! number, so a late proposal cannot end a newer lease with the same id.
 //!
-//! A key with its own time to live gets a *private lease*, which has id 0 and no other keys.
+//! A key with its own time to live gets a *private lease*, which has id 0 and no other keys. There can
+//! be millions of these, so they are kept in a smaller form.
 //!
 //! If several clusters share the keys, the client may supply a key when it requests a lease. That key
 //! is the lease's routing key, and selects its cluster. The lease moves with its keys ([`super::moves`]).
 
+mod stored;
+
 use std::collections::BTreeMap;
+use std::iter;
 use std::ops::Bound;
 
 use bytes::{BufMut, Bytes};
 use carp::slots::hashed_part;
 use carp::{ClusterName, SlotState};
 use kv_api::key_range::KeyRange;
-use kv_api::keys::{Expiry, KEY_BYTES_MAX, LeaseInfo};
+use kv_api::keys::{Expiry, LeaseInfo};
 use raft_core::state_machine::Malformed;
 use raft_core::types::Term;
 use serde::{Deserialize, Serialize};
@@ -30,12 +34,14 @@ use super::Store;
 use super::holders::Holders;
 use super::ordered_map::{OrderedMap, Weight};
 use super::owners::{Owner, Owners};
-use super::record::{COUNTER_MAX, Key};
+use super::record::Key;
 use crate::reader::{Reader, put_varint};
 use crate::shared_limit::SharedLimit;
 use crate::store::command::{Abort, Reply};
 use crate::store::ownership::{Access, WrongCluster, check_ownership};
 use crate::store::transaction::RANGE_KEYS_MAX;
+
+pub(crate) use self::stored::StoredLeases;
 
 /// The first byte of a [`LeaseCommand`].
 pub(crate) const LEASE_TAG: u8 = 5;
@@ -108,14 +114,23 @@ pub(crate) struct Lease {
     pub key_count: u64,
 }
 
+/// The lease of a key with its own time to live.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PrivateLease {
+    ttl_ms: u64,
+    key: Key,
+}
+
 /// All leases and their keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leases {
-    /// All leases, by internal number.
+    /// The leases of clients, by internal number.
     by_number: OrderedMap<u64, Lease>,
+    /// By internal number.
+    private: OrderedMap<u64, PrivateLease>,
     /// Maps the id of a lease to its internal number.
     pub(super) number_by_id: OrderedMap<u64, u64>,
-    /// A set of pairs: the internal number of a lease, and a key that is attached to that lease.
+    /// A set of pairs: the internal number of a client's lease, and a key that is attached to it.
     attached_keys: OrderedMap<(u64, Key), ()>,
     /// Maps each key that has a lease to the internal number of that lease.
     number_by_key: OrderedMap<Key, u64>,
@@ -130,16 +145,6 @@ pub(crate) struct Leases {
     /// The total length of all keys that have a lease (without their values), and of all routing
     /// keys.
     key_bytes: u64,
-}
-
-/// The leases as they are stored in a snapshot.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct StoredLeases {
-    last_number: u64,
-    last_generated_id: u64,
-    all: Vec<(u64, Lease)>,
-    /// Each key that has a lease, with the internal number of that lease. Sorted by key.
-    keys: Vec<(Bytes, u64)>,
 }
 
 impl LeaseCommand {
@@ -203,9 +208,20 @@ impl Lease {
     }
 }
 
+impl PrivateLease {
+    fn to_lease(&self) -> Lease {
+        Lease { id: 0, ttl_ms: self.ttl_ms, routing_key: None, key_count: 1 }
+    }
+}
+
 impl Leases {
     pub fn len(&self) -> usize {
-        self.by_number.len()
+        self.by_number.len() + self.private.len()
+    }
+
+    /// How many keys have the lease of a client.
+    pub fn attached_count(&self) -> u64 {
+        self.attached_keys.len() as u64
     }
 
     /// Whether new leases are refused, including the private leases of keys with their own time to
@@ -230,19 +246,20 @@ impl Leases {
     }
 
     pub fn set_owner(&mut self, number: u64, owner: &str) {
-        let bytes = ENTRY_OVERHEAD_BYTES + self.get(number).map_or(0, Lease::routing_key_bytes);
+        let bytes = ENTRY_OVERHEAD_BYTES + self.get(number).map_or(0, |it| it.routing_key_bytes());
         self.owners.insert(number, owner, bytes);
     }
 
     /// About the size of the leases and their keys, without values.
     pub fn bytes(&self) -> u64 {
-        let entry_count = self.by_number.len() + self.number_by_key.len();
+        let entry_count = self.len() + self.number_by_key.len();
         self.key_bytes + ENTRY_OVERHEAD_BYTES * entry_count as u64
     }
 
     /// The lease with this internal number.
-    pub fn get(&self, number: u64) -> Option<&Lease> {
-        self.by_number.get(&number)
+    pub fn get(&self, number: u64) -> Option<Lease> {
+        let private = || self.private.get(&number).map(PrivateLease::to_lease);
+        self.by_number.get(&number).cloned().or_else(private)
     }
 
     /// The internal number of the lease with this id.
@@ -282,25 +299,37 @@ impl Leases {
     }
 
     /// The leases that were granted after the lease with this number, oldest first.
-    pub fn granted_after(&self, number: u64) -> impl Iterator<Item = (&u64, &Lease)> {
-        self.by_number.range(Bound::Excluded(&number))
+    pub fn granted_after(&self, number: u64) -> impl Iterator<Item = (u64, Lease)> {
+        let mut of_clients = self.by_number.range(Bound::Excluded(&number)).peekable();
+        let mut private = self.private.range(Bound::Excluded(&number)).peekable();
+        iter::from_fn(move || {
+            match of_clients.next_if(|(number, _)| private.peek().is_none_or(|it| *number < it.0)) {
+                Some((number, lease)) => Some((*number, lease.clone())),
+                None => private.next().map(|(number, it)| (*number, it.to_lease())),
+            }
+        })
     }
 
     /// The lease of a key.
-    pub fn of_key(&self, key: &[u8]) -> Option<&Lease> {
-        self.by_number.get(self.number_by_key.get(key)?)
+    pub fn of_key(&self, key: &[u8]) -> Option<Lease> {
+        self.get(*self.number_by_key.get(key)?)
+    }
+
+    /// Whether a key has a lease or a time to live.
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.number_by_key.get(key).is_some()
     }
 
     /// Whether a key has a time to live of its own.
     pub fn has_ttl(&self, key: &[u8]) -> bool {
-        self.of_key(key).is_some_and(|it| it.id == 0)
+        self.number_by_key.get(key).is_some_and(|number| self.private.get(number).is_some())
     }
 
     /// The keys of a range that have a time to live of their own.
     pub fn keys_with_ttl_in(&self, range: &KeyRange) -> impl Iterator<Item = &Key> {
         let keys = self.number_by_key.range(Bound::Included(&range.start[..]));
         keys.take_while(|(key, _)| range.ends_after(key.as_bytes()))
-            .filter(|(_, number)| self.get(**number).is_some_and(|it| it.id == 0))
+            .filter(|(_, number)| self.private.get(*number).is_some())
             .map(|(key, _)| key)
     }
 
@@ -317,21 +346,20 @@ impl Leases {
             .filter_map(|(_, number)| Some((*number, self.by_number.get(number)?)))
     }
 
-    /// Adds a lease without keys, and returns its internal number.
+    /// Adds a client's lease without keys, and returns its internal number.
     pub fn grant(&mut self, lease: Lease) -> u64 {
         self.last_number += 1;
-        if lease.id != 0 {
-            self.number_by_id.insert(lease.id, self.last_number);
-        }
+        self.number_by_id.insert(lease.id, self.last_number);
         self.key_bytes += lease.routing_key_bytes();
-        self.by_number.insert(self.last_number, Lease { key_count: 0, ..lease });
+        self.by_number.append(self.last_number, Lease { key_count: 0, ..lease });
         self.last_number
     }
 
     /// Gives a key that has no lease a time to live of its own.
     pub fn grant_key_ttl(&mut self, key: &[u8], ttl_ms: u64) {
-        let number = self.grant(Lease { id: 0, ttl_ms, routing_key: None, key_count: 0 });
-        self.attach(key, number);
+        self.last_number += 1;
+        let key = self.add_key(key, self.last_number);
+        self.private.append(self.last_number, PrivateLease { ttl_ms, key });
     }
 
     /// Chooses an id that no lease has, and that was never chosen before. `cluster` is the name of
@@ -366,21 +394,29 @@ impl Leases {
             return false;
         }
         let Some(number) = self.number_by_key.remove(key) else { return false };
-        self.attached_keys.remove(&(number, Key::new(key)));
         self.key_bytes -= key.len() as u64;
-        let lease = self.by_number.get_mut(&number).expect("the lease of a key is missing");
+        let Some(lease) = self.by_number.get_mut(&number) else {
+            return self.private.remove(&number).is_some();
+        };
         lease.key_count -= 1;
-        lease.id == 0 && self.by_number.remove(&number).is_some()
+        self.attached_keys.remove(&(number, Key::new(key)));
+        false
     }
 
-    /// Attaches `key` to the lease with this internal number. The key must not have a lease yet.
+    /// Attaches `key` to the client's lease with this internal number. The key must not have a lease yet.
     pub fn attach(&mut self, key: &[u8], number: u64) {
-        self.key_bytes += key.len() as u64;
         let lease =
             self.by_number.get_mut(&number).expect("cannot attach a key to a missing lease");
         lease.key_count += 1;
-        self.attached_keys.insert((number, Key::new(key)), ());
-        self.number_by_key.insert(Key::new(key), number);
+        let key = self.add_key(key, number);
+        self.attached_keys.insert((number, key), ());
+    }
+
+    fn add_key(&mut self, key: &[u8], number: u64) -> Key {
+        self.key_bytes += key.len() as u64;
+        let key = Key::new(key);
+        self.number_by_key.insert(key.clone(), number);
+        key
     }
 
     /// The keys of a lease, in order.
@@ -394,9 +430,12 @@ impl Leases {
         number: u64,
         first: &[u8],
     ) -> impl Iterator<Item = &'a Key> + use<'a> {
+        let private =
+            self.private.get(&number).map(|it| &it.key).filter(|it| first <= it.as_bytes());
         let keys = self.attached_keys.range(Bound::Included(&(number, Key::new(first))));
         keys.take_while(move |((key_lease_number, _), ())| *key_lease_number == number)
             .map(|((_, key), ())| key)
+            .chain(private)
     }
 
     /// Removes a lease. Its keys are detached, but not deleted.
@@ -409,56 +448,6 @@ impl Leases {
             self.owners.remove(&number);
             self.key_bytes -= lease.routing_key_bytes();
         }
-    }
-
-    pub fn to_stored(&self) -> StoredLeases {
-        StoredLeases {
-            last_number: self.last_number,
-            last_generated_id: self.last_generated_id,
-            all: self.by_number.iter().map(|(number, lease)| (*number, lease.clone())).collect(),
-            keys: self
-                .number_by_key
-                .iter()
-                .map(|(key, number)| (key.to_bytes(), *number))
-                .collect(),
-        }
-    }
-
-    /// Rebuilds the leases from a snapshot, and validates them. The error says what is wrong with
-    /// them.
-    pub fn restore(stored: StoredLeases) -> Result<Leases, &'static str> {
-        let StoredLeases { last_number, last_generated_id, .. } = stored;
-        if COUNTER_MAX < last_number.max(last_generated_id) {
-            return Err("a lease counter is impossibly large");
-        }
-        let mut leases = Leases { last_number, last_generated_id, ..Leases::default() };
-        let mut previous_number = 0;
-        for (number, lease) in stored.all {
-            if number <= previous_number || stored.last_number < number {
-                return Err("the numbers of the leases are not in order");
-            }
-            previous_number = number;
-            if lease.id != 0 && leases.number_by_id.insert(lease.id, number).is_some() {
-                return Err("two leases have the same id");
-            }
-            leases.key_bytes += lease.routing_key_bytes();
-            leases.by_number.insert(number, lease);
-        }
-        for (key, number) in stored.keys {
-            let previous_entry =
-                leases.number_by_key.reverse_range(Bound::Unbounded::<&[u8]>).next();
-            let is_in_order = previous_entry.is_none_or(|(last, _)| last.as_bytes() < &key[..]);
-            let has_valid_length = (1..=KEY_BYTES_MAX).contains(&key.len());
-            if !is_in_order || !has_valid_length {
-                return Err("the keys with a lease are not valid or not in order");
-            }
-            let lease = leases.get(number).ok_or("a key has a lease that does not exist")?;
-            if lease.id == 0 && lease.key_count != 0 {
-                return Err("two keys share a private lease");
-            }
-            leases.attach(&key, number);
-        }
-        Ok(leases)
     }
 }
 
@@ -478,11 +467,19 @@ impl Store {
     /// lease must exist. `revision` is the revision of the transaction that makes this change.
     pub(super) fn set_expiry(&mut self, key: &[u8], expiry: Expiry, revision: u64) -> bool {
         let Some(stored) = self.map.get_mut(key) else { return false };
-        stored.lease = match expiry {
+        let lease = match expiry {
             Expiry::WithLease { id } => id,
             Expiry::Never | Expiry::After { .. } => 0,
         };
-        self.history.set_last_lease(revision, key, stored.lease);
+        if lease != stored.lease() {
+            *stored = match self.history.last_put_mut(revision, key) {
+                Some(written) => {
+                    *written = stored.copied_with_lease(lease);
+                    written.clone()
+                }
+                None => stored.with_lease(lease),
+            };
+        }
         self.detach(key);
         match expiry {
             Expiry::Never => {}
@@ -559,7 +556,7 @@ impl Store {
                 .keys(number)
                 .map(state_of_key)
                 .any(|state| state == SlotState::Frozen || !state.serves_reads()),
-            _ => self.anchor_of(number, lease).map(state_of_key) == Some(SlotState::Frozen),
+            _ => self.anchor_of(number, &lease).map(state_of_key) == Some(SlotState::Frozen),
         }
     }
 
@@ -580,7 +577,7 @@ impl Store {
     /// What is known about a lease. `None` if it does not exist.
     pub(crate) fn lease_info(&self, id: u64) -> Option<LeaseInfo> {
         let number = self.leases.number_of(id)?;
-        let Lease { ttl_ms, key_count, .. } = *self.leases.get(number)?;
+        let Lease { ttl_ms, key_count, .. } = self.leases.get(number)?;
         let keys = self.leases.keys(number).take(KEYS_LISTED_MAX).map(Key::to_bytes).collect();
         Some(LeaseInfo { id, ttl_ms, left_ms: None, keys, key_count })
     }

@@ -15,7 +15,7 @@
 //! | 8 | the user of a shard map or a compaction is checked at its place in the log; snapshots hold who was granted each lease; a compare can tell that a deleted key is unchanged |
 //! | 9 | leases and saved answers have owners, and their limits have reserves; voters probe each other, and the lead leaves a slow node; quotas for prefixes; the history knows whether a key had a time to live, and a compare whether it has one |
 //! | 10 | the store knows whether it was restored, and the successor of a coordinator skips epochs (`super::lineage`); a time to live counts for the quota of its prefix |
-//! | 11 | an undo leaves a key alone that has a lease or a time to live; a key that begins or ceases to expire gets a new revision; whoever may write a key may ask whether it has a lease; no change of the rights locks the administrators out; a cluster remembers former members, and the revision that no watch of a range may pass; a shard map has a term and the ids of its members, and a cluster logs its promises and whether it is the member (`super::place`) |
+//! | 11 | a key counts less towards a quota; an undo leaves a key alone that has a lease or a time to live; a key that begins or ceases to expire gets a new revision; whoever may write a key may ask whether it has a lease; no change of the rights locks the administrators out; a cluster remembers former members, and the revision that no watch of a range may pass; a shard map has a term and the ids of its members, and a cluster logs its promises and whether it is the member (`super::place`) |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -65,6 +65,9 @@ pub(crate) const LINEAGE_LEVEL: u32 = 10;
 
 /// From this level on, the lease of a key's own time to live counts for the quota of its prefix.
 pub(super) const TTL_CHARGE_LEVEL: u32 = 10;
+
+/// From this level on, every replica keeps its keys in little memory, so a key counts less towards a quota.
+pub(super) const SMALL_KEYS_LEVEL: u32 = 11;
 
 /// From this level on, an undo neither deletes nor overwrites a key that expires.
 pub(super) const UNDO_SPARING_LEVEL: u32 = 11;
@@ -140,9 +143,9 @@ impl Store {
         self.old_map = None;
         let had_rights = self.knows_rights();
         let seems_restored = self.level < LINEAGE_LEVEL && self.is_restored();
-        let ttl_charge = self.ttl_charge();
+        let charges = (self.key_overhead(), self.ttl_charge());
         self.level = self.level.max(level);
-        if ttl_charge != self.ttl_charge() {
+        if charges != (self.key_overhead(), self.ttl_charge()) {
             self.recount_quotas();
         }
         if seems_restored {

@@ -91,7 +91,7 @@ use crate::store::leases::{LEASE_TAG, Leases};
 use crate::store::moves::{MOVE_TAG, MoveCommand, Moves};
 use crate::store::ordered_map::{Builder, OrderedMap};
 use crate::store::ownership::{SET_MAP_TAG, SetMap, WrongCluster};
-use crate::store::prefix_usage::{PrefixUsage, charge};
+use crate::store::prefix_usage::PrefixUsage;
 use crate::store::record::{Key, StoredRecord};
 use crate::store::records::RangeAt;
 use crate::store::transaction::CommandCost;
@@ -430,10 +430,10 @@ impl Store {
     pub fn with_revisions_raised(&self, amount: u64) -> Store {
         let mut map = Builder::new();
         for (key, stored) in &self.map {
-            let mut stored = stored.clone();
-            stored.create_revision += amount;
-            stored.mod_revision += amount;
-            map.push(key.clone(), stored);
+            let mut record = stored.to_record();
+            record.create_revision += amount;
+            record.mod_revision += amount;
+            map.push(key.clone(), record.into());
         }
         // Keys that are moving here from another cluster carry that cluster's revisions, which may
         // be higher than this store's. The new revision must be above those too.
@@ -476,8 +476,8 @@ impl Store {
     fn count_in(&mut self, key: &[u8], stored: &StoredRecord) {
         self.bytes += (key.len() + stored.value_length()) as u64;
         self.filed.add(stored);
+        let bytes = self.charge(key, stored.value_length()) as i64;
         if let Some(usage) = &mut self.prefix_usage {
-            let bytes = charge(key, stored.value_length()) as i64;
             PrefixUsage::count(usage, key, bytes, |it| it.add(stored));
         }
     }
@@ -486,8 +486,8 @@ impl Store {
     fn count_out(&mut self, key: &[u8], stored: &StoredRecord) {
         self.bytes -= (key.len() + stored.value_length()) as u64;
         self.filed.subtract(stored);
+        let bytes = self.charge(key, stored.value_length()) as i64;
         if let Some(usage) = &mut self.prefix_usage {
-            let bytes = charge(key, stored.value_length()) as i64;
             PrefixUsage::count(usage, key, -bytes, |it| it.subtract(stored));
         }
     }

@@ -14,11 +14,11 @@ use kv_api::keys::EventId;
 use raft_core::internal::DiskUsage;
 
 use super::Store;
-use super::record::StoredRecord;
+use super::record::{RECORD_BYTES, StoredRecord};
 
 /// A write copies the leaf of its key if a view shares it. These describe an average leaf.
-const KEYS_PER_LEAF: u64 = 28;
-const LEAF_BYTES: u64 = 3 << 10;
+const KEYS_PER_LEAF: u64 = 27;
+const LEAF_BYTES: u64 = 1 << 10;
 
 /// The readers of one store.
 #[derive(Default)]
@@ -32,7 +32,6 @@ pub struct Pins {
     bytes: AtomicU64,
     file_bytes: AtomicU64,
     is_short: AtomicBool,
-    is_store_large: AtomicBool,
     cancelled_count: AtomicU64,
     compacted_bytes: AtomicU64,
 }
@@ -128,11 +127,6 @@ impl Pins {
         self.is_short.load(Ordering::Relaxed)
     }
 
-    /// Whether the store has lately taken more than a sixteenth of its quota.
-    pub(super) fn is_store_large(&self) -> bool {
-        self.is_store_large.load(Ordering::Relaxed)
-    }
-
     /// Charges readers for the values that are in the history of `old`, but not in that of `new`.
     pub(super) fn record_compaction(&self, old: &Store, new: &Store) {
         let freed_bytes = old.history.bytes().saturating_sub(new.history.bytes());
@@ -145,7 +139,7 @@ impl Pins {
         let changes = old.history.changes_from(EventId::default());
         for (id, change) in changes.take_while(|(id, _)| id.revision < new.oldest_revision()) {
             let Some(before) = &change.before else { continue };
-            let value = Subject::Value { address: before.value.as_ptr().addr() };
+            let value = Subject::Value { address: before.bytes().as_ptr().addr() };
             let first_view = Subject::View { revision: before.mod_revision, has_history: false };
             let mut size = None;
             let mut charge = |readers: &mut Readers| {
@@ -167,7 +161,6 @@ impl Pins {
     /// Cancels readers until the others are within the limits.
     pub(super) fn enforce_limit(&self, store: &Store) {
         let Some((quota_bytes, bytes_max)) = self.limit.get() else { return };
-        self.is_store_large.store(quota_bytes / 16 < store.memory_bytes(), Ordering::Relaxed);
         let bytes_max = bytes_max + quota_bytes.saturating_sub(store.memory_bytes());
         let file_bytes_max = lock(&self.file_bytes_max).unwrap_or(u64::MAX);
         let leaf_bytes = |subject: &Subject| match subject {
@@ -240,10 +233,10 @@ impl Size {
         let length = stored.value_length() as u64;
         match store.files.as_ref().filter(|_| stored.is_reference()) {
             Some(files) => {
-                let memory_bytes = files.values.unpacked_bytes(&stored.value);
+                let memory_bytes = files.values.unpacked_bytes(stored.bytes());
                 Size { memory_bytes, file_bytes: length }
             }
-            None => Size { memory_bytes: length, file_bytes: 0 },
+            None => Size { memory_bytes: RECORD_BYTES + length, file_bytes: 0 },
         }
     }
 

@@ -7,17 +7,25 @@ use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use kv_api::failure::{Denial, OverQuota};
+use kv_api::json::rights::KEY_OVERHEAD_BELOW_LEVEL_11;
 use kv_api::key_range::KeyRange;
 
 use super::Store;
 use super::files::Filed;
-use super::level::TTL_CHARGE_LEVEL;
+use super::level::{SMALL_KEYS_LEVEL, TTL_CHARGE_LEVEL};
 use super::ordered_map::OrderedMap;
 use super::shared::SharedStore;
 use crate::rights::Rights;
 
-/// The memory overhead of a key or a lease, in addition to the bytes of the key and its value.
-pub(crate) const KEY_OVERHEAD_BYTES: u64 = 200;
+/// What a key counts besides its name and its value. It takes about 90 bytes, and 40 more while a
+/// snapshot or a slow reader holds an old copy of its leaf.
+const KEY_OVERHEAD_BYTES: u64 = 120;
+
+/// What a lease or a time to live counts.
+pub(crate) const LEASE_OVERHEAD_BYTES: u64 = 200;
+
+/// What each of its keys adds to a client's lease.
+const ATTACHMENT_OVERHEAD_BYTES: u64 = 120;
 
 /// The quotas of a store that has any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,6 +74,8 @@ pub struct PrefixQuota {
     pub limit: u64,
     /// The size of the keys and their values, with an overhead for each key and each time to live.
     pub used: u64,
+    /// See [`Store::key_overhead`].
+    pub key_overhead: u64,
 }
 
 impl PrefixUsage {
@@ -187,7 +197,7 @@ impl Store {
         }
     }
 
-    /// Called when the rights or the leases were loaded, or when the leases begin to count.
+    /// Called when the rights or the leases were loaded, or when the level changes what counts.
     pub(super) fn recount_quotas(&mut self) {
         self.prefix_usage = None;
         self.follow_quotas(&Rights::default());
@@ -200,7 +210,7 @@ impl Store {
         let (mut used, mut filed) = (self.ttl_charge() * ttl_count, Filed::default());
         let records = self.map.range(Bound::Included(prefix));
         for (key, stored) in records.take_while(|it| range.ends_after(it.0.as_bytes())) {
-            used += charge(key.as_bytes(), stored.value_length());
+            used += self.charge(key.as_bytes(), stored.value_length());
             filed.add(stored);
         }
         (used, filed)
@@ -211,16 +221,37 @@ impl Store {
         self.prefix_usage.as_deref()
     }
 
-    /// What a time to live adds to the [`charge`] of its key.
+    /// What a key counts towards a quota besides its name and its value.
+    pub fn key_overhead(&self) -> u64 {
+        if SMALL_KEYS_LEVEL <= self.level {
+            KEY_OVERHEAD_BYTES
+        } else {
+            KEY_OVERHEAD_BELOW_LEVEL_11
+        }
+    }
+
+    /// What a key counts towards its quota, whether its value is in memory or in a file.
+    pub(crate) fn charge(&self, key: &[u8], value_length: usize) -> u64 {
+        self.key_overhead() + (key.len() + value_length) as u64
+    }
+
+    /// What all leases and times to live count towards the cluster's quota.
+    pub(crate) fn charge_of_leases(&self) -> u64 {
+        let attached_count =
+            if SMALL_KEYS_LEVEL <= self.level { self.leases.attached_count() } else { 0 };
+        LEASE_OVERHEAD_BYTES * self.lease_count() + ATTACHMENT_OVERHEAD_BYTES * attached_count
+    }
+
+    /// What a time to live adds to the [`charge`](Store::charge) of its key.
     pub(crate) fn ttl_charge(&self) -> u64 {
-        if TTL_CHARGE_LEVEL <= self.level { KEY_OVERHEAD_BYTES } else { 0 }
+        if TTL_CHARGE_LEVEL <= self.level { LEASE_OVERHEAD_BYTES } else { 0 }
     }
 
     /// What a key counts now, and what its time to live counts.
     pub(crate) fn charges_of(&self, key: &[u8]) -> [u64; 2] {
         let Some(stored) = self.map.get(key) else { return [0; 2] };
         [
-            charge(key, stored.value_length()),
+            self.charge(key, stored.value_length()),
             self.ttl_charge() * u64::from(self.leases.has_ttl(key)),
         ]
     }
@@ -257,6 +288,7 @@ impl Store {
             prefix: quota.prefix.clone(),
             limit: quota.limit,
             used: quota.used_bytes,
+            key_overhead: self.key_overhead(),
         })
     }
 }
@@ -264,9 +296,4 @@ impl Store {
 /// All quotas, for a node's own reports. Clients get theirs from a `Viewer`.
 pub fn prefix_quotas(store: &SharedStore) -> Vec<PrefixQuota> {
     store.with_store(|it| it.prefix_quotas(b"").collect())
-}
-
-/// What a key counts towards its quota, whether its value is in memory or in a file.
-pub(crate) fn charge(key: &[u8], value_length: usize) -> u64 {
-    KEY_OVERHEAD_BYTES + (key.len() + value_length) as u64
 }

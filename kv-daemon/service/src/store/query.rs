@@ -40,7 +40,7 @@ pub(crate) impl Query {
             SortBy::Version => a.version().cmp(&b.version()),
             SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),
             SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
-            SortBy::Value => a.value.cmp(&b.value),
+            SortBy::Value => a.bytes().cmp(b.bytes()),
         };
         (if self.reverse { ascending.reverse() } else { ascending }).then_with(|| key_a.cmp(key_b))
     }

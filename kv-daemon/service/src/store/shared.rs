@@ -365,12 +365,7 @@ impl SharedStore {
                 self.notify(StoreNotice::Changed);
                 return result;
             }
-            Entry::Command(mut command) => {
-                if self.pins.is_store_large() {
-                    super::record::copy_values_of_smaller_class(&mut command, self.layout());
-                }
-                return Ok(self.apply_decoded(position, command, guard));
-            }
+            Entry::Command(command) => return Ok(self.apply_decoded(position, command, guard)),
             Entry::File(command) => {
                 // Hashing takes too long for the lock.
                 let mut next_store = self.view();

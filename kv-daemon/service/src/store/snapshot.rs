@@ -269,9 +269,9 @@ impl SnapshotEncoder {
             piece.extend_from_slice(key.as_bytes());
             // Keep a reference to the value (in `overflow`) only if the value does not fit. A new
             // reference is slow, because the reference count is probably not in the CPU cache.
-            let copied_bytes = append_what_fits(piece, &stored.value);
-            if copied_bytes < stored.value.len() {
-                self.overflow = stored.value.slice(copied_bytes..);
+            let copied_bytes = append_what_fits(piece, stored.bytes());
+            if copied_bytes < stored.bytes().len() {
+                self.overflow = stored.to_bytes().slice(copied_bytes..);
                 break;
             }
         }
@@ -301,7 +301,7 @@ impl SnapshotEncoder {
                 self.last_change = changes.next().map(|(id, _)| *id);
                 (id.number, change.before.as_ref())
             };
-            let lease = change.after.as_ref().map_or(0, |after| after.lease);
+            let lease = change.after.as_ref().map_or(0, StoredRecord::lease);
             let mut head = [0; CHANGE_HEAD_BYTES];
             head[..8].copy_from_slice(&id.revision.to_le_bytes());
             head[8..12].copy_from_slice(&number.to_le_bytes());
@@ -311,10 +311,10 @@ impl SnapshotEncoder {
             head[CHANGE_HEAD_BYTES - 1] |= had_ttl << (HAD_TTL_SHIFT - 8);
             piece.extend_from_slice(&head);
             piece.extend_from_slice(change.key.as_bytes());
-            let Some(StoredRecord { value, .. }) = record else { continue };
-            let copied_bytes = append_what_fits(piece, value);
-            if copied_bytes < value.len() {
-                self.overflow = value.slice(copied_bytes..);
+            let Some(record) = record else { continue };
+            let copied_bytes = append_what_fits(piece, record.bytes());
+            if copied_bytes < record.bytes().len() {
+                self.overflow = record.to_bytes().slice(copied_bytes..);
             }
         }
     }
@@ -333,8 +333,8 @@ fn put_inlined_record(
     head[32..36].copy_from_slice(&(stored.value_length() as u32).to_le_bytes());
     piece.extend_from_slice(&head);
     piece.extend_from_slice(key.as_bytes());
-    let mut unread_ids = stored.value.clone();
-    for id in ValueId::list(&stored.value) {
+    let mut unread_ids = stored.to_bytes();
+    for id in ValueId::list(stored.bytes()) {
         let fits = piece.len() + id.length() <= PIECE_BYTES;
         let Some(Ok(chunk)) = fits.then(|| values.read_once(id)) else { break };
         piece.extend_from_slice(&chunk);
@@ -414,7 +414,7 @@ fn put_extras(out: &mut Vec<u8>, store: &Store) {
         || *moves != Moves::default()
     {
         // bincode encodes the fields of `Extras` one after the other.
-        codec::encode(&leases.to_stored(), out);
+        codec::encode(leases, out);
         saved_answers.encode(out);
         codec::encode(moves, out);
         store.put_holders(out);
@@ -438,9 +438,9 @@ pub(super) fn encode_record_head(
     let mut head = [0; RECORD_HEAD_BYTES];
     if let Some(stored) = stored {
         let numbers =
-            [stored.create_revision, stored.mod_revision, stored.marked_version, stored.lease];
+            [stored.create_revision, stored.mod_revision, stored.marked_version, stored.lease()];
         head[..32].copy_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
-        head[32..36].copy_from_slice(&(stored.value.len() as u32).to_le_bytes());
+        head[32..36].copy_from_slice(&(stored.bytes().len() as u32).to_le_bytes());
     }
     head[36..].copy_from_slice(&(key.as_bytes().len() as u16).to_le_bytes());
     head
@@ -489,10 +489,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
     } = store;
     let mut out = Vec::with_capacity(PIECE_BYTES.min(1024 + *bytes as usize + 64 * map.len()));
     let sizes = (store.history_size(), store.answer_count_and_bytes());
-    codec::encode(
-        &(revision, history.oldest_revision(), sizes, leases.to_stored(), moves),
-        &mut out,
-    );
+    codec::encode(&(revision, history.oldest_revision(), sizes, leases, moves), &mut out);
     store.put_holders(&mut out);
     store.put_owners(&mut out);
     store.put_departures(&mut out);
@@ -501,7 +498,7 @@ pub(crate) fn partial_digest(store: &Store) -> u64 {
     for (key, stored) in map {
         out.extend_from_slice(&encode_record_head(key, Some(stored)));
         out.extend_from_slice(key.as_bytes());
-        out.extend_from_slice(&stored.value);
+        out.extend_from_slice(stored.bytes());
     }
     XxHash64::oneshot(0, &out)
 }

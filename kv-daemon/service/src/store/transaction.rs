@@ -10,7 +10,7 @@ use kv_api::transaction::{
     Command, Compare, KeyOrRange, Operation, Predicate, Query, RecordField, SortBy,
 };
 
-use super::files::{Prepared, Ranking, Value};
+use super::files::{Files, Prepared, Ranking, Value};
 use super::history::Change;
 use super::level::{EXPIRY_EVENT_LEVEL, QUERY_COST_LEVEL, TTL_GUARD_LEVEL, UNDO_GUARD_LEVEL};
 use super::ownership::WrongCluster;
@@ -112,31 +112,23 @@ impl Store {
         revision: u64,
     ) -> OperationResult {
         self.revision = revision;
-        let mut after = StoredRecord {
-            value: value.bytes,
-            create_revision: revision,
-            mod_revision: revision,
-            marked_version: if value.is_reference { REFERENCE_BIT | 1 } else { 1 },
-            lease,
-        };
-        if let Some(files) = &self.files {
-            files.convert(&mut after);
-        }
-        self.count_in(key, &after);
         let key = Key::new(key);
-        let before = match self.map.get_mut(&key) {
-            Some(stored) => {
-                after.create_revision = stored.create_revision;
-                after.marked_version += stored.version().min(COUNTER_MAX - 1);
-                let before = std::mem::replace(stored, after.clone());
-                self.count_out(key.as_bytes(), &before);
-                Some(before)
-            }
-            None => {
-                self.map.insert(key.clone(), after.clone());
-                None
-            }
+        let entry = self.map.get_mut(&key);
+        let (create_revision, version) = entry.as_deref().map_or((revision, 1), |it| {
+            (it.create_revision, it.version().min(COUNTER_MAX - 1) + 1)
+        });
+        let version = if value.is_reference { REFERENCE_BIT | version } else { version };
+        let record =
+            Record { value: value.bytes, create_revision, mod_revision: revision, version, lease };
+        let after = Files::store(self.files.as_ref(), record);
+        let before = match entry {
+            Some(stored) => Some(std::mem::replace(stored, after.clone())),
+            None => self.map.insert(key.clone(), after.clone()),
         };
+        self.count_in(key.as_bytes(), &after);
+        if let Some(before) = &before {
+            self.count_out(key.as_bytes(), before);
+        }
         let result = OperationResult::Put { created: before.is_none(), version: after.version() };
         let had_ttl = self.records_ttls().then_some(had_ttl);
         self.history.push(revision, Change { key, after: Some(after), before, had_ttl });
@@ -326,10 +318,10 @@ impl Execution<'_> {
     ) -> Result<OperationResult, Abort> {
         let old = self.store.map.get(key.as_ref()).ok_or(Abort::KeyNotFound)?;
         let value = value.map_or_else(
-            || NewValue { bytes: old.value.clone(), is_reference: old.is_reference() },
+            || NewValue { bytes: old.to_bytes(), is_reference: old.is_reference() },
             |it| self.new_value(it),
         );
-        let (lease, had_ttl) = (old.lease, self.store.leases.has_ttl(key));
+        let (lease, had_ttl) = (old.lease(), self.store.leases.has_ttl(key));
         Ok(self.store.with_export_tracking(key, |store| {
             store.put(key, value, lease, had_ttl, self.revision)
         }))
@@ -340,13 +332,14 @@ impl Execution<'_> {
     fn needs_event(&self, key: &[u8], expiry: Expiry) -> bool {
         EXPIRY_EVENT_LEVEL <= self.store.level
             && self.store.map.get(key).is_some_and(|it| it.mod_revision != self.revision)
-            && self.store.leases.of_key(key).is_none() != (expiry == Expiry::Never)
+            && self.store.leases.has_key(key) == (expiry == Expiry::Never)
     }
 
     fn new_value(&self, value: Bytes) -> NewValue {
         let is_reference = matches!(self.prepared.value(&value), Value::Reference(_));
-        let bytes =
-            if is_reference { value } else { slice_or_copy_value(value, self.command_bytes) };
+        let is_filed =
+            !is_reference && self.store.layout().is_some_and(|it| it.is_filed(value.len()));
+        let bytes = if is_filed { slice_or_copy_value(value, self.command_bytes) } else { value };
         NewValue { bytes, is_reference }
     }
 
@@ -451,7 +444,7 @@ impl Predicate {
                     RecordField::Version => stored.version(),
                     RecordField::CreateRevision => stored.create_revision,
                     RecordField::ModRevision => stored.mod_revision,
-                    RecordField::Lease => stored.lease,
+                    RecordField::Lease => stored.lease(),
                 });
                 relation.holds(number.cmp(wanted))
             }

@@ -20,7 +20,7 @@ impl Store {
         let replaced = change.and_then(|it| Some((it.before.as_ref()?, it.had_ttl)));
         let (lease, had_ttl) = replaced
             .filter(|(before, _)| before.mod_revision == record.mod_revision)
-            .map_or((record.lease, None), |(before, had_ttl)| (before.lease, had_ttl));
+            .map_or((record.lease, None), |(before, had_ttl)| (before.lease(), had_ttl));
         match (lease, had_ttl) {
             (0, Some(false)) => None,
             (0, Some(true)) => Some(present.unwrap_or(0)),

@@ -126,11 +126,11 @@ impl UndoPlan {
         for (key, trace) in traces.into_iter().filter(|(key, _)| is_selected(key.as_bytes())) {
             let Trace { first_revision, first, expected_revision, has_other_change } = trace;
             let (before, had_ttl) = (first.before.as_ref(), first.had_ttl == Some(true));
-            let (bytes, lease) = (key.as_bytes(), before.map_or(0, |it| it.lease));
+            let (bytes, lease) = (key.as_bytes(), before.map_or(0, StoredRecord::lease));
             let (is_here, boundary) = (store.serves(bytes), store.boundary_of(bytes));
             // A revision may have added only a time to live, which the same value takes away.
             let is_named = matches!(scope, UndoScope::Revisions(_)) && !has_other_change;
-            let expires = store.leases.of_key(bytes).is_some();
+            let expires = store.leases.has_key(bytes);
             let has_ttl = lease == 0 && expires;
             let is_rewritten = before.is_some() && (is_named || has_ttl || had_ttl);
             if is_here && !is_rewritten && content(store.map.get(key)) == content(before) {
@@ -318,8 +318,7 @@ impl DepartedKey {
     /// [`Reversal::loses_ttl`], by a current store of the new owner. From level 11 on, it also holds for a key
     /// that would get a lease back.
     pub fn loses_ttl(&self, store: &Store) -> bool {
-        (self.lease == 0 || UNDO_SPARING_LEVEL <= store.level)
-            && store.leases.of_key(&self.key).is_some()
+        (self.lease == 0 || UNDO_SPARING_LEVEL <= store.level) && store.leases.has_key(&self.key)
     }
 
     /// What a current store of the new owner knows against taking this key back.
@@ -355,9 +354,7 @@ impl Reversal {
             store.count_out(key, &replaced);
         }
         let Some(record) = self.before.clone() else { return };
-        let Record { value, create_revision, mod_revision, version: marked_version, lease } =
-            record;
-        let stored = StoredRecord { value, create_revision, mod_revision, marked_version, lease };
+        let (lease, stored) = (record.lease, StoredRecord::from(record));
         store.count_in(key, &stored);
         store.map.insert(Key::new(key), stored);
         if let Some(number) = store.leases.number_of(lease) {
@@ -427,6 +424,6 @@ pub fn batch_request(commands: impl IntoIterator<Item = Command>) -> Request {
 }
 
 /// Equal values have equal references.
-fn content(record: Option<&StoredRecord>) -> Option<(&Bytes, bool, u64)> {
-    record.map(|it| (&it.value, it.is_reference(), it.lease))
+fn content(record: Option<&StoredRecord>) -> Option<(&[u8], bool, u64)> {
+    record.map(|it| (it.bytes(), it.is_reference(), it.lease()))
 }

@@ -10,19 +10,22 @@ use super::{bytes, encode_as_command, put};
 use crate::call::{Call, Limits};
 use crate::request::{Answer, Request};
 use crate::store::command::encode_compact;
+use crate::store::record::RECORD_BYTES;
 use crate::store::shared::SharedStore;
 
-/// The keys `a` to `d`, of 100 bytes each. Readers may pin 250 bytes.
+const KEY_BYTES: u64 = RECORD_BYTES + 100;
+
+/// The keys `a` to `d`, of 100 bytes each. Readers may pin two and a half of them.
 fn full_store() -> SharedStore {
     let mut store = SharedStore::new();
-    store.pins().limit(0, 250);
+    store.pins().limit(0, KEY_BYTES * 5 / 2);
     ["a", "b", "c", "d"].iter().for_each(|key| overwrite(&mut store, key));
     store
 }
 
 /// Writes a key, and drops its old value from the history.
 fn overwrite(store: &mut SharedStore, key: &str) {
-    for request in [put(key, &"x".repeat(100)), put("last", "")] {
+    for request in [put(key, &"x".repeat(100)), put(&store.revision().to_string(), "")] {
         store.apply(LogPosition::default(), &encode_as_command(&request));
     }
     store.apply(LogPosition::default(), &encode_compact(u64::MAX));
@@ -33,14 +36,14 @@ fn a_view_first_slows_writes_and_is_then_cancelled() {
     let mut store = full_store();
     let view = store.pins().view(store.view(), |view| view);
     (0..10).for_each(|_| overwrite(&mut store, "a"));
-    assert_eq!((store.pins().bytes(), store.is_short_of_memory()), (100, false));
+    assert_eq!((store.pins().bytes(), store.is_short_of_memory()), (KEY_BYTES, false));
     overwrite(&mut store, "b");
     assert!(store.is_short_of_memory() && view.get().is_some());
 
     let newer_view = store.pins().view(store.view(), |view| view);
     overwrite(&mut store, "c");
     assert!(view.get().is_none() && newer_view.get().is_some());
-    assert_eq!((store.pins().bytes(), store.is_short_of_memory()), (100, false));
+    assert_eq!((store.pins().bytes(), store.is_short_of_memory()), (KEY_BYTES, false));
 }
 
 #[test]
@@ -49,7 +52,7 @@ fn a_value_counts_once_for_all_its_readers() {
     let value = store.get(b"a").unwrap().0.unwrap().value;
     let guards = [(); 5].map(|()| store.pins().value(&value, || panic!("cancelled")));
     overwrite(&mut store, "a");
-    assert_eq!(store.pins().bytes(), 100);
+    assert_eq!(store.pins().bytes(), KEY_BYTES);
     drop(guards);
     assert_eq!(store.pins().bytes(), 0);
 }

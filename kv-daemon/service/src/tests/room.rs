@@ -31,7 +31,7 @@ proptest! {
         let all = Vec::from_iter(0..effects.len());
         let fits = need(&all) == 0 || used + all.iter().map(growth).sum::<i64>() <= limit;
 
-        let limits = [Limit::of_prefix(Bytes::from("a/"), used as u64, limit as u64)];
+        let limits = [Limit::of_prefix(Bytes::from("a/"), used as u64, limit as u64, 200)];
         let batches = order(&limits, &effects, (3, 1000));
         prop_assert_eq!(batches.is_ok(), fits);
         let Ok(batches) = batches else { return Ok(()) };
@@ -55,7 +55,7 @@ fn a_time_to_live_counts_for_a_prefix() {
     let size = |has_ttl| Some(Size { value_bytes: 0, has_ttl });
     for ([old, new], fits) in [([false, true], false), ([true, true], true)] {
         let effects = [effect("a".into(), None, size(new)), effect("b".into(), size(old), None)];
-        let limits = [Limit::of_prefix(Bytes::new(), 1000, 1000)];
+        let limits = [Limit::of_prefix(Bytes::new(), 1000, 1000, 200)];
         assert_eq!(order(&limits, &effects, (9, 999)).ok(), fits.then(|| vec![vec![1], vec![0]]));
     }
 }
@@ -67,7 +67,7 @@ fn a_cluster_needs_room_for_a_new_value_beside_the_old_one() {
     for (limit, due) in
         [(1601, Ok(vec![vec![0, 1]])), (1302, Ok(vec![vec![0], vec![1]])), (1301, Err(0))]
     {
-        let limits = Vec::from_iter(Limit::of_cluster(&[(1000, limit)]));
+        let limits = Vec::from_iter(Limit::of_cluster(&[(1000, limit)], 200));
         assert_eq!(order(&limits, &effects, (9, 999)), due);
     }
 }

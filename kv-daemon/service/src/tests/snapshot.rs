@@ -239,19 +239,7 @@ fn a_restore_refuses_a_piece_or_an_end_without_a_begin() {
 
 /// A value that shared the buffer of a piece would keep that whole piece in memory.
 #[test]
-fn restored_values_have_unshared_buffers_without_spare_capacity() {
-    // The values are large, because a short buffer cannot report whether it is shared; see
-    // `raft_core::buffer`.
-    let sizes = [600, PIECE_BYTES + 1, 2 * PIECE_BYTES + 12_345];
-    for size in sizes {
-        let pieces = collect_pieces(store_after(&[put("k", &"v".repeat(size))]).snapshot());
-        let mut store = SharedStore::new();
-        restore(&mut store, &pieces).unwrap();
-        let value = store.get(b"k").unwrap().0.unwrap().value;
-        drop(store);
-        let owned = value.try_into_mut().expect("the buffer must not be shared");
-        assert_eq!((owned.len(), owned.capacity()), (size, size));
-    }
+fn restored_values_keep_no_piece_in_memory() {
     let piece = collect_pieces(store_after(&[put("a", "xy"), put("b", "z")]).snapshot()).remove(0);
     let mut store = SharedStore::new();
     restore(&mut store, std::slice::from_ref(&piece)).unwrap();

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::strategies::{any_command, any_query};
 use super::*;
 use crate::store::command::CommandEncoding;
-use crate::store::command::{Abort, CommandRules, TRANSACTION_BYTES_MAX, encode_compact};
+use crate::store::command::{Abort, CommandRules, TRANSACTION_BYTES_MAX};
 use crate::store::{LIST_BYTES_MAX, Store};
 
 pub fn store_of(requests: &[Request]) -> Store {
@@ -311,13 +311,9 @@ fn a_clone_is_a_view_that_does_not_change() {
     assert_ne!(store.digest(), digest);
 }
 
-/// A deleted or replaced value must be freed as soon as compaction removes it from the history.
-///
-/// A value is a slice of the command that wrote it, so the memory is freed only when no slice of
-/// that command is left. The danger is the key: the store's tree can keep a deleted key in an inner
-/// node. If that key were a slice of the command too, it would keep the value in memory.
+/// The tree can keep a deleted key in an inner node, so no key may be a slice of its command.
 #[test]
-fn no_key_keeps_an_old_value_in_memory() {
+fn no_key_keeps_its_command_in_memory() {
     let mut store = Store::default();
     // Copy the commands into plain buffers, because `is_unique` does not work on the buffers that
     // `raft_core::buffer` creates for short data.
@@ -330,14 +326,7 @@ fn no_key_keeps_an_old_value_in_memory() {
     for command in &commands {
         store.apply(command);
     }
-    assert!(commands.iter().all(|command| !command.is_unique()), "values must share the buffers");
-    for n in 0..500 {
-        store.apply(&encode_as_command(&delete(&format!("a key that is not inline {n:03}"))));
-    }
-    assert!(!commands.iter().any(Bytes::is_unique), "the history must keep the old values");
-    store.apply(&encode_as_command(&put("last", "")));
-    store.apply(&encode_compact(u64::MAX));
-    assert!(commands.iter().all(Bytes::is_unique), "a compacted value is still in memory");
+    assert!(commands.iter().all(Bytes::is_unique), "a key or a value keeps its command in memory");
 }
 
 /// A small value of a large transaction must not keep the whole transaction in memory.

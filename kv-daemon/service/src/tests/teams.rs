@@ -299,7 +299,7 @@ fn quotas_claim_nothing_where_the_promise_cannot_be_kept() {
 fn where_root_has_taken_the_room_each_team_gets_a_quarter_of_the_reserve() {
     let mut cluster = Cluster::new(LEVEL_MAX, &[("shop", 45), ("pay", 45)]);
     cluster.write("root", &sized("config", QUOTA - 300));
-    assert!(200 * cluster.leak("pay", |it| put(&format!("pay/{it}"), "")) <= RESERVE / 4);
+    assert!(120 * cluster.leak("pay", |it| put(&format!("pay/{it}"), "")) <= RESERVE / 4);
     assert_eq!(cluster.write("shop", &put("shop/a", "")), Decision::Admitted);
 }
 
@@ -317,7 +317,7 @@ fn the_shares_of_all_teams_fit_into_the_reserve() {
     let mut cluster = Cluster::new(LEVEL_MAX, &names.map(|it| (it, 18)));
     let counts = names.map(|name| cluster.leak(name, |it| with_ttl(&format!("locks/{name}/{it}"))));
     // Each of the six users has 682 bytes of the second half.
-    assert_eq!(counts[2..], [1; 3]);
+    assert_eq!(counts[2..], [2; 3]);
     assert!(cluster.store.view().used_bytes() <= QUOTA / 10 + RESERVE);
     names.iter().for_each(|it| cluster.check_that_it_can_fill_its_quota(it));
 }
@@ -326,8 +326,25 @@ fn the_shares_of_all_teams_fit_into_the_reserve() {
 fn values_in_files_take_the_unclaimed_room_of_the_disk() {
     let mut cluster = Cluster::new(LEVEL_MAX, &[("shop", 90), ("pay", 0)]);
     cluster.meter = Meter::new(QUOTA).with_disk_quota(100 * QUOTA);
-    assert_eq!(cluster.leak("pay", |it| sized(&format!("pay/{it}"), 2048)), QUOTA / 10 / 407);
+    assert_eq!(cluster.leak("pay", |it| sized(&format!("pay/{it}"), 2048)), QUOTA / 10 / 327);
     cluster.check_that_it_can_fill_its_quota("shop");
+}
+
+#[test]
+fn from_level_11_on_a_key_counts_less_and_a_lease_counts_its_keys() {
+    let mut cluster = Cluster::new(10, &[("pay", 50)]);
+    cluster.write("pay", &with_ttl("pay/a"));
+    cluster.write("pay", &put("pay/b", ""));
+    cluster.write("pay", &grant());
+    let id = cluster.store.view().lease_ids(0, 1)[0];
+    let attach = vec![expire("pay/b", Expiry::WithLease { id })];
+    cluster.write("pay", &Command { then: attach, ..Command::default() }.into_request());
+    let used = |it: &Cluster| (it.used("pay").0, it.store.view().used_bytes());
+    assert_eq!(used(&cluster), (2 * 205 + 200, 2 * 205 + 200 + 200));
+    cluster.store.apply(Default::default(), &encode_raise(11));
+    assert_eq!(used(&cluster), (2 * 125 + 200, 2 * 125 + 200 + 200 + 120));
+    cluster.write("pay", &delete("pay/b"));
+    assert_eq!(used(&cluster), (125 + 200, 125 + 200 + 200));
 }
 
 #[test]
@@ -399,6 +416,7 @@ fn a_team_beyond_its_share_may_replace_and_repeat_but_not_add() {
         assert_eq!(cluster.write("pay", &first), Decision::Admitted);
     }
     cluster.leak("pay", |_| grant());
+    cluster.leak("pay", |it| put(&format!("locks/pay/{it}"), ""));
     for (request, decision) in [
         (with_ttl("locks/pay/a"), Decision::Admitted),
         (repeated, Decision::Admitted),

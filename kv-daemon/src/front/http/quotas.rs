@@ -28,6 +28,7 @@ pub async fn list(mut context: RequestContext<'_>) -> Result<Response, HttpError
         cluster: cluster.clone(),
         used: it.used,
         limit: it.limit,
+        key_overhead: it.key_overhead,
         enforced: true,
     }))))
 }

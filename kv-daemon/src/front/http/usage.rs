@@ -34,7 +34,13 @@ pub async fn show(mut context: RequestContext<'_>) -> Result<Response, HttpError
     let quotas = Vec::from_iter(context.node.quota.meters().map(|(flag, meter)| {
         let [data, overhead, leases] = raft.parts_of(meter);
         let (used, parts) = (data + overhead + leases, Some(QuotaParts { data, overhead, leases }));
-        QuotaUsage { flag: flag.to_owned(), used, limit: meter.limit(), parts }
+        QuotaUsage {
+            flag: flag.to_owned(),
+            used,
+            limit: meter.limit(),
+            key_overhead: store.key_overhead(),
+            parts,
+        }
     }));
     // Only an administrator gets the whole store.
     let whole = context

@@ -83,6 +83,7 @@ mod tests {
     #[test]
     fn each_nearly_full_prefix_is_named_to_those_who_may_read_it() {
         let quota = |prefix: &str, used| PrefixQuota {
+            key_overhead: 120,
             prefix: prefix.to_owned().into(),
             used,
             limit: 1000,

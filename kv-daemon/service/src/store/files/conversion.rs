@@ -6,6 +6,7 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
+use super::Files;
 use crate::store::Store;
 use crate::store::record::Key;
 
@@ -40,8 +41,8 @@ impl Store {
         let (mut converted, mut bytes) = (BTreeMap::new(), 0);
         for (scanned_count, (key, stored)) in (1..).zip(keys) {
             if files.should_convert(stored) {
-                bytes += stored.value.len();
-                files.convert(converted.entry(key.clone()).or_insert(stored.clone()));
+                bytes += stored.bytes().len();
+                converted.insert(key.clone(), Files::store(Some(files), stored.to_record()));
             }
             if scanned_count == SCANNED_KEYS_MAX
                 || CHUNKS_PER_STEP * files.layout.chunk_bytes <= bytes

@@ -21,7 +21,7 @@ pub struct Layout {
 /// A value as the store or a command has it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Value<'a> {
-    Inline(&'a Bytes),
+    Inline(&'a [u8]),
     Reference(&'a Bytes),
 }
 
@@ -68,7 +68,8 @@ impl Layout {
             Value::Inline(bytes) if self.is_filed(bytes.len()) => {
                 bytes.chunks(self.chunk_bytes).flat_map(|it| *ValueId::of(it).as_bytes()).collect()
             }
-            Value::Inline(bytes) | Value::Reference(bytes) => Cow::Borrowed(bytes),
+            Value::Inline(bytes) => Cow::Borrowed(bytes),
+            Value::Reference(ids) => Cow::Borrowed(ids),
         }
     }
 }

@@ -17,7 +17,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use carp::moves::MoveId;
-use kv_api::keys::{EventId, TransactionResult};
+use kv_api::keys::{EventId, Record, TransactionResult};
 use raft_core::types::LogPosition;
 use raft_core::values::{ValueId, ValueStore};
 
@@ -26,7 +26,7 @@ use super::command::Reply;
 use super::ordered_map::OrderedMap;
 use super::record::StoredRecord;
 use super::{Store, codec};
-use crate::reference::{REFERENCE_BIT, length_of};
+use crate::reference::{REFERENCE_BIT, Reference, length_of};
 use crate::rights::Principal;
 
 pub(super) use self::command::FILES_TAG;
@@ -86,12 +86,16 @@ impl Files {
         Files { values, layout, conversion, staged, staged_bytes: 0 }
     }
 
-    /// Replaces the record's value by a reference, if it belongs in a file.
-    pub fn convert(&self, stored: &mut StoredRecord) {
-        if self.should_convert(stored) {
-            stored.value = self.values.add(self.layout.chunks(&stored.value));
-            stored.marked_version |= REFERENCE_BIT;
+    /// The record for the map. It gets a reference in place of a value that belongs in a file.
+    pub fn store(files: Option<&Files>, mut record: Record) -> StoredRecord {
+        if let Some(files) = files
+            && !record.is_reference()
+            && files.layout.is_filed(record.value.len())
+        {
+            record.value = files.values.add(files.layout.chunks(&record.value));
+            record.version |= REFERENCE_BIT;
         }
+        record.into()
     }
 
     fn should_convert(&self, stored: &StoredRecord) -> bool {
@@ -181,7 +185,7 @@ impl Store {
         let Some(files) = &self.files else { return Vec::new() };
         let damaged = self.map.iter().filter(|(_, stored)| {
             stored.is_reference()
-                && ValueId::list(&stored.value).any(|id| files.values.read_once(id).is_err())
+                && ValueId::list(stored.bytes()).any(|id| files.values.read_once(id).is_err())
         });
         damaged.map(|(key, _)| key.to_bytes()).collect()
     }
@@ -190,7 +194,7 @@ impl Store {
     pub fn first_damaged_key(&self) -> Option<Bytes> {
         let values = &self.files.as_ref()?.values;
         let is_damaged = |stored: &StoredRecord| {
-            stored.is_reference() && ValueId::list(&stored.value).any(|id| values.is_wanted(id))
+            stored.is_reference() && ValueId::list(stored.bytes()).any(|id| values.is_wanted(id))
         };
         self.map.iter().find(|(_, stored)| is_damaged(stored)).map(|(key, _)| key.to_bytes())
     }

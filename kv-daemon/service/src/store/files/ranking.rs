@@ -225,7 +225,7 @@ impl Files {
     fn chunk_at(&self, value: Value<'_>, offset: usize) -> Result<Bytes, Reason> {
         let range = offset..value.length().min(offset + self.layout.chunk_bytes);
         match value {
-            Value::Inline(bytes) => Ok(bytes.slice(range)),
+            Value::Inline(bytes) => Ok(Bytes::copy_from_slice(&bytes[range])),
             Value::Reference(ids) => first_chunk_in(ids, &range)
                 .map_or(Ok(Bytes::new()), |(id, _)| read_chunk(&self.values, id)),
         }

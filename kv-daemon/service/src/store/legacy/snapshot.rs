@@ -12,15 +12,15 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use carp::ownership::OWNERSHIP_BYTES_MAX;
-use kv_api::keys::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use raft_core::internal::buffer;
+use kv_api::keys::{KEY_BYTES_MAX, Record, VALUE_BYTES_MAX};
 use raft_core::state_machine::{Malformed, SnapshotSource};
 use raft_core::yielding::yield_if_due;
 
 use super::OldMap;
+use crate::reference::Reference;
 use crate::store::Store;
 use crate::store::ordered_map::Builder;
-use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
+use crate::store::record::{COUNTER_MAX, Key, StoredRecord, is_valid_at};
 use crate::store::snapshot::PIECE_BYTES;
 
 pub(in crate::store) const FORMAT_VERSION: u8 = 2;
@@ -66,10 +66,10 @@ fn put_record(out: &mut Vec<u8>, key: &Key, record: &StoredRecord) {
     for number in [record.create_revision, record.mod_revision, record.version()] {
         out.put_u64_le(number);
     }
-    out.put_u32_le(record.value.len() as u32);
+    out.put_u32_le(record.bytes().len() as u32);
     out.put_u16_le(key.as_bytes().len() as u16);
     out.put_slice(key.as_bytes());
-    out.put_slice(&record.value);
+    out.put_slice(record.bytes());
 }
 
 /// Builds a store from pieces that may be cut anywhere.
@@ -146,17 +146,12 @@ impl Decoder {
         };
         let [create_revision, mod_revision, version] = [(); 3].map(|()| head.get_u64_le());
         let (value_length, key_length) = (head.get_u32_le() as usize, head.get_u16_le().into());
-        let mut record = StoredRecord {
-            value: Bytes::new(),
-            create_revision,
-            mod_revision,
-            marked_version: version,
-            lease: 0,
-        };
+        let record =
+            Record { value: Bytes::new(), create_revision, mod_revision, version, lease: 0 };
         if !(1..=KEY_BYTES_MAX).contains(&key_length)
             || VALUE_BYTES_MAX < value_length as u64
             || record.is_reference()
-            || !record.is_valid_at(self.store.old_revision())
+            || !is_valid_at(&record, self.store.old_revision())
         {
             return Err(malformed(format_args!("record {} is invalid", self.key_count())));
         }
@@ -165,9 +160,8 @@ impl Decoder {
         if self.records.last_key().is_some_and(|last| key <= *last) {
             return Err(malformed(format_args!("key {key:?} is out of order")));
         }
-        record.value = buffer::from_slice(&contents[key_length..]);
         self.store.bytes += contents.len() as u64;
-        self.records.push(key, record);
+        self.records.push(key, StoredRecord::with_value(&record, &contents[key_length..]));
         Ok(Some(RECORD_HEAD_BYTES + contents.len()))
     }
 }

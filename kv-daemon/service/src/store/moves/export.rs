@@ -309,7 +309,7 @@ impl PieceReader<'_> {
         let fits = self.try_reserve(RECORD_OVERHEAD_BYTES + key.as_bytes().len() + value_bytes);
         if fits {
             let ttl_ms = self.store.own_ttl_ms(key.as_bytes());
-            let record = stored.map(|stored| MovedRecord { stored: stored.clone(), ttl_ms });
+            let record = stored.map(|stored| MovedRecord { stored: stored.to_record(), ttl_ms });
             self.piece.records.push((key.clone(), record));
         }
         fits

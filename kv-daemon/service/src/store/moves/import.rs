@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Moves;
 use super::piece::{MOVED_COUNTER_MAX, MovedLease, MovedRecord, Piece, Trailer, is_valid_lease};
+use crate::reference::Reference;
 use crate::reference::length_of;
 use crate::shard_messages::{Cursor, ImportError, ImportTotals};
+use crate::store::files::Files;
 use crate::store::files::Prepared;
 use crate::store::record::Key;
 use crate::store::{Store, codec};
@@ -137,12 +139,11 @@ impl Store {
     /// key has its own time to live, the countdown restarts now, so the key never expires early.
     fn insert_hidden_key(&mut self, key: Key, record: MovedRecord) -> u64 {
         let MovedRecord { mut stored, ttl_ms } = record;
-        if !stored.is_reference() {
+        if !stored.is_reference() && self.layout().is_some_and(|it| it.is_filed(stored.value.len()))
+        {
             stored.value = buffer::from_vec(stored.value.into());
         }
-        if let Some(files) = &self.files {
-            files.convert(&mut stored);
-        }
+        let stored = Files::store(self.files.as_ref(), stored);
         let digest = self.digest_of(key.as_bytes(), &stored, ttl_ms);
         self.detach(key.as_bytes());
         if let Some(ttl_ms) = ttl_ms {

@@ -18,16 +18,16 @@ use std::hash::Hasher;
 use bytes::Bytes;
 use carp::Slot;
 use kv_api::failure::Reason;
-use kv_api::keys::{KEY_BYTES_MAX, TTL_MS_RANGE, VALUE_BYTES_MAX};
+use kv_api::keys::{KEY_BYTES_MAX, Record, TTL_MS_RANGE, VALUE_BYTES_MAX};
 use raft_core::values::ValueStore;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::reference::{REFERENCE_BIT, read_value};
+use crate::reference::{REFERENCE_BIT, Reference, read_value};
 use crate::shard_messages::Cursor;
 use crate::store::answers::{AnswerList, is_valid_idempotency_key};
 use crate::store::leases::Lease;
-use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
+use crate::store::record::{COUNTER_MAX, Key, StoredRecord, is_valid_at};
 use crate::store::{Store, codec};
 
 /// The largest revision or version that is accepted from the source cluster. It is only half of
@@ -55,7 +55,7 @@ pub(super) struct Piece {
 /// The record of a key, and the time to live that was set directly on the key, if any.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct MovedRecord {
-    pub stored: StoredRecord,
+    pub stored: Record,
     pub ttl_ms: Option<u64>,
 }
 
@@ -77,8 +77,8 @@ impl Piece {
     /// Whether the data is within the store's limits, and `is_moving` is true for all its keys.
     pub fn is_valid(&self, is_moving: impl Fn(&Key) -> bool) -> bool {
         let is_valid_record = |MovedRecord { stored, ttl_ms }: &MovedRecord| {
-            stored.is_valid_at(self.revision)
-                && stored.marked_version <= MOVED_COUNTER_MAX
+            is_valid_at(stored, self.revision)
+                && stored.version <= MOVED_COUNTER_MAX
                 && stored.value.len() as u64 <= VALUE_BYTES_MAX
                 && ttl_ms.is_none_or(|ttl_ms| TTL_MS_RANGE.contains(&ttl_ms))
         };
@@ -97,8 +97,8 @@ impl Piece {
     /// Replaces references by their values, before the piece is sent. May wait for the disk.
     pub fn load(&mut self, values: &ValueStore) -> Result<(), Reason> {
         for stored in self.stored_records().filter(|stored| stored.is_reference()) {
-            (stored.value, stored.marked_version) =
-                (read_value(values, &stored.value)?, stored.version());
+            (stored.value, stored.version) =
+                (read_value(values, &stored.value)?, stored.plain_version());
         }
         self.answers.iter_mut().for_each(|(_, answer)| answer.load_or_void(values));
         Ok(())
@@ -109,12 +109,12 @@ impl Piece {
         for (stored, reference) in self.stored_records().zip(references) {
             if let Some(reference) = reference {
                 stored.value = reference.clone();
-                stored.marked_version |= REFERENCE_BIT;
+                stored.version |= REFERENCE_BIT;
             }
         }
     }
 
-    fn stored_records(&mut self) -> impl Iterator<Item = &mut StoredRecord> {
+    fn stored_records(&mut self) -> impl Iterator<Item = &mut Record> {
         self.records.iter_mut().filter_map(|(_, record)| Some(&mut record.as_mut()?.stored))
     }
 }
@@ -149,15 +149,14 @@ impl Store {
 
     /// With values in files, the digest covers their ids, whether a value is converted yet or not.
     pub(super) fn digest_of(&self, key: &[u8], stored: &StoredRecord, ttl_ms: Option<u64>) -> u64 {
-        let StoredRecord { value, create_revision, mod_revision, marked_version: _, lease } =
-            stored;
+        let (version, ttl_ms) = (stored.version(), ttl_ms.unwrap_or(0));
         let numbers =
-            [*create_revision, *mod_revision, stored.version(), *lease, ttl_ms.unwrap_or(0)];
+            [stored.create_revision, stored.mod_revision, version, stored.lease(), ttl_ms];
         let mut hasher = XxHash64::with_seed(XxHash64::oneshot(0, key));
         hasher.write(numbers.map(u64::to_le_bytes).as_flattened());
         match self.layout() {
             Some(layout) => hasher.write(&layout.stored_form(stored.value())),
-            None => hasher.write(value),
+            None => hasher.write(stored.bytes()),
         }
         hasher.finish()
     }

@@ -9,7 +9,7 @@ use arrayvec::ArrayVec;
 use super::{Inner, Leaf, Node, OrderedMap};
 
 /// Builds a map from entries in ascending order of their keys.
-pub struct Builder<K, V, const WIDTH: usize = 32> {
+pub struct Builder<K, V, const WIDTH: usize = 31> {
     /// The finished leaves, each with its first key.
     leaves: Vec<(K, Node<K, V, WIDTH>)>,
     /// The leaf that is being filled.

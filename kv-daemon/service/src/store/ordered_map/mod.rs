@@ -45,10 +45,10 @@ pub use weight::Weight;
 
 /// The map. `WIDTH` is the capacity of a node. Wider nodes need less memory for reference counts
 /// and separators, but each change has to copy more while a view exists; see
-/// `docs/decisions/copy-on-write-b-tree.md`. The tests use narrow nodes to get deep trees with few
-/// keys.
+/// `docs/decisions/copy-on-write-b-tree.md`. With 31, a leaf and its counts just fit into a size
+/// class of the allocator. The tests use narrow nodes to get deep trees with few keys.
 #[derive(Clone)]
-pub struct OrderedMap<K, V, const WIDTH: usize = 32> {
+pub struct OrderedMap<K, V, const WIDTH: usize = 31> {
     root: Node<K, V, WIDTH>,
 }
 

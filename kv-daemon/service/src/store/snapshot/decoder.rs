@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use carp::Ownership;
 use carp::ownership::OWNERSHIP_BYTES_MAX;
-use kv_api::keys::{EventId, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use kv_api::keys::{EventId, KEY_BYTES_MAX, Record, VALUE_BYTES_MAX};
 use kv_api::store_id::StoreId;
 use raft_core::internal::buffer;
 use raft_core::state_machine::{Malformed, PIECE_BYTES_MAX};
@@ -33,7 +33,7 @@ use crate::store::lineage::Lineage;
 use crate::store::ordered_map::Builder;
 use crate::store::other_versions::advice_for_unknown_format;
 use crate::store::place::{Place, Seat};
-use crate::store::record::{COUNTER_MAX, Key, StoredRecord};
+use crate::store::record::{COUNTER_MAX, Key, StoredRecord, is_valid_at};
 use crate::store::reservations::RESERVATIONS_LEVEL;
 use crate::store::{Store, codec, legacy, level};
 
@@ -89,13 +89,13 @@ enum Field {
     Extras,
     RecordHead,
     /// A key comes next. Holds the record so far (without its value) and the value's length.
-    Key(StoredRecord, usize),
-    Value(Key, StoredRecord),
+    Key(Record, usize),
+    Value(Key, Record),
     ChangeHead,
     /// The key of a change comes next. Also holds the record before the change (without its value)
     /// and the value's length.
-    ChangeKey(ChangeHead, StoredRecord, usize),
-    ChangeValue(ChangeHead, Key, StoredRecord),
+    ChangeKey(ChangeHead, Record, usize),
+    ChangeValue(ChangeHead, Key, Record),
     /// No field is expected: the snapshot is complete.
     End,
     /// No field is expected: a piece was refused, so the whole snapshot is invalid.
@@ -436,12 +436,14 @@ impl SnapshotDecoder {
                 }
                 self.expect_field(Field::Value(key, stored), value_length);
             }
-            Field::Value(key, mut stored) => {
-                stored.value = self.value_of(&stored, field)?;
-                if let Some(files) = self.store.files.as_ref().filter(|_| self.new_layout.is_some())
-                {
-                    files.convert(&mut stored);
-                }
+            Field::Value(key, head) => {
+                let files = self.store.files.as_ref().filter(|_| self.new_layout.is_some());
+                let stored = match files {
+                    Some(files) if !head.is_reference() && files.layout.is_filed(field.len()) => {
+                        Files::store(Some(files), Record { value: into_value(field), ..head })
+                    }
+                    _ => self.record_of(head, &field)?,
+                };
                 self.store.count_in(key.as_bytes(), &stored);
                 self.map_builder.push(key, stored);
                 self.expect_record();
@@ -459,13 +461,13 @@ impl SnapshotDecoder {
                 };
                 // Version 0 means that the key did not exist before the change. The other numbers
                 // of the record must then be 0 too.
-                if before.marked_version != 0 {
+                if before.version != 0 {
                     self.check_record(&before, value_length, key_length)?;
                 }
                 let previous_id = self.changes.back().map(|(id, _)| *id);
                 let other_numbers =
                     (before.create_revision, before.mod_revision, before.lease, value_length);
-                let is_consistent = before.marked_version != 0 || other_numbers == (0, 0, 0, 0);
+                let is_consistent = before.version != 0 || other_numbers == (0, 0, 0, 0);
                 let is_in_order = previous_id
                     .is_none_or(|it| id < it || number == DUMMY_CHANGE_NUMBER)
                     && (self.store.history.oldest_revision()..=self.store.revision)
@@ -482,9 +484,9 @@ impl SnapshotDecoder {
             Field::ChangeKey(head, before, value_length) => {
                 self.expect_field(Field::ChangeValue(head, Key::new(&field), before), value_length);
             }
-            Field::ChangeValue(head, key, mut before) => {
-                before.value = self.value_of(&before, field)?;
-                self.add_change(head, key, (before.marked_version != 0).then_some(before))?;
+            Field::ChangeValue(head, key, before) => {
+                let before = (before.version != 0).then(|| self.record_of(before, &field));
+                self.add_change(head, key, before.transpose()?)?;
                 self.expect_change();
             }
             Field::End | Field::Invalid => unreachable!("no field is expected any more"),
@@ -492,8 +494,11 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn value_of(&self, stored: &StoredRecord, field: Cow<'_, [u8]>) -> Result<Bytes, Malformed> {
-        if stored.is_reference() { self.hold(&field) } else { Ok(into_value(field)) }
+    fn record_of(&self, head: Record, value: &[u8]) -> Result<StoredRecord, Malformed> {
+        Ok(match head.is_reference() {
+            true => Record { value: self.hold(value)?, ..head }.into(),
+            false => StoredRecord::with_value(&head, value),
+        })
     }
 
     fn hold_references(&self, answers: &mut AnswerList) -> Result<(), Malformed> {
@@ -551,7 +556,7 @@ impl SnapshotDecoder {
             return Ok(());
         }
         let after = self.rewind.undo(&self.store, id, &key, before.clone());
-        let after = after.map(|after| StoredRecord { lease: lease_after, ..after });
+        let after = after.map(|after| after.with_lease(lease_after));
         // After a write, the record must have the revision of the change. After a delete, there
         // must be no lease.
         if after.as_ref().map_or(lease_after != 0, |after| after.mod_revision != id.revision) {
@@ -570,7 +575,7 @@ impl SnapshotDecoder {
 
     fn check_record(
         &self,
-        stored: &StoredRecord,
+        stored: &Record,
         value_length: usize,
         key_length: usize,
     ) -> Result<(), Malformed> {
@@ -579,9 +584,9 @@ impl SnapshotDecoder {
                 "invalid length: key of {key_length}, value of {value_length} bytes"
             )));
         }
-        let StoredRecord { create_revision, mod_revision, marked_version: version, .. } = *stored;
+        let Record { create_revision, mod_revision, version, .. } = *stored;
         let revision = self.store.revision;
-        if !stored.is_valid_at(revision.max(self.store.moves.source_revision_max)) {
+        if !is_valid_at(stored, revision.max(self.store.moves.source_revision_max)) {
             return Err(malformed(format_args!(
                 "impossible revisions: a record created at {create_revision}, changed at \
                  {mod_revision}, written {version} times in a store at {revision}"
@@ -594,12 +599,12 @@ impl SnapshotDecoder {
 /// Reads the head of a record: the record without its value, the length of the value, and the
 /// length of the key.
 #[inline]
-pub(crate) fn read_record_head(mut field: &[u8]) -> (StoredRecord, usize, usize) {
-    let stored = StoredRecord {
+pub(crate) fn read_record_head(mut field: &[u8]) -> (Record, usize, usize) {
+    let stored = Record {
         value: Bytes::new(),
         create_revision: field.get_u64_le(),
         mod_revision: field.get_u64_le(),
-        marked_version: field.get_u64_le(),
+        version: field.get_u64_le(),
         lease: field.get_u64_le(),
     };
     (stored, field.get_u32_le() as usize, usize::from(field.get_u16_le()))

@@ -88,7 +88,7 @@ impl Model {
             let has_key =
                 |it: &u64| store.leases.keys(*it).any(|it| it.as_bytes() == key.as_bytes());
             let private_leases = store.leases.granted_after(0).filter(|(_, lease)| lease.id == 0);
-            let lease_numbers = private_leases.map(|(number, _)| *number).filter(has_key).collect();
+            let lease_numbers = private_leases.map(|(number, _)| number).filter(has_key).collect();
             LeaseCommand::End { term: Term(term), lease_numbers }.encode()
         };
         // The command must name the term of its log entry: 1 in the clusters, 0 in the reference.

@@ -10,9 +10,9 @@ use crate::support::rights::Caller;
 use crate::support::{budget, wait_for, wait_until};
 
 /// That of a key from [`lines`] with a value of one byte.
-const KEY_BYTES: usize = 210;
+const KEY_BYTES: usize = 130;
 /// Enough for the key in which a mirror records its source.
-const RECORD_BYTES: usize = 300;
+const RECORD_BYTES: usize = 220;
 
 /// Returns `root` and `pay`.
 fn start() -> (OneNode, [Caller; 2]) {
@@ -21,7 +21,7 @@ fn start() -> (OneNode, [Caller; 2]) {
 
 fn start_with(flags: &str) -> (OneNode, [Caller; 2]) {
     let node = OneNode::start(flags);
-    wait_until("the level has risen", || 9 <= node.get("/metrics").metric("kv_cluster_level"));
+    wait_until("the level has risen", || 11 <= node.get("/metrics").metric("kv_cluster_level"));
     let root = Caller::nobody(node.port()).enable();
     let pay = root.add_team("pay");
     (node, [root, pay])

@@ -17,7 +17,7 @@ fn a_team_at_its_quota_is_refused_alone_and_also_after_a_restore() {
     let [pay, web] = ["pay", "web"].map(|it| root.add_team(it));
     let kv = |line: &str| kv_ok(root.port, &format!("--token {} {line}", root.token), "");
     let put = |key: &str, length| format!("PUT /kv/{key} {}", "v".repeat(length));
-    pay.expect(201, &put("pay/a", 9795));
+    pay.expect(201, &put("pay/a", 9875));
     kv("quota set pay/ 10100");
     root.expect(409, "PUT /quotas?prefix=pay/a&limit=1MiB");
     root.expect(404, "GET /auth/roles/%00quotas");
@@ -90,7 +90,7 @@ fn the_first_quota_of_an_open_store_reaches_a_cluster_that_was_down() {
     wait_until("b has the quota", || a.expect(200, "GET /quotas?cluster=b").json() != json!([]));
     a.expect(507, &format!("PUT /kv/{key} 12"));
     let listed = kv_ok(a.port, "quota list --format json", "").json();
-    assert_eq!([&listed[0]["used"], &listed[1]["used"]], [0, 201 + key.len()]);
+    assert_eq!([&listed[0]["used"], &listed[1]["used"]], [0, 121 + key.len()]);
 }
 
 #[test]

@@ -113,7 +113,7 @@ impl Store {
             let (keys, bytes) = size_of_range(&view, &KeyRange::with_prefix(PREFIX));
             let hides_keys = view.ownership().is_some_and(|it| it.may_have_hidden_keys());
             ensure!(
-                hides_keys || new.used == 200 * keys + bytes,
+                hides_keys || new.used == key_overhead(view.level()) * keys + bytes,
                 "{keys} keys with {bytes} bytes count as {new:?}"
             );
         }
@@ -148,12 +148,19 @@ impl Store {
     }
 }
 
+/// What a key counts besides its name and its value.
+fn key_overhead(level: u32) -> u64 {
+    if level < 11 { 200 } else { 120 }
+}
+
 /// Only a write that grows the prefix beyond its limit is refused.
 async fn check_write(via: &Cluster, key: Bytes, (request, length): Write) -> Checked {
     let Ok(Answer::Got { record, .. }) = via.serve(get(key.clone()), 0).await else {
         return Ok(());
     };
-    let charge = |length: Option<usize>| length.map_or(0, |it| (200 + key.len() + it) as u64);
+    // The level may rise meanwhile, which lowers the charge.
+    let overhead = key_overhead(via.store.view().level());
+    let charge = |length: Option<usize>| length.map_or(0, |it| overhead + (key.len() + it) as u64);
     let growth = charge(length).saturating_sub(charge(record.map(|it| it.value.len())));
     if let Some(Denial::OverQuota(over)) = refusal_in(&via.serve(request, 0).await) {
         let (used, limit) = (over.used, over.limit);

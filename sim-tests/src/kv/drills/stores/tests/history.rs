@@ -118,7 +118,7 @@ fn both_sides_of_a_move_know_that_a_key_had_a_time_to_live() -> Checked {
 #[test]
 fn a_dry_run_foresees_the_batch_that_the_quota_refuses() -> Checked {
     in_world(async |world| {
-        for (limit, due) in [(1000, Some(0)), (300_000, Some(1)), (600_000, None)] {
+        for (limit, due) in [(1000, Some(0)), (200_000, Some(1)), (600_000, None)] {
             let cluster = Cluster::alone(world, LEVEL_MAX);
             let value = Bytes::from(vec![0; 50]);
             for start in [0, 750] {

@@ -141,8 +141,10 @@ async fn pin_values(world: &Rc<World>, has_files: bool, excess: u64) -> Checked 
         true => store.pins().limit(1 << 40, 0),
         false => store.pins().limit(0, limit),
     }
+    // A value in memory counts with the head of its record.
+    let head = if has_files { 0 } else { 48 };
     let mut readers = Vec::new();
-    for length in [small, limit - small + excess, 0, 0] {
+    for length in [small - head, limit - small + excess - head, 0, 0] {
         let write = put(key(0), vec![1; length as usize].into());
         cluster.must(write.with_idempotency_key(Some(key(store.revision())))).await?;
         store.limit_pinned_files(&usage);
