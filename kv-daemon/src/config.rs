@@ -63,7 +63,7 @@ pub struct Config {
 pub struct HttpLimits {
     /// The maximum number of open connections. Default: 16,384. Further clients get a 503 response
     /// and are disconnected. A lower limit refuses clients earlier. A higher one allows more memory
-    /// use: about 25 KiB per connection, plus the body that is being read.
+    /// use: about 30 KiB per connection, plus the body that is being read.
     pub connections_max: usize,
     /// How many threads serve connections, and at most how many read lists. Default: the cores that
     /// this process may use. A start lowers it to fit the limits on threads and on open files.

@@ -21,7 +21,7 @@ pub struct Options {
     /// The size of the run
     #[arg(long, value_enum, default_value_t = Form::Full)]
     pub(crate) form: Form,
-    /// The number of keys in the parts restart, memory, maintenance and moves; shapes and kubernetes use a share of it [default: depends on --form]
+    /// The number of keys in the parts restart, memory, maintenance and moves; shapes, kubernetes and footprint use a share of it [default: depends on --form]
     #[arg(long, value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     keys: Option<u64>,
     /// The number of values of 100 KB in the store of the part values [default: 30000 in the full form]
@@ -65,6 +65,8 @@ pub(crate) enum Part {
     SlowLeader,
     /// Loading many keys, their memory, and the restart of a node that has them
     Restart,
+    /// The memory of a key and of a connection, and how many keys fit into a node of 1 GiB
+    Footprint,
     /// Peak memory and disk use under overwrites, with a paused follower, a backup and a restart
     Memory,
     /// The time until a change has reached its watchers
@@ -214,6 +216,7 @@ impl Part {
             Part::Failover => "failover",
             Part::SlowLeader => "slow-leader",
             Part::Restart => "restart",
+            Part::Footprint => "footprint",
             Part::Memory => "memory",
             Part::Watches => "watches",
             Part::Maintenance => "maintenance",

@@ -3,6 +3,7 @@
 mod charts;
 mod distance;
 mod failover;
+mod footprint;
 mod idle;
 mod kubernetes;
 mod maintenance;
@@ -29,6 +30,7 @@ pub(crate) async fn measure(part: Part, run: &Run) -> Result<String> {
         Part::Failover => failover::measure(run).await,
         Part::SlowLeader => slow_leader::measure(run).await,
         Part::Restart => restart::measure(run).await,
+        Part::Footprint => footprint::measure(run).await,
         Part::Memory => memory::measure(run).await,
         Part::Watches => watches::measure(run).await,
         Part::Maintenance => maintenance::measure(run).await,

@@ -64,6 +64,7 @@ fn all_parts_run_and_rewrite_the_page_and_the_charts() {
         ("failover", 2 * (1 + 2 * etcd)),
         ("slow-leader", 2 + usize::from(has_slow_links)),
         ("restart", 1 + etcd),
+        ("footprint", 4 + 2 + 1),
         ("memory", 4),
         ("watches", 1 + etcd),
         ("maintenance", 5),
