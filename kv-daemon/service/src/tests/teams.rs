@@ -298,7 +298,7 @@ fn quotas_claim_nothing_where_the_promise_cannot_be_kept() {
 #[test]
 fn where_root_has_taken_the_room_each_team_gets_a_quarter_of_the_reserve() {
     let mut cluster = Cluster::new(LEVEL_MAX, &[("shop", 45), ("pay", 45)]);
-    cluster.write("root", &sized("config", QUOTA - 300));
+    cluster.write("root", &sized("config", QUOTA - 220));
     assert!(120 * cluster.leak("pay", |it| put(&format!("pay/{it}"), "")) <= RESERVE / 4);
     assert_eq!(cluster.write("shop", &put("shop/a", "")), Decision::Admitted);
 }
