@@ -229,7 +229,7 @@ fn each_user_sees_its_own_quotas_and_only_the_buttons_that_it_may_press() {
     });
     root.change_role("pay", "grant", "docs/", "read");
     root.expect(201, "PUT /kv/docs/a 1");
-    pay.expect(201, &format!("PUT /kv/pay/a {}", "x".repeat(10_000)));
+    pay.expect(201, &format!("PUT /kv/pay/a {}", "x".repeat(10_080)));
     pay.expect(201, r#"POST /leases {"ttl":"1h"}"#);
     let open = |caller: &Caller, name: &str| {
         let tab = browser.open_panel(caller.port, "cluster");

@@ -93,7 +93,7 @@ fn the_page_says_what_was_done_when_a_cluster_fails_midway() {
     expect(200, &whole[1]);
 
     // A prefix is full in the cluster that does not serve the page.
-    node.expect(201, &format!("PUT /kv/{} {}", store.key_of(1, "pay/"), "x".repeat(10_000)));
+    node.expect(201, &format!("PUT /kv/{} {}", store.key_of(1, "pay/"), "x".repeat(10_080)));
     node.expect(200, "PUT /quotas?prefix=pay/&limit=10KiB");
     tab.wait_text("#verdict", "Cluster b: a prefix uses 99 % of its quota: \"pay/\"");
     tab.wait_text("#verdict", "so writes are being refused");
