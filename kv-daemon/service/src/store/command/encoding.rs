@@ -3,7 +3,7 @@
 //! the history of old changes.
 //!
 //! Integers are LEB128: 7 bits per byte, the lowest first. Keys and values are stored as raw bytes,
-//! so that a value in the store can be a slice of the log entry.
+//! so that a decoded value is a slice of the log entry.
 //!
 //! Each table describes one part of the format, which is named in the table's top left cell. The
 //! first column gives the size of a field: a number of bytes, `int` for a LEB128 integer, or `n`
