@@ -3,8 +3,9 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use easy_ext::ext;
-use kv_api::keys::{EventId, ListResult, ListShape};
+use kv_api::keys::{EventId, ListResult, ListShape, Record};
 use kv_api::transaction::{Query, SortBy};
 
 use super::command::Abort;
@@ -21,12 +22,15 @@ const QUICK_VISITS_MAX: usize = 1000;
 pub(crate) impl Query {
     /// How many of the keys in the range the query visits at most, if no move hides any.
     fn visited_keys_max(&self) -> usize {
-        let is_filtered = [&self.create_revisions, &self.mod_revisions] != [&(0..=u64::MAX); 2];
         match self.shape {
             ListShape::Count if self.sort_by != SortBy::Value => 0,
-            _ if is_filtered || self.sort_by != SortBy::Key => usize::MAX,
+            _ if self.is_filtered() || self.sort_by != SortBy::Key => usize::MAX,
             _ => usize::try_from(self.limit).unwrap_or(usize::MAX),
         }
+    }
+
+    fn is_filtered(&self) -> bool {
+        [&self.create_revisions, &self.mod_revisions] != [&(0..=u64::MAX); 2]
     }
 
     fn should_return(&self, stored: &StoredRecord) -> bool {
@@ -95,15 +99,7 @@ impl Store {
             _ => self.select(query, range, limit.saturating_add(1), ranking)?,
         };
 
-        let (mut items, mut bytes) = (Vec::new(), 0);
-        for (key, stored) in selected.iter().take(limit) {
-            let record = stored.to_list_item(query.shape);
-            bytes += ITEM_OVERHEAD_BYTES + key.as_bytes().len() + record.value_length();
-            if bytes_max < bytes && !items.is_empty() {
-                return Err(Abort::ResultsTooLarge);
-            }
-            items.push((key.to_bytes(), record));
-        }
+        let items = to_items(&selected[..limit.min(selected.len())], query.shape, bytes_max)?;
         let next = items.last().filter(|_| limit < selected.len()).map(|(key, _)| key.clone());
         Ok(ListResult {
             shape: query.shape,
@@ -125,7 +121,9 @@ impl Store {
     ) -> Result<Vec<Item<'a>>, Abort> {
         let is_by_key = query.sort_by == SortBy::Key;
         let records = range.records(is_by_key && query.reverse);
-        let records = records.filter(|(_, stored)| query.should_return(stored));
+        // Each look at a record can miss the processor's cache.
+        let takes_all = !query.is_filtered();
+        let records = records.filter(|(_, stored)| takes_all || query.should_return(stored));
         if is_by_key {
             return Ok(records.take(count).collect());
         }
@@ -146,4 +144,31 @@ impl Store {
         selected.sort_unstable_by(|a, b| query.compare(a, b));
         Ok(selected)
     }
+}
+
+/// The records are read in a loop that allocates nothing for a key, so that their cache misses overlap.
+/// The keys share one buffer.
+fn to_items(
+    selected: &[Item<'_>],
+    shape: ListShape,
+    bytes_max: usize,
+) -> Result<Vec<(Bytes, Record)>, Abort> {
+    let mut items = Vec::with_capacity(selected.len().min(bytes_max / ITEM_OVERHEAD_BYTES + 1));
+    let (mut key_bytes, mut other_bytes) = (0, 0);
+    for (key, stored) in selected {
+        let record = stored.to_list_item(shape);
+        key_bytes += key.as_bytes().len();
+        other_bytes += ITEM_OVERHEAD_BYTES + record.value_length();
+        if bytes_max < key_bytes + other_bytes && !items.is_empty() {
+            return Err(Abort::ResultsTooLarge);
+        }
+        items.push((Bytes::new(), record));
+    }
+    let mut keys = Vec::with_capacity(key_bytes);
+    selected.iter().for_each(|(key, _)| keys.extend_from_slice(key.as_bytes()));
+    let mut keys = Bytes::from(keys);
+    for (item, (key, _)) in items.iter_mut().zip(selected) {
+        item.0 = keys.split_to(key.as_bytes().len());
+    }
+    Ok(items)
 }
