@@ -9,8 +9,8 @@ use raft_core::types::LogPosition;
 
 use super::command::Reply;
 use super::files::Prepared;
-use super::level::LEASE_HOLDER_LEVEL;
-use super::owners::Owner;
+use super::level::{LEASE_HOLDER_LEVEL, TOKEN_HOLDER_LEVEL};
+use super::owners::{Owner, owner_name};
 use super::record::Key;
 use super::{LogCommand, Store, codec};
 use crate::rights::{Access, KeySet, Principal, Rights};
@@ -37,7 +37,7 @@ impl Store {
     /// holder of the lease, as long as it may write just what it might when it got the lease.
     pub(super) fn check_renewal(&self, access: &Access, id: u64) -> Result<(), Denial> {
         let Some(number) = self.leases.number_of(id) else { return Ok(()) };
-        if self.leases.holders.get(&number) == Some(&access.stamp) {
+        if self.is_holder(access, number) {
             return Ok(());
         }
         // Skips in turn over ranges without a key, and over keys without a range.
@@ -51,6 +51,14 @@ impl Store {
             next_key = self.leases.keys_from(number, &range.start).next();
         }
         self.check_lease(access, id)
+    }
+
+    /// All tokens of the file have the stamp 0, so only the name of the lease's owner tells them apart.
+    fn is_holder(&self, access: &Access, number: u64) -> bool {
+        let is_owner =
+            || self.leases.owners.owner_of(&number) == Some(&owner_name(&access.name, true));
+        self.leases.holders.get(&number) == Some(&access.stamp)
+            && (access.stamp != 0 || self.level < TOKEN_HOLDER_LEVEL || is_owner())
     }
 
     /// Leaves the keys of others out of what a client learns about a lease.

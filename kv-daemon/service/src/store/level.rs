@@ -15,7 +15,7 @@
 //! | 8 | the user of a shard map or a compaction is checked at its place in the log; snapshots hold who was granted each lease; a compare can tell that a deleted key is unchanged |
 //! | 9 | leases and saved answers have owners, and their limits have reserves; voters probe each other, and the lead leaves a slow node; quotas for prefixes; the history knows whether a key had a time to live, and a compare whether it has one |
 //! | 10 | the store knows whether it was restored, and the successor of a coordinator skips epochs (`super::lineage`); a time to live counts for the quota of its prefix |
-//! | 11 | a key counts less towards a quota; an undo leaves a key alone that has a lease or a time to live; a key that begins or ceases to expire gets a new revision; whoever may write a key may ask whether it has a lease; no change of the rights locks the administrators out; a cluster remembers former members, and the revision that no watch of a range may pass; a shard map has a term and the ids of its members, and a cluster logs its promises and whether it is the member (`super::place`) |
+//! | 11 | a key counts less towards a quota; an undo leaves a key alone that has a lease or a time to live; a key that begins or ceases to expire gets a new revision; whoever may write a key may ask whether it has a lease; a token of the file holds only its own leases; no change of the rights locks the administrators out; a cluster remembers former members, and the revision that no watch of a range may pass; a shard map has a term and the ids of its members, and a cluster logs its promises and whether it is the member (`super::place`) |
 //!
 //! The command that raises the level is the byte 12, followed by the level in LEB128. From level 2
 //! on, random bits for the lease ids may follow, also in LEB128.
@@ -80,6 +80,9 @@ pub const EXPIRY_EVENT_LEVEL: u32 = 11;
 
 /// From this level on, whoever may write a key may ask whether it has a lease.
 pub(crate) const LEASE_QUESTION_LEVEL: u32 = 11;
+
+/// From this level on, a token of the file does not hold the leases of other such tokens.
+pub(super) const TOKEN_HOLDER_LEVEL: u32 = 11;
 
 /// From this level on, a cluster records the changes of the members that a watch cannot pass.
 pub(crate) const WATCH_GAP_LEVEL: u32 = 11;

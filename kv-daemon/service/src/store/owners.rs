@@ -1,5 +1,5 @@
 //! Whose request has made each lease and each saved answer, from level 9 on. An owner is charged for them
-//! at the limits that users share, and has no right by being one. What moves to another cluster has none there.
+//! at the limits that users share. What moves to another cluster has none there.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

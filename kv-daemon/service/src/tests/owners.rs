@@ -1,5 +1,6 @@
 //! The fixed limits of the store, which one user has reached.
 
+use kv_api::keys::Expiry;
 use kv_api::transaction::Operation;
 use raft_core::state_machine::StateMachine;
 
@@ -8,6 +9,7 @@ use super::snapshot::{collect_pieces, position_at, restore};
 use super::*;
 use crate::quota::Meter;
 use crate::quota::report::{command_to_delete, holder_of_quota};
+use crate::request::{LeaseAction, Request};
 use crate::rights::{Access, Principal, Role};
 use crate::store::LeaseCommand;
 use crate::store::answers::{ValuesInAnswer, encode_forget_answers, encode_with_idempotency_key};
@@ -69,6 +71,31 @@ fn leases_with_long_routing_keys_leave_the_reserve() {
     assert_eq!([&pay, &web].map(|who| (0..300).filter(|_| try_grant(who)).count()), [256, 8]);
     let reached = crate::quota::report::reached_limits(&store.view(), u64::MAX, &[]);
     assert!(reached[0].1.as_ref().unwrap().ends_with("kv lease revoke --user file:pay"));
+}
+
+/// Regression: every token of the file could keep the lock of another alive.
+#[test]
+fn a_token_of_the_file_holds_only_its_own_leases_from_level_11_on() {
+    for level in [10, 11] {
+        let (mut store, pay, web) = (store_at(level), team("pay"), team("web"));
+        let grant = LeaseCommand::Grant { id: 7, ttl_ms: 5000, key: Bytes::new() }.encode();
+        store.apply(position_at(2), &pay.guard(&[&grant]));
+        let attach = |key: &str| {
+            let (key, expiry) = (bytes(key), Expiry::WithLease { id: 7 });
+            let put = Operation::Put { key: key.clone(), value: key.clone() };
+            Command { then: vec![put, Operation::Expire { key, expiry }], ..Command::default() }
+                .encode()
+        };
+        store.apply(position_at(3), &attach("other"));
+        let action = LeaseAction::Renew { id: 7, with_keys: false };
+        let renewal = Request::Lease { action, key: None, idempotency_key: None };
+        let renews = |who| store.view().check_request(who, &renewal).is_ok();
+        assert_eq!([&pay, &web].map(renews), [true, level == 10]);
+
+        store.apply(position_at(4), &pay.guard(&[&attach("pay")]));
+        store.apply(position_at(5), &web.guard(&[&attach("web")]));
+        assert_eq!(store.view().key_count(), if level == 10 { 3 } else { 2 });
+    }
 }
 
 #[test]
