@@ -72,6 +72,38 @@ fn a_restored_source_is_refused_until_it_is_accepted() {
     ended(mirror(&source, &target, &flags), 1);
 }
 
+/// Regression: the copies stayed for good, and nothing said so.
+#[test]
+fn a_restarted_mirror_copies_the_deletes_that_it_has_missed() {
+    budget::reserve(2);
+    let [source, target] = &[(); 2].map(|()| OneNode::start(""));
+    let keys = || kv_ok(target.port(), "list app/k --keys", "").text().replace('\n', " ");
+    for key in ["earlier", "kept", "long", "lost", "rewritten", "short"] {
+        let value = if key == "long" { "v".repeat(10_000) } else { "v".to_owned() };
+        source.put(&format!("/kv/app/k-{key}"), value.as_bytes());
+    }
+    kv_ok(source.port(), "delete app/k-earlier", "");
+    source.put("/kv/other", b"v");
+    running(mirror(source, target, "--prefix app/"));
+    for (key, value) in [("earlier", b"v"), ("own", b"v"), ("rewritten", b"w")] {
+        target.put(&format!("/kv/app/k-{key}"), value);
+    }
+    for key in ["long", "rewritten", "short"] {
+        kv_ok(source.port(), &format!("delete app/k-{key}"), "");
+    }
+    let log = running(mirror(source, target, "--prefix app/")).log();
+    let left = "app/k-earlier app/k-kept app/k-lost app/k-own app/k-rewritten ";
+    assert_eq!(keys(), left, "{log}");
+    assert!(log.contains("deleted 2 keys") && !log.contains("too short"), "{log}");
+
+    kv_ok(source.port(), "delete app/k-lost", "");
+    let revision = source.put("/kv/other", b"w").json()["revision"].clone();
+    let body = format!(r#"{{"revision":"{revision}"}}"#);
+    assert_eq!(source.request("POST", "/v3/kv/compaction", &[], body.as_bytes()).status, 200);
+    let log = running(mirror(source, target, "--prefix app/")).log();
+    assert!(keys() == left && log.contains("kept 4 keys"), "{log}");
+}
+
 #[test]
 fn several_sources_can_feed_one_destination() {
     budget::reserve(3);

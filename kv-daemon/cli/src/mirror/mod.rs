@@ -11,6 +11,7 @@ mod discovery;
 mod former_values;
 mod mark;
 mod merge;
+mod missed_deletes;
 mod one_way;
 mod origin;
 mod pair;

@@ -19,7 +19,7 @@ use super::former_values::has_had;
 use super::mark::{after, has_mark_name};
 use super::merge::Hints;
 use super::pair::Pair;
-use super::{BATCH_PAUSE, RETRY_PAUSE, Stop};
+use super::{BATCH_PAUSE, RETRY_PAUSE, Stop, missed_deletes};
 use crate::batch::{self, Batch, compare};
 use crate::output::count_with_noun;
 use crate::session::Session;
@@ -40,6 +40,8 @@ pub struct OneWay {
     pub adopts_keys: bool,
     /// The keys of the target that are deleted when the source no longer has them.
     pub copied_keys: BTreeSet<Bytes>,
+    /// Where an earlier mirror has stopped, until the deletes since then are copied.
+    pub missed_since: Option<u64>,
     pub target_map: Option<ShardMap>,
     /// Whether the source has been at a level where an expiry changes without an event.
     pub sweeps: bool,
@@ -59,6 +61,9 @@ impl OneWay {
         hints.has_unmarked_copies = true;
         let level = source.retry(async || level_of(&source.client, None).await).await?;
         self.sweeps |= level < EXPIRY_EVENT_LEVEL && !source.includes_expiring;
+        if hints.next.is_none() && self.missed_since.is_none() {
+            self.missed_since = missed_deletes::recorded_revision(ends).await?;
+        }
         raise_record(ends, prefix, revision).await?;
         if std::mem::take(&mut hints.has_gap) || hints.next.is_none() {
             hints.next = None;
@@ -207,13 +212,19 @@ impl OneWay {
             // An earlier mirror may have copied a key that expires now. Only its value can show that.
             for (key, value) in self.read_target(ends.target, &expiring).await? {
                 let is_copy = value == expiring[&key]
-                    || has_had(&source.client, &key, &value).await == Ok(true);
+                    || source
+                        .retry(async || has_had(&source.client, &key, &value, 0).await)
+                        .await?;
                 match is_copy {
                     true => batch.add(key, 0, None),
                     false => doubtful_count += 1,
                 }
             }
             session.show_progress(&format!("{} keys", counts.user_keys));
+        }
+        if let Some(since) = self.missed_since {
+            self.write(ends, &mut batch).await?;
+            to_delete.extend(missed_deletes::find(ends, &self.copied_keys, since).await?);
         }
         source.check_id().await?;
         let deleted_count = to_delete.len() as u64;
@@ -224,6 +235,7 @@ impl OneWay {
             }
         }
         self.write(ends, &mut batch).await?;
+        self.missed_since = None;
         session.show_progress("");
         if deleted_count != 0 {
             let keys = count_with_noun(deleted_count, "key");

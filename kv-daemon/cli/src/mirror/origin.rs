@@ -32,6 +32,11 @@ pub fn record_value(revision: u64) -> Bytes {
     format!("{VALUE_PREFIX}{revision:020}").into()
 }
 
+/// The reverse of [`record_value`].
+pub fn revision_in(value: &[u8]) -> Option<u64> {
+    str::from_utf8(value).ok()?.strip_prefix(VALUE_PREFIX)?.parse().ok()
+}
+
 pub fn has_record_name(key: &[u8]) -> bool {
     split_key(key).is_some_and(|(_, name)| name.starts_with(NAME_PREFIX.as_bytes()))
 }
