@@ -2,8 +2,8 @@
 //! disk.
 //!
 //! The code that writes and recovers the log does not know about the encryption. This disk gives
-//! the same guarantees after a crash as an unencrypted one. `docs/disk-format.md` lists what a
-//! stolen disk still reveals.
+//! the same guarantees after a crash as an unencrypted one. `docs/decisions/encryption-at-rest.md`
+//! lists what a stolen disk still reveals.
 //!
 //! The submodules are:
 //!
