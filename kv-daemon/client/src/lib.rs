@@ -374,7 +374,7 @@ pub mod internal {
     pub use crate::retry::set_waiting_for_room;
     pub use crate::revision::{format_position, is_part_from_old_node, parse_position};
     pub use crate::shard_map::{
-        attach, blocking_leases, level_of, plan_with_map, status_of, take_map,
+        attach, blocking_leases, level_of, plan_with_map, put_map, status_of, take_map,
     };
     pub use crate::trust::Trust;
     pub use crate::watch::{ShownTtl, more_follows, resume_id, ttl_of_last_event, watch_with_ttls};

@@ -167,7 +167,7 @@ impl Client {
     /// [`Error::InvalidRequest`] if the map is invalid (400) or cannot replace the current map
     /// (409). [`Error::OutcomeUnknown`] if the map may or may not have been installed.
     pub async fn set_shard_map(&self, map: &ShardMap) -> Result<InstalledMap, Error> {
-        parse_json(&self.request(None, RequestKind::Write, put_map_request(map)).await?)
+        put_map(self, None, map, false).await
     }
 
     /// Installs a shard map in the cluster that `server` belongs to, without retries.
@@ -179,7 +179,7 @@ impl Client {
         server: &ServerUrl,
         map: &ShardMap,
     ) -> Result<InstalledMap, Error> {
-        parse_json(&self.write_to_server(server, put_map_request(map)).await?)
+        put_map(self, Some(server), map, false).await
     }
 }
 
@@ -235,8 +235,18 @@ fn json_request(method: Method, path: &str, body: &impl Serialize) -> HttpReques
     request
 }
 
-fn put_map_request(map: &ShardMap) -> HttpRequest {
-    let mut request = HttpRequest::new(Method::PUT, "/carp");
+/// [`Client::set_shard_map`], or with a server, [`Client::set_shard_map_at`].
+pub async fn put_map(
+    client: &Client,
+    server: Option<&ServerUrl>,
+    map: &ShardMap,
+    accepts_data_loss: bool,
+) -> Result<InstalledMap, Error> {
+    let target = if accepts_data_loss { "/carp?accept_data_loss" } else { "/carp" };
+    let mut request = HttpRequest::new(Method::PUT, target);
     request.body = Bytes::from(map.to_json());
-    request
+    parse_json(&match server {
+        Some(server) => client.write_to_server(server, request).await?,
+        None => client.request(None, RequestKind::Write, request).await?,
+    })
 }

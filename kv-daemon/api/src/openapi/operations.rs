@@ -234,7 +234,17 @@ pub const GET_MAP: Operation = Operation::new("GET", "get_map", "Show the shard 
     .returns(&[(200, json::<MapView>()), (304, None)]);
 
 pub const PUT_MAP: Operation = Operation::new("PUT", "put_map", "Install a shard map")
-    .with(&[&[query("dry_run", FLAG, "only check the map")], CLUSTER_NAME])
+    .with(&[
+        &[
+            query("dry_run", FLAG, "only check the map"),
+            query(
+                "accept_data_loss",
+                FLAG,
+                "end the wait of an empty cluster for others that do not answer",
+            ),
+        ],
+        CLUSTER_NAME,
+    ])
     .takes(json::<ShardMap>())
     .returns(&[(200, json::<MapChanged>())]);
 

@@ -161,6 +161,9 @@ pub struct PlanArgs {
 pub struct ApplyArgs {
     /// A file with the new shard map
     pub file: PathBuf,
+    /// Let an empty cluster serve although others do not answer, which may know that it has lost its keys
+    #[arg(long)]
+    pub accept_data_loss: bool,
     /// How to make the change.
     #[command(flatten)]
     pub options: ChangeOptions,

@@ -8,8 +8,8 @@ use carp::{Member, MemberState, ShardMap};
 use kv_api::json::rights::AuthStatus;
 use kv_api::json::shard_map::PlannedChange;
 use kv_api::units::format_size;
-use kv_client::internal::plan_with_map;
 use kv_client::internal::rights::read;
+use kv_client::internal::{plan_with_map, put_map};
 use kv_client::{Error, InstalledMap, MapChange};
 use serde_json::json;
 
@@ -114,12 +114,12 @@ pub async fn apply(session: &Session, args: &ApplyArgs) -> Result<(), CliError> 
     let before = session.client.shard_map().await?;
     let after = super::read_map_file("carp apply", &args.file, before.as_ref())?;
     let make_change = async || {
-        let installed = session.client.set_shard_map(&after).await?;
+        let installed = put_map(&session.client, None, &after, args.accept_data_loss).await?;
         // Clusters normally fetch a new map from each other. But before the first map they do not
         // know each other, so this command sends the first map to every cluster.
         if before.is_none() {
             for member in after.members() {
-                send_initial_map(session, member, &after).await?;
+                send_initial_map(session, member, &after, args.accept_data_loss).await?;
             }
         }
         Ok(installed)
@@ -241,10 +241,11 @@ async fn send_initial_map(
     session: &Session,
     member: &Member,
     map: &ShardMap,
+    accepts_data_loss: bool,
 ) -> Result<(), CliError> {
     let servers = super::server_urls(member);
     let send_attempts = ask_until_success(&servers, async |server| {
-        match session.client.set_shard_map_at(server, map).await {
+        match put_map(&session.client, Some(server), map, accepts_data_loss).await {
             Ok(_) => Ok(Ok(())),
             // The outer `Ok` stops `ask_until_success`: the other nodes would refuse the map too.
             Err(refusal @ Error::InvalidRequest(_)) => Ok(Err(refusal.to_string())),

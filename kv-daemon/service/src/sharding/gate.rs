@@ -213,6 +213,19 @@ pub fn check_quotas(
     ))
 }
 
+/// Refuses a first map for an empty `cluster` while another one is silent, which may know that it has lost its data.
+pub fn check_answers<'a>(
+    cluster: &ClusterName,
+    mut members: impl Iterator<Item = (&'a ClusterName, &'a Finding)>,
+) -> Result<(), String> {
+    members.find(|(name, it)| *name != cluster && it.report.is_err()).map_or(Ok(()), |(name, _)| {
+        Err(format!(
+            "cluster {name} does not answer, and may know that {cluster} has lost its data. Start {name}. If the \
+             store is new, or {name} is lost for good, repeat this with --accept-data-loss (in HTTP, ?accept_data_loss)"
+        ))
+    })
+}
+
 /// What to do about a member that has no map.
 pub fn lost_data(cluster: &ClusterName) -> String {
     format!(

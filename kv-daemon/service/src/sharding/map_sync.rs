@@ -320,7 +320,7 @@ impl MapSync {
         {
             self.complaints.push(format!(
                 "--carp {path} is not used until cluster {id} answers, which may know that this cluster has lost its data. \
-                 Start {id}. If the store is new, or {id} is lost for good, run kv carp apply {path} here. In any other \
+                 Start {id}. If the store is new, or {id} is lost for good, run kv carp apply {path} --accept-data-loss here. In any other \
                  case, that hides lost keys, and gives two owners to the slots that have moved since the file"
             ));
             return None;

@@ -19,7 +19,9 @@ use kv_service::admin::map_change::{
 use kv_service::admin::{AdminError, Refusal, to_sentence};
 use kv_service::request::{Answer, Request};
 use kv_service::sharding::Report;
-use kv_service::sharding::gate::{check_access, check_quotas, check_rights, lost_data, owns_slots};
+use kv_service::sharding::gate::{
+    check_access, check_answers, check_quotas, check_rights, lost_data, owns_slots,
+};
 use kv_service::sharding::steps::{Finding, REPORT_TIMEOUT};
 use twox_hash::XxHash64;
 
@@ -41,7 +43,11 @@ pub async fn take(admin: Admin<'_>, intent: MapChange) -> Result<MapTaken, Admin
 }
 
 /// Adopts the map in `file` as the first one, or changes the current map to it.
-pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError> {
+pub async fn set(
+    admin: Admin<'_>,
+    file: &[u8],
+    accepts_data_loss: bool,
+) -> Result<MapChanged, AdminError> {
     admin.confirm().await?;
     let has_map = admin.raft.store.ownership().is_some();
     let (cluster, json, map) = read_map(admin, file).await?;
@@ -67,6 +73,11 @@ pub async fn set(admin: Admin<'_>, file: &[u8]) -> Result<MapChanged, AdminError
     let is_in_use = |it: &Finding| it.store_id.is_some() && matches!(it.report, Ok(Some(_)));
     if findings.iter().any(is_in_use) && owns_slots(&map, &cluster) {
         return Err(explain(map_refused_failure(lost_data(&cluster))));
+    }
+    let is_in_doubt = admin.node.sharding.initial_map.is_some() && !admin.raft.store.has_history();
+    if is_in_doubt && !accepts_data_loss {
+        check_answers(&cluster, clusters.clone())
+            .map_err(|why| explain(map_refused_failure(why)))?;
     }
     check_access(clusters.clone().map(|(name, it)| (name, it.access)))
         .and_then(|()| {

@@ -24,10 +24,11 @@ pub const CHANGE_BYTES_MAX: u64 = 64 << 10;
 /// `?dry_run` only checks whether this cluster would accept the map.
 pub async fn put(mut context: RequestContext<'_>) -> Result<Response, HttpError> {
     let is_dry_run = context.params.take_flag("dry_run")?;
+    let accepts_data_loss = context.params.take_flag("accept_data_loss")?;
     context.refuse_unknown_params_and_conditions()?;
     let text = context.read_body(JSON_BYTES_MAX as u64).await?.bytes;
     if !is_dry_run {
-        let changed = shard_map::set(context.local_admin()?, &text).await?;
+        let changed = shard_map::set(context.local_admin()?, &text, accepts_data_loss).await?;
         return Ok(context.json(&changed));
     }
     let (cluster, changed) = shard_map::dry_run(context.local_admin()?, &text).await?;

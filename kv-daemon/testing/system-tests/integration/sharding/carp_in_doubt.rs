@@ -112,6 +112,11 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     store.clusters[0].kill(0);
     replace_b(&mut store, |_| {});
     store.clusters[1].daemon(0).wait_problem("shard-map", "kv carp apply");
+    let apply = format!("carp apply {}", store.path("carp.json").display());
+    let refused = kv_at(b.port, &apply);
+    assert!(refused.stderr.contains("with --accept-data-loss"), "{refused:?}");
+    assert_waits(&b, &key);
+
     let mut undoing = Connection::to_port(b.port);
     undoing.send(b"POST /undo?to=1&prefix=k HTTP/1.1\r\nHost: b\r\n\r\n").unwrap();
     let etcd = GrpcClient::connect(b.port);
@@ -120,7 +125,7 @@ fn an_operator_gives_an_empty_cluster_its_map_without_the_others() {
     deleting.send_bytes(Encoding::Grpc.encode(&delete).into(), true);
     // The delete has to arrive before the map. Any answer to a later call shows that it has.
     let _ = etcd.call::<AuthEmptyRequest>("grpc.health.v1.Health/Check", &AuthEmptyRequest {});
-    let applied = kv_at(b.port, &format!("carp apply {}", store.path("carp.json").display()));
+    let applied = kv_at(b.port, &format!("{apply} --accept-data-loss"));
     let refusal = etcd
         .block_on(deleting.receive::<DeleteRangeResponse>())
         .expect_err("the keys of a are not deleted");
