@@ -36,9 +36,9 @@ const COMPACTED_CHANGES_MAX: usize = 100_000;
 
 /// The B-tree of the history has smaller leaves than the store's other maps, so that a leaf is
 /// cheap to copy. That matters because a write has to copy the last
-/// leaf whenever a clone of the store shares that leaf. They also have another size class than the
-/// leaves of the keys, so that a compaction frees whole pages.
-const CHANGES_PER_LEAF: usize = 13;
+/// leaf whenever a clone of the store shares that leaf. They also have a size class of their own (768 bytes),
+/// which no node of the keys or the leases has, so that a compaction frees whole pages.
+const CHANGES_PER_LEAF: usize = 11;
 
 /// To get a new revision, a leader creates and deletes a key that has this prefix and a number.
 pub(crate) const STEP_KEY_PREFIX: &str = ".kv-compact/";
