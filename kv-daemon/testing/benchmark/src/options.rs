@@ -159,7 +159,8 @@ impl Options {
             idle_connections: 10_000,
             steady_writes_per_s: 500,
             slot_bits: 14,
-            idle_clusters: [4, 40],
+            // Two cores cannot carry 40 new clusters with TLS, which all poll each other.
+            idle_clusters: [2, 20],
             idle_time: Duration::from_secs(30),
             large_value_bytes: [16 << 20, 64 << 20],
             stored_values: STORED_VALUES_FULL,
