@@ -75,7 +75,7 @@ codes! {
     MoveStuck, "move-stuck", Warns, "remove that cause, or cancel the move with kv carp cancel";
     SettingsDiffer, "settings-differ", Warns, "what clients get depends on the node: give all the same flags, and set the quotas if the machines differ";
     OtherCluster, "other-cluster", Warns, "clients that have the same addresses may reach either cluster";
-    MemberDown, "member-down", None, "bring it back, or remove it with kv member remove NAME";
+    MemberDown, "member-down", None, "otherwise bring it back";
     SlowLeader, "slow-leader", None, "every write waits for it: check its network and its processor; if it keeps the lead, its log says why";
     SlowFollower, "slow-follower", None, "unless it is far away on purpose, check its network and its processor";
     SlowDisk, "slow-disk", None, "every write waits for one: use an SSD";
@@ -271,10 +271,10 @@ fn members_down(node: &KvNode, raft: &RunningRaft) -> Vec<String> {
     };
     let describe = |it: &kv_api::json::status::MemberStatus| {
         Some(format!(
-            "{} has a problem with {}: {}{risk}",
+            "{} has a problem with {id}: {}{risk}; if {id} is lost for good, run kv member remove {id}",
             node.me.name,
-            it.id,
-            it.problem.as_ref()?
+            it.problem.as_ref()?,
+            id = it.id,
         ))
     };
     members.iter().filter_map(describe).collect()

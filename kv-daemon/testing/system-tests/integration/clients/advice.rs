@@ -111,10 +111,11 @@ fn one_cause_is_one_finding_with_its_reason() {
     assert!(kv_at(ports[0], "cluster-status").stderr.contains("all nodes must be running"));
     cluster.start_all();
     cluster.settle();
+    let removal = format!(" member remove {};", cluster.name(0));
     cluster.kill(0);
     wait_until(
         "only the leader's report is left",
-        || matches!(&findings(ports[1])[..], [it] if it.contains("member-down")),
+        || matches!(&findings(ports[1])[..], [it] if it.contains("member-down") && it.contains(&removal)),
     );
 }
 
