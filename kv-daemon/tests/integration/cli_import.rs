@@ -66,6 +66,7 @@ fn an_export_from_a_backup_that_lacks_a_record_is_a_doubt() {
 {"kv_export":"end","lines":2}
 "#;
     assert_stops(&node, "- --missing", input, "fewer records");
+    assert_stops(&node, "- --missing", input, "--from lines imports the records that are there");
     kv_ok(node.port(), "import - --missing --from lines", input);
     assert_eq!(node.get("/kv/a").text(), "1");
 }

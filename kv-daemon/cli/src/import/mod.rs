@@ -173,7 +173,7 @@ fn check(
     if remarks.has_doubts() {
         return Err(CliError::other(format!(
             "nothing was written, because the input leaves a doubt: {}",
-            remarks.advice()
+            remarks.advice(marked.is_damaged())
         )));
     }
     Ok((counts, marked))

@@ -54,11 +54,14 @@ impl Remarks {
     }
 
     /// What to do about the doubts. If one of them offers a choice of formats, this prefers none.
-    pub fn advice(&self) -> String {
+    pub fn advice(&self, lacks_records: bool) -> String {
         let format = self.format.get().and_then(|it| it.to_possible_value());
         let flag = format!("--from {}", format.as_ref().map_or("FORMAT", |it| it.get_name()));
         match self.by_text.borrow().iter().any(|(text, it)| it.is_doubt && text.contains(&flag)) {
             true => "correct it, or name its format with --from".to_owned(),
+            false if lacks_records => {
+                format!("{flag} imports the records that are there, without the missing ones")
+            }
             false => format!("correct it, or name its format; {flag} accepts it as it was read"),
         }
     }
