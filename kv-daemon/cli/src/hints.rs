@@ -41,7 +41,7 @@ const FLAGS_OF_COMMANDS: [(&str, &[&str], &str); 8] = [
 ];
 
 /// Commands and flags of other tools, each with its `kv` equivalent.
-const EQUIVALENTS: [(&[&str], &str); 21] = [
+const EQUIVALENTS: [(&[&str], &str); 22] = [
     (&["--json", "-w", "--write-out", "-o", "--output"], "--format json"),
     (&["--rev", "--revision"], "--at REV with kv get, list or export"),
     (&["--keepttl", "--ignore-lease"], "--keep-ttl"),
@@ -51,7 +51,11 @@ const EQUIVALENTS: [(&[&str], &str); 21] = [
     (&["exists"], "kv get KEY, whose exit code tells"),
     (&["decr"], "kv incr KEY -1"),
     (&["ping"], "kv health"),
-    (&["expire"], "kv put KEY VALUE --ttl 30s"),
+    (&["endpoint"], "kv health or kv cluster-status"),
+    (
+        &["expire"],
+        "kv put KEY VALUE --ttl 30s, or to keep the value, the operation expire of kv txn",
+    ),
     (&["save"], "kv backup FILE"),
     (&["restore"], RESTORE_STEPS),
     (&["set"], "kv put KEY VALUE"),
@@ -246,6 +250,7 @@ mod tests {
             ("kv leader ping", "ping: use one of these:\n  kv leader transfer"),
             ("kv user list --json", "--json: use --format json"),
             ("kv rm a", "rm: use kv delete KEY"),
+            ("kv endpoint health", "endpoint: use kv health or kv cluster-status"),
         ] {
             assert_eq!(advice(line).as_deref(), Some(expected));
         }
@@ -277,6 +282,11 @@ mod tests {
     }
 
     #[test]
+    fn a_negative_number_is_a_value() {
+        assert!(Args::try_parse_from("kv put n -5 --ttl 60".split(' ')).is_ok());
+    }
+
+    #[test]
     fn words_of_redis_get_their_equivalent() {
         for (line, equivalent) in [
             ("kv put a b EX 60", "--ttl"),
@@ -284,6 +294,7 @@ mod tests {
             ("kv decr a", "kv incr KEY -1"),
             ("kv exists a", "kv get KEY"),
             ("kv ping", "kv health"),
+            ("kv expire a 10", "kv txn"),
         ] {
             assert!(advice(line).is_some_and(|it| it.contains(equivalent)), "{line}");
         }

@@ -25,7 +25,11 @@ pub struct PutArgs {
     /// The key
     pub key: OsString,
     /// The value; - reads it from standard input
-    #[arg(required_unless_present = "file", conflicts_with = "file")]
+    #[arg(
+        required_unless_present = "file",
+        conflicts_with = "file",
+        allow_negative_numbers = true
+    )]
     pub value: Option<OsString>,
     /// Read the value from this file
     #[arg(long)]
