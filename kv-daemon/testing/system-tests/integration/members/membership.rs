@@ -266,8 +266,7 @@ fn a_seed_that_lost_its_disk_refuses_requests_once_its_cluster_contacts_it() {
     fs::remove_dir_all(&cluster.node_setup_mut(0).data_dir).expect("the data of a stopped node");
     cluster.node_setup_mut(0).flags = Vec::new();
     cluster.start_node(0);
-    cluster.spawn_node(1);
-    cluster.spawn_node(2);
+    cluster.start_nodes([1, 2]);
     wait_until("the seed refuses writes", || {
         let answer = cluster.call(0, &Request::put("/kv/color", b"red"));
         answer.json()["type"] == "urn:kv:expected-elsewhere"
