@@ -31,9 +31,9 @@
 //! Rules:
 //!
 //! - A read is retried until its timeout. A write is retried only if none of its bytes were sent,
-//!   or if a server reports `not_applied`. With [`Settings::idempotent_writes`], a write is also
-//!   retried if its outcome is unknown: the header `Idempotency-Key` lets the servers detect the
-//!   duplicate and apply the write only once.
+//!   or if a server reports that it has not applied it. With [`Settings::idempotent_writes`], a write
+//!   is also retried if its outcome is unknown: the header `Idempotency-Key` lets the servers detect
+//!   the duplicate and apply the write only once.
 //! - [`Client::put_file`] and [`Client::get_stream`] carry large values in little memory, and take
 //!   as long as they advance. An upload that was cut short is not applied, so it is sent again. A
 //!   download resumes where it was cut.

@@ -4,9 +4,11 @@
 pub(crate) mod coalesced;
 pub(crate) mod keys;
 
+use std::borrow::Cow;
+
 use bytes::{Bytes, BytesMut};
 use h2::client::{Builder, ResponseFuture, SendRequest};
-use h2::{Ping, RecvStream, SendStream};
+use h2::{Ping, Reason, RecvStream, SendStream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, TE};
 use hyper::{HeaderMap, Request};
 use kv_api::keys::VALUE_BYTES_MAX;
@@ -30,6 +32,10 @@ static MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
+
+/// The server has not begun the call, so even a write may be sent again.
+const NOT_PROCESSED: Status =
+    Status { code: Code::Unavailable, message: Cow::Borrowed("the server did not take the call") };
 
 /// A connection that carries many calls at a time. Clones share it.
 #[derive(Clone, Debug)]
@@ -155,7 +161,7 @@ impl StreamingCall {
             Some(responses) => responses,
             no_responses_yet => {
                 let (head, body) =
-                    (&mut self.response_head).await.map_err(connection_error)?.into_parts();
+                    (&mut self.response_head).await.map_err(error_before_response)?.into_parts();
                 let responses = no_responses_yet.insert(body);
                 self.response_headers = head.headers;
                 // A call that ends without a response has its status in the headers, not the
@@ -201,6 +207,16 @@ impl StreamingCall {
 
 fn connection_error(error: h2::Error) -> Status {
     Status::new(Code::Unavailable, error.to_string())
+}
+
+/// A stream that is refused, or is beyond the last one of a GOAWAY, was not processed (RFC 9113, 8.7).
+/// h2 reports a GOAWAY of the server only to such streams.
+fn error_before_response(error: h2::Error) -> Status {
+    if error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM)) {
+        NOT_PROCESSED
+    } else {
+        connection_error(error)
+    }
 }
 
 /// Adds the status of a call to its trailers (the final headers).

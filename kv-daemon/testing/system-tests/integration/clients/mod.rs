@@ -10,6 +10,7 @@ mod cli_undo;
 mod client_connections;
 mod client_failover;
 mod client_recipes;
+mod client_refusals;
 mod http2;
 mod http_cluster;
 #[cfg(target_os = "linux")]

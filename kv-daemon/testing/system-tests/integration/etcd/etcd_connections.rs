@@ -1,6 +1,5 @@
 //! The guards of the HTTP/2 library do not close the connection of an ordinary client.
 
-use std::io::Read;
 use std::net::TcpListener;
 use std::ops::Range;
 use std::thread;
@@ -11,8 +10,8 @@ use rustix::process::Signal;
 use crate::support::cluster::Cluster;
 use crate::support::etcd::GrpcClient;
 use crate::support::frames::{
-    ACK, DATA, END_HEADERS, END_STREAM, Frames, HEADERS, KEY_A, PING, RST_STREAM, SETTINGS,
-    call_frames, frame, preface, reset_frame,
+    DATA, END_HEADERS, END_STREAM, Frames, HEADERS, KEY_A, RST_STREAM, call_frames, frame, preface,
+    reset_frame,
 };
 
 fn start() -> (Cluster, Frames) {
@@ -68,12 +67,7 @@ fn our_client_takes_late_responses_to_cancelled_calls() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = thread::spawn(move || {
-        let (mut socket, _) = listener.accept().unwrap();
-        socket.read_exact(&mut [0; 24]).expect("the text before the first frame");
-        let mut server = Frames::new(socket);
-        server.send(&frame(SETTINGS, 0, 0, &[]));
-        let ping = server.receive(|it| it.kind == PING);
-        server.send(&frame(PING, ACK, 0, &ping.payload));
+        let mut server = Frames::accept(&listener);
         for _ in 0..CALLS {
             let stream = server.receive(|it| it.kind == RST_STREAM).stream;
             // This is the status 200 in the static table of HPACK.

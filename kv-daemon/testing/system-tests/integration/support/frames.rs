@@ -1,7 +1,7 @@
 //! HTTP/2 frame by frame, for tests that decide when each is sent.
 
 use std::io::{BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 
 use super::TIMEOUT;
 
@@ -32,6 +32,11 @@ pub fn call_frames(stream: u32, method: &str, data: &[u8]) -> Vec<u8> {
     let headers =
         [&[0x83, 0x86, 4, path.len() as u8], path.as_bytes(), b"\x0f\x10\x10application/grpc"];
     [frame(HEADERS, END_HEADERS, stream, &headers.concat()), frame(DATA, 0, stream, data)].concat()
+}
+
+/// Closes a connection without an error. No stream after `last_stream` is processed.
+pub fn goaway_frame(last_stream: u32) -> Vec<u8> {
+    frame(GOAWAY, 0, 0, &[last_stream.to_be_bytes(), [0; 4]].concat())
 }
 
 /// Cancels a call.
@@ -66,6 +71,16 @@ impl Frames {
 
     pub fn connect(port: u16) -> Frames {
         Frames::new(TcpStream::connect(("127.0.0.1", port)).unwrap())
+    }
+
+    /// Greets our own client, which begins with a ping.
+    pub fn accept(listener: &TcpListener) -> Frames {
+        let mut server = Frames::new(listener.accept().unwrap().0);
+        server.0.read_exact(&mut [0; 24]).expect("the text before the first frame");
+        server.send(&frame(SETTINGS, 0, 0, &[]));
+        let ping = server.receive(|it| it.kind == PING);
+        server.send(&frame(PING, ACK, 0, &ping.payload));
+        server
     }
 
     pub fn send(&mut self, frames: &[u8]) {
