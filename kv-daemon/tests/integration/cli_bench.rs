@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::fake_server::{FakeServer, answer, error_answer, put_succeeded};
-use crate::support::kv::kv;
+use crate::support::kv::{kv, kv_at};
 use crate::support::one_node::OneNode;
 use crate::support::sandbox::Sandbox;
 
@@ -28,6 +28,14 @@ fn bench_overwrites_only_its_own_keys_and_says_that_they_stay() {
     assert_eq!(node.get("/kv/bench/0000000019").body, b"abc");
     bench(&["--overwrite"]);
     assert_eq!(node.get("/kv/bench/0000000019").body.len(), 256);
+}
+
+#[test]
+fn bench_does_not_measure_http_in_place_of_grpc() {
+    let node = OneNode::start("");
+    let output = kv_at(node.port(), "--protocol grpc bench --seconds 0.1");
+    assert!(output.code == Some(2) && output.stderr.contains("only HTTP"), "{output:?}");
+    assert_eq!(node.get("/kv?prefix=bench/&count").json()["count"], 0);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use kv_api::keys::ReadLevel;
+use kv_client::Protocol;
 use kv_client::internal::pool::HttpRequest;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
@@ -46,6 +47,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn bench(session: &Session, args: BenchArgs) -> Result<(), CliError> {
+    if session.client.settings().protocol != Protocol::Http {
+        return Err(CliError::usage("kv bench measures only HTTP: leave out --protocol"));
+    }
     let targets = Arc::new(fetch_targets(session).await?);
     let client_count = args.clients as usize;
     if args.read_ratio < 1.0 || !args.no_fill {
