@@ -21,7 +21,7 @@ use kv_proto::{
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Channel, NOT_PROCESSED, StreamingCall};
+use super::{Channel, GOING_AWAY, REFUSED_STREAM, StreamingCall};
 use crate::classify::RequestKind;
 use crate::health::Round;
 use crate::pool::no_connection_text;
@@ -289,7 +289,7 @@ impl CallAttempt<'_> {
 fn error_of(status: Status, request_kind: RequestKind) -> Error {
     let problem = Problem { title: status.message.to_string(), ..Problem::default() };
     let is_not_applied = request_kind == RequestKind::Read
-        || [NOT_PROCESSED, Status::NO_LEADER, Status::STOPPED].contains(&status);
+        || [GOING_AWAY, REFUSED_STREAM, Status::NO_LEADER, Status::STOPPED].contains(&status);
     match status.code {
         _ if status == Status::TOO_LARGE => Error::TooLarge(problem),
         _ if status == Status::NO_TOKEN => Error::Denied(Problem {

@@ -33,9 +33,9 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const RESPONSE_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX as usize;
 
-/// The server has not begun the call, so even a write may be sent again.
-const NOT_PROCESSED: Status =
-    Status { code: Code::Unavailable, message: Cow::Borrowed("the server did not take the call") };
+/// After these two, the server has not processed the call, so even a write may be sent again (RFC 9113, 8.7).
+const REFUSED_STREAM: Status = unavailable("refused stream: the server cannot take the call now");
+const GOING_AWAY: Status = unavailable("the server is closing the connection");
 
 /// A connection that carries many calls at a time. Clones share it.
 #[derive(Clone, Debug)]
@@ -209,13 +209,17 @@ fn connection_error(error: h2::Error) -> Status {
     Status::new(Code::Unavailable, error.to_string())
 }
 
-/// A stream that is refused, or is beyond the last one of a GOAWAY, was not processed (RFC 9113, 8.7).
-/// h2 reports a GOAWAY of the server only to such streams.
+const fn unavailable(message: &'static str) -> Status {
+    Status { code: Code::Unavailable, message: Cow::Borrowed(message) }
+}
+
 fn error_before_response(error: h2::Error) -> Status {
-    if error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM)) {
-        NOT_PROCESSED
-    } else {
-        connection_error(error)
+    match error.reason() {
+        _ if !error.is_remote() => connection_error(error),
+        // h2 reports a GOAWAY only to the streams beyond its last one.
+        _ if error.is_go_away() => GOING_AWAY,
+        Some(Reason::REFUSED_STREAM) => REFUSED_STREAM,
+        _ => connection_error(error),
     }
 }
 
